@@ -106,8 +106,7 @@ def test_every_problem_has_a_message() -> None:
         "WARNING: the failure of host k alone would stop group 7: spread the voters and controllers over more hosts",
         "WARNING: group 7 reaches no controller, so it follows no changes and notices no older copies: see its "
         "--controller",
-        "node 2 of group 7 hears nothing of its leader: if it has moved, stop its old machine, and list the present "
-        "addresses of its group as peer in its file",
+        "node 2 of group 7 hears nothing of its leader: check the link between them",
         "WARNING: a text",
     ]
     assert set(found) == set(ClusterReport.__struct_fields__)

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from test_collector import FakeServers, controller
 
-from twisted_kv.cluster_status.problems import warning_lines
-from twisted_kv.cluster_status.redundancy import survived_lines
+from twisted_kv.cluster_status.problems import problems, warning_lines
+from twisted_kv.cluster_status.redundancy import find_survived, survived_lines
+from twisted_kv.cluster_status.report import MemberStatus, PlacementStatus
 
 SPARE = {"role": "copy", "voter": False, "spare": True}
 
@@ -95,3 +96,24 @@ def test_servers_that_catch_up_are_no_copies() -> None:
         "node 4, a spare of group 7, is not ready: 2 entries behind",
         "node 3 of group 7 is catching up, and does not count as a copy until then",
     ]
+
+
+def test_a_leader_that_only_this_command_does_not_reach_is_no_missing_leader() -> None:
+    report = status(3, {2: {"role": "candidate", "leader": 0}, 3: {}}, voters=3)
+    assert lines(report)[-1].startswith("node 1 leads group 7 and does not answer here: if that lasts, the link")
+    assert not any("no leader" in problem.details for problem in problems(report) if problem.group == 7)
+
+
+def test_a_broken_link_to_a_leader_is_named_and_hosts_get_no_advice_about_a_file() -> None:
+    report = status(3, {1: {}, 2: {"role": "candidate", "leader": 0}, 3: {}}, voters=3)
+    text = "node 2 of group 7 hears nothing of its leader: check the link between s1 and s2"
+    assert warning_lines(report)[0].startswith(f"{text}; if it has moved")
+    report.placement = PlacementStatus(0, None, [])
+    assert warning_lines(report) == [text]
+
+
+def test_a_group_whose_followers_do_not_reach_each_other_needs_its_leader() -> None:
+    placement = PlacementStatus(0, None, [], limited_by_links={7: 0})
+    groups: Any = status(3, {1: {}, 2: {}, 3: {}}, voters=3).groups
+    assert find_survived(groups, ())[0].now == 1
+    assert find_survived({"controller": [MemberStatus(role="leader", placement=placement)], **groups}, ())[0].now == 0

@@ -14,7 +14,7 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.commands import hosts, status
 from twisted_kv.cluster_status.report import NO_REPORT, MemberStatus, Outage
-from twisted_kv.errors import Unavailable
+from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary, StepSummary
 from twisted_kv.hosts.overview import judge
@@ -84,6 +84,11 @@ def three_hosts(*steps, zones="abc", roles=("leader", "voter", "voter"), third="
     return Overview("c", PlacementSettings(), tuple(rows), steps, 1, len({*zones}) == 3, ())
 
 
+def with_first(**fields):
+    shown = three_hosts(roles=("voter", "leader", "voter"))
+    return replace(shown, hosts=(replace(shown.hosts[0], **fields), *shown.hosts[1:]), level=3)
+
+
 def run_with(monkeypatch, shown, *words, **group):
     """Run a command on a cluster with this overview, whose only group has a leader with these fields."""
     clock, leader = Clock(), MemberStatus(node=1, role="leader")
@@ -111,8 +116,11 @@ def run_with(monkeypatch, shown, *words, **group):
         (three_hosts(zones="aab"), {}, (0, 0), "the failure of one zone would stop a group"),
         (three_hosts(roles=("leader", "voter", "unneeded"), third="removed"), {}, (1, 1), "only 2 of 3 copies"),
         (three_hosts(), {"full": True}, (1, 4), "group 1 is full"),
+        (with_first(slow_disk=True, sync_ms=200.0), {}, (0, 0), "host kv0 has a slow disk: a sync takes 200 ms"),
+        (replace(three_hosts(), broken_links=(("kv0", "kv1"),)), {}, (0, 0), "between the hosts kv0 and kv1 is broken"),
+        (replace(three_hosts(), hosts_survived=-1), {}, (0, 0), "it is unknown what the cluster survives"),
     ],
-    ids=["healthy", "blocked", "two zones", "copies lost", "full"],
+    ids=["healthy", "blocked", "two zones", "copies lost", "full", "slow disk", "broken link", "no answer"],
 )
 def test_list_status_and_console_agree(monkeypatch, shown, group, statuses, text):
     for words, expected in zip([("host", "list"), ("status", "--check")], statuses, strict=True):
@@ -135,3 +143,22 @@ def test_the_list_looks_again_before_it_reports_an_outage_that_the_controllers_d
     asking = ensureDeferred(HostAdmin(SimpleNamespace(controllers=()), None, clock, 1).report(three_hosts()))
     clock.advance(1)
     assert not asking.result.unserved
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected", "text"),
+    [
+        ({"maintenance_seconds": 60.0}, ExitStatus.DONE, "kv0 may stop now."),
+        ({"stop_obstacle": "a reason"}, ExitStatus.NO, "kv0 may not stop now: a reason. Nothing was changed."),
+        ({"stop_obstacle": "a reason", "maintenance_seconds": 60.0}, ExitStatus.NO, "--end ends it"),
+    ],
+)
+def test_the_exit_status_says_whether_a_host_may_stop(monkeypatch, fields, expected, text):
+    result, _ = run_with(monkeypatch, with_first(**fields), "host", "maintain", "kv0")
+    assert result.return_value == expected and text in result.output
+
+
+@pytest.mark.parametrize("words", [("maintain", "kv0"), ("set", "--no-leaders", "kv0"), ("set", "--leader-zone", "a")])
+def test_an_older_controller_is_not_sent_what_it_would_ignore(monkeypatch, words):
+    with pytest.raises(BadRequest, match="needs feature level 3"):
+        run_with(monkeypatch, three_hosts(), "host", *words)

@@ -11,6 +11,6 @@ from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Cr
 def test_a_controller_that_stops_while_it_asks_logs_no_error():
     machine, cancelled, errors = ControllerMachine(), [], []
     machine.apply(0, CONTROLLER_COMMANDS.encode(CreateCluster("c", 4, 100)))
-    observer = ClusterObserver(machine, dict, lambda *_: Deferred(lambda _: cancelled.append(True)), Clock())
+    observer = ClusterObserver(machine, dict, lambda *_: Deferred(lambda _: cancelled.append(True)), Clock(), float)
     ensureDeferred(observer.observe()).addErrback(lambda failure: errors.append(failure.type)).cancel()
     assert (cancelled, errors) == ([True], [CancelledError])

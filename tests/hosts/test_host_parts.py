@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from twisted.internet import endpoints as twisted_endpoints
-from twisted.internet.defer import ensureDeferred, fail, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.admin.certs import utc_now
@@ -191,7 +191,9 @@ def test_a_host_learns_from_its_own_controller_where_the_leader_has_moved():
         return succeed(IAM.encode(Iam(0, 1, "x", "c", voters=((1, "tls:old:7001"), (2, moved)))))
 
     record = HostRecord("", Assignment("c", FIRST, {0: {1: "tls:old:7001", 2: "tls:former:7001"}}))
-    servers = SimpleNamespace(run=lambda *_: None, state=lambda _: ProcessState(True), free_bytes=lambda: (0, 0))
+    servers = SimpleNamespace(
+        run=lambda *_: None, state=lambda _: ProcessState(True), free_bytes=lambda: (0, 0), time_sync=Deferred
+    )
     supervisor = Supervisor(record, lambda _: None, servers, None, clock)
     ensureDeferred(supervisor.run(SimpleNamespace(call=answer_who), call_leader, lambda: succeed(None)))
     clock.advance(RETRY_SECONDS)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import BadRequest, NotAuthorized
@@ -24,10 +25,13 @@ from twisted_kv.hosts.messages import (
 )
 from twisted_kv.hosts.observer import ClusterObserver
 from twisted_kv.hosts.registry import HostRegistry
+from twisted_kv.replica.handlers.base import HandlerContext
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, RaiseLevel
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
-from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL
+from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import (
     DROPPED_KEPT_SECONDS,
     HostAddress,
@@ -50,8 +54,13 @@ class Leader(HostRegistry):
         self.machine, clock = ControllerMachine(), Clock()
         self.machine.apply(0, CONTROLLER_COMMANDS.encode(CreateCluster("c", 4, 100)))
         self.machine.hosts.apply(HostsChange(HostsHeader(tokens=((hash_of("t"), 1e9),)), rows))
-        member = SimpleNamespace(parts=SimpleNamespace(node=1, clock=clock), stats=None, cluster="c")
-        self.clock, self.observer, self.is_outrun = clock, ClusterObserver(self.machine, dict, None, clock), False
+        context = HandlerContext(1, 0, lambda: None, LongPolls(clock), Stats(), lambda: "c")
+        member = SimpleNamespace(parts=SimpleNamespace(clock=clock), context=context)
+        self.clock, self.observer, self.is_outrun = (
+            clock,
+            ClusterObserver(self.machine, dict, None, clock, clock.seconds),
+            False,
+        )
         super().__init__(member, self.machine, self.observer, clock.seconds)
         clock.advance(SILENT_SECONDS)
 
@@ -64,9 +73,12 @@ class Leader(HostRegistry):
         assert self.machine.apply(0, CONTROLLER_COMMANDS.encode(command)) == Done(True)
         return None
 
+    def ask(self, action, **fields):
+        answer = self.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest(action, **fields)))
+        return from_answer(ANSWERS.decode(answer.result), Overview)
+
     def remove(self, host):
-        answer = self.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest("remove", host)))
-        return {each.id: each.state for each in from_answer(ANSWERS.decode(answer.result), Overview).hosts}
+        return {each.id: each.state for each in self.ask("remove", host=host).hosts}
 
     def report(self, id, address, version=0, *servers):
         """Return the row for the host; None if it has to try again."""
@@ -148,8 +160,7 @@ def test_a_revoked_token_lets_no_host_join():
     leader = Leader(HostRow("a", "", OTHER))
 
     def ask(action, **fields):
-        answer = leader.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest(action, **fields)))
-        return [token.id for token in from_answer(ANSWERS.decode(answer.result), Overview).tokens]
+        return [token.id for token in leader.ask(action, **fields).tokens]
 
     first, second = token_id(hash_of("t")), token_id(hash_of("u"))
     ask("token", token_hash=hash_of("expired"), token_seconds=1)
@@ -190,3 +201,49 @@ def test_a_host_that_moves_during_a_pause_of_the_leader_is_no_clone(moving):
     assert moving.report("a", OTHER) is None
     moving.clock.advance(SILENT_SECONDS)
     assert moving.report("a", OTHER).address == OTHER
+
+
+def at_leaders_level(*rows):
+    leader = Leader(*rows)
+    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(LEADERS_LEVEL, "")))
+    leader.observer.observe = lambda: succeed(None)
+    return leader
+
+
+@pytest.mark.parametrize(
+    ("action", "fields"),
+    [("set", {"leader_zone": "z"}), ("set", {"no_leaders": "kv2"}), ("maintain", {"maintenance_seconds": 9})],
+)
+def test_nothing_about_leaders_is_stored_while_an_older_controller_could_drop_it(action, fields):
+    leader = Leader(HostRow("a", "", ADDRESS, "z"))
+    with pytest.raises(BadRequest, match="needs feature level 3"):
+        leader.ask(action, host="kv2", **fields)
+    leader.ask("set", replicas=5)
+    assert not any("leader" in text or "maintenance" in text for _, _, text in leader.machine.hosts.rows())
+
+
+def test_the_settings_for_leaders_are_checked_and_can_be_undone():
+    leader = at_leaders_level(HostRow("a", "", ADDRESS, "z"))
+    with pytest.raises(BadRequest, match="no host is in the zone 'y': the zones are z"):
+        leader.ask("set", leader_zone="y")
+    leader.ask("set", leader_zone="z", no_leaders="kv2")
+    assert leader.report("b", ADDRESS).no_leaders, "it has returned with an empty directory"
+    assert leader.ask("set", replicas=5).settings.leader_zone == "z"
+    overview = leader.ask("set", leader_zone="", allow_leaders="kv2")
+    assert not overview.settings.leader_zone and not overview.hosts[0].no_leaders
+
+
+def test_a_maintenance_delays_the_replacement_of_one_host_for_a_bounded_time():
+    others = [HostRow(id, hash_of("secret"), replace(ADDRESS, host=id)) for id in "cde"]
+    leader = at_leaders_level(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER), *others)
+
+    def lost_after(seconds):
+        leader.clock.advance(seconds)
+        for row in others:
+            leader.report(row.id, row.address)
+        return [host.row.id for host in leader.observer.layout().hosts if host.is_lost]
+
+    assert lost_after(0) == []
+    leader.ask("maintain", host="kv2", maintenance_seconds=1000)
+    assert lost_after(999) == ["b"]
+    assert lost_after(1) == ["a", "b"]

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from cryptography import x509
 from msgspec.structs import replace
-from twisted.internet.defer import ensureDeferred, maybeDeferred, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succeed
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
@@ -123,7 +123,7 @@ def test_a_host_that_cannot_store_its_row_keeps_running_the_last_one():
 
     state = ProcessState(is_starting=True)
     servers = SimpleNamespace(
-        run=lambda row, _: running.add(row.name), state=lambda _: state, free_bytes=lambda: (0, 0)
+        run=lambda row, _: running.add(row.name), state=lambda _: state, free_bytes=lambda: (0, 0), time_sync=Deferred
     )
     supervisor = Supervisor(replace(RECORD, options={"web": "tcp:9100"}), save, servers, None, clock)
     results = results_of(supervisor.run(None, lambda *_: succeed(answer), lambda: succeed(None)))

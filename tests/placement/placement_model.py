@@ -15,9 +15,11 @@ from twisted_kv.placement.layout import (
     MEMBER_ACTIONS,
     Action,
     HostState,
+    HostTimings,
     Layout,
     ObservedGroup,
     PlacementStep,
+    Timing,
 )
 from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.commands import Done
@@ -27,6 +29,7 @@ from twisted_kv.state_machine.hosts import HostAddress, HostRow, HostsChange
 from twisted_kv.state_machine.members import GroupMember, ServerProgress, formed_members, report_of
 
 ROOM = 10**12
+FAST = Timing(0.001, 0.002, 0.001)
 
 
 class ModelCluster:
@@ -35,6 +38,10 @@ class ModelCluster:
     Attributes:
         silent, lost: names of the hosts that do not answer, and of those that are replaced because of that.
         late: names of the hosts whose followers and learners answer, but do not catch up.
+        syncs, distances: name of a host → the timing of its disk, and that of its links, unless they are fast.
+        maintained, failed_to_lead: names of hosts.
+        broken_links: pairs of names. A member does not answer a leader at the other end.
+        chosen: gid → how long ago an administrator has chosen its leader.
         copies: the most voters that all groups have had, or the lowest number of replicas since then.
         sizes, room: gid → bytes, and name of a host → its free bytes.
         capacities, needs: gid → the data that its memory can hold, and shard → the size of its data.
@@ -46,7 +53,8 @@ class ModelCluster:
         self.members, self.leaders, self.applied = {}, {}, {}
         self.listening, self.caught_up = set(), set()
         self.silent, self.lost, self.failed = set(), set(), set()
-        self.late = set()
+        self.late, self.maintained, self.failed_to_lead, self.broken_links = set(), set(), set(), set()
+        self.syncs, self.distances, self.chosen = {}, {}, {}
         self.sizes, self.room = {}, {}
         self.capacities, self.needs = {}, {}
         self.loads, self.pinned = (), frozenset()
@@ -100,6 +108,12 @@ class ModelCluster:
         """Return the names of the hosts of a group's voters."""
         return sorted(voter.endpoint.split(":")[1] for voter in self.members[gid].voters)
 
+    def leader_host(self, gid):
+        return self.members[gid].endpoints[self.leaders[gid]].split(":")[1]
+
+    def node_on(self, gid, name):
+        return next(server.node for server in self.rows[name].servers if server.gid == gid)
+
     def counts(self):
         """Return name → number of members of groups, of the hosts that answer and stay."""
         rows = [row for row in self.rows.values() if row.state == "active" and row.id not in self.silent]
@@ -133,6 +147,8 @@ class ModelCluster:
             return None
         if self.leaders.get(gid) not in voting:
             self.leaders[gid] = voting[0]
+        leader = self.leader_host(gid)
+        up = [node for node in up if {leader, members.endpoints[node].split(":")[1]} not in self.broken_links]
         progress = [
             ServerProgress(
                 node,
@@ -143,10 +159,15 @@ class ModelCluster:
             for node, at in members.endpoints.items()
             if node != self.leaders[gid]
         ]
-        report = report_of(members, self.leaders[gid], tuple(progress))
+        report = replace(report_of(members, self.leaders[gid], tuple(progress)), chosen_seconds=self.chosen.get(gid))
         needs = {shard: need for shard, need in self.needs.items() if self.configuration.shards[shard] == gid}
         room = GroupRoom(self.capacities.get(gid, 0), needs)
         return ObservedGroup(report, self.applied.get(gid, 0) if gid else 0, False, self.sizes.get(gid, 0), room)
+
+    def timings(self, name):
+        others = self.rows if self.syncs or self.distances else ()
+        trips = {other: max(self.distances.get(name, FAST), self.distances.get(other, FAST)) for other in others}
+        return HostTimings(self.syncs.get(name, FAST), trips)
 
     def layout(self):
         hosts = [
@@ -157,6 +178,9 @@ class ModelCluster:
                 self.room.get(row.id, ROOM),
                 ROOM,
                 {server.id for server in row.servers if server.id in self.listening},
+                None if row.id in self.silent else self.timings(row.id),
+                3600.0 * (row.id in self.maintained),
+                row.id in self.failed_to_lead,
             )
             for row in self.rows.values()
         ]
@@ -165,7 +189,7 @@ class ModelCluster:
             *[server.gid for row in self.rows.values() for server in row.needed_servers],
         }
         groups = {gid: state for gid in gids if (state := self.observe(gid))}
-        known = self.machine.ever_joined, self.failed, self.loads, self.pinned
+        known = self.machine.ever_joined, self.failed, self.loads, self.pinned, self.broken_links
         return Layout(self.machine.hosts.header, hosts, groups, self.configuration, *known)
 
     # ── steps ──────────────────────────────────────────────────────────────────────────────────────
@@ -201,6 +225,7 @@ class ModelCluster:
         elif step.action is Action.LEAD:
             assert step.node in self.observe(step.gid).copies, "the new leader has not caught up"
             self.leaders[step.gid] = step.node
+            self.chosen.pop(step.gid, None)
         else:
             members = members.with_replicas(replicas)
         self.members[step.gid] = members

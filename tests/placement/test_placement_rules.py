@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from placement_model import ModelCluster
 
-from twisted_kv.hosts.overview import failures_survived
 from twisted_kv.placement import rules
 from twisted_kv.placement.balance import ShardLoad
-from twisted_kv.placement.layout import Action
+from twisted_kv.placement.layout import Action, Timing
+from twisted_kv.placement.occupancy import Occupancy
+from twisted_kv.placement.survival import failures_survived
 from twisted_kv.state_machine.controller_commands import Join, Readdress
 from twisted_kv.state_machine.members import GroupMember, formed_members
 
@@ -332,7 +333,7 @@ def test_one_hot_shard_is_reported_and_not_chased():
 def test_a_voter_that_catches_up_is_no_copy():
     cluster = cluster_of(3)
     cluster.late.add("h0003")
-    assert failures_survived(cluster.layout()) == (0, None)
+    assert failures_survived(Occupancy(cluster.layout())) == (0, None)
     assert texts(cluster.settle())[-1] == ("wait", "group-1-3 on h0003 catches up")
 
 
@@ -351,7 +352,7 @@ def test_a_host_leaves_only_when_those_that_stay_have_caught_up(late):
 def disturb(cluster, random, zones, places):
     """Do one thing that operators and machines do, unless the cluster could not survive it."""
     names = [row.id for row in cluster.rows.values() if row.state == "active"]
-    kinds = ["add", "add", "remove", "lose", "silence", "return", "replicas", "places", "late"]
+    kinds = ["add", "add", "remove", "lose", "silence", "return", "replicas", "places", "late", "slow", "maintain"]
     name, kind = random.choice(names), random.choice(kinds)
     if kind == "add":
         cluster.add_host(random.choice(zones), places())
@@ -361,11 +362,15 @@ def disturb(cluster, random, zones, places):
         cluster.commit(replace(cluster.rows[name], places=random.choice([0, places()])))
     elif kind == "late":
         cluster.late ^= {name}
+    elif kind == "slow":
+        cluster.syncs = {name: Timing(0.2, 0.2, 0.2)}
+    elif kind == "maintain":
+        cluster.maintained = {name} - cluster.maintained - cluster.lost
     elif kind == "return":
         cluster.bring_back(name)
     elif kind == "replicas":
         cluster.set(replicas=random.choice([1, 2, 3, 3, 5]))
-    elif name not in cluster.silent:
+    elif name not in cluster.silent | cluster.maintained:
         before = cluster.layout().groups.keys()
         cluster.lose(name) if kind == "lose" else cluster.silent.add(name)
         layout = cluster.layout()
@@ -392,6 +397,7 @@ def test_from_any_state_the_steps_end_with_all_rules_met(seed):
     for name in sorted(cluster.silent - cluster.lost):
         cluster.bring_back(name)
     cluster.late.clear()
+    cluster.maintained.clear()
     replicas = cluster.machine.hosts.header.settings.replicas
     while sum(cluster.rows[name].places > 0 for name in cluster.counts()) < max(3, replicas | 1):
         cluster.add_host(random.choice(zones), usual)

@@ -266,3 +266,20 @@ def test_a_member_that_lacks_a_few_entries_for_seconds_is_no_copy(changing):
     for deliver in delayed:
         deliver()
     assert "lagging" not in leader.status() and isinstance(request("promote", 4), Done)
+
+
+def test_a_leader_reports_that_an_administrator_has_chosen_it(changing):
+    """The placement then leaves it alone."""
+    group, former = changing.group, changing.group.leader()
+    chosen = next(node for node in group.members if node != former)
+    assert changing.change(changing.admin.members()).chosen_seconds is None
+    group.members[former].handlers[ADM_MEMBERS](CHANGE_MEMBERS.encode(ChangeMember(GID, "lead", chosen)))
+    group.advance(2)
+    report = changing.change(changing.admin.members())
+    assert report.leader == chosen and 1 < report.chosen_seconds < 3
+    for node in (former, chosen):
+        of_placement = ChangeMember(GID, "lead", node, num=report.num)
+        group.members[group.leader()].handlers[ADM_MEMBERS](CHANGE_MEMBERS.encode(of_placement))
+        group.advance(2)
+        report = changing.change(changing.admin.members())
+        assert (report.leader, report.chosen_seconds) == (node, None)

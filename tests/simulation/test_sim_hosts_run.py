@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from twisted_kv.simulation.runner.hosts_run import HostsPlan, run_hosts
+from twisted_kv.simulation.runner.lasting_host_faults import LASTING_FAULTS
 from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
 
 
@@ -16,3 +18,10 @@ def test_a_cluster_of_hosts_arranges_itself_and_does_so_again_in_the_same_way():
 @pytest.mark.parametrize("seed", range(1, 13))
 def test_hosts_with_both_cores(seed):
     assert run_seed(seed, plan_of("hosts/mixed", seed)).violations == ()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("fault", LASTING_FAULTS)
+def test_a_fault_that_lasts(fault, consensus):
+    assert run_hosts(1, HostsPlan("hosts", consensus, faults=(0, 0), lasting=(fault,))).violations == ()

@@ -179,8 +179,9 @@ def of_hosts() -> dict[tuple[str, tuple[str, ...]], Any]:
     unused: Any = None
     states = (("a", "active", 0.0), ("b", "active", 7.5), ("c", "removed", 90.0))
     hosts = tuple([HostSummary(name, "", "", "", 1, state, silent, 0, 0, ()) for name, state, silent in states])
+    hosts += (HostSummary("d", "", "", "", 1, "active", 0, 0, 0, (), maintenance_seconds=9.0, far_ms=120.0),)
     steps = tuple([StepSummary(action, "") for action in (Action.BLOCKED, Action.NOTE, Action.WAIT, Action.ADD)])
-    overview = Overview("", PlacementSettings(), hosts, steps, -3, None, ())
+    overview = Overview("", PlacementSettings(), hosts, steps, -3, None, (), broken_links=(("a", "d"),))
     host = HostView("a", tuple, str, lambda: {"controller-1": "", "group-1-1": "it is stopping"}, unused, unused)
     server = ServerView((), Port(), unused, ReactorLag(), host=host, placement=lambda: overview)
     return {(name, labels): value for name, labels, value in samples_of(server, Mock())}
@@ -193,6 +194,10 @@ def test_hosts_and_placement() -> None:
         ("twisted_kv_server_ready", ("group-1-1",)): 0,
         ("twisted_kv_host_silent_seconds", ("a",)): 0,
         ("twisted_kv_host_silent_seconds", ("b",)): 7.5,
+        ("twisted_kv_host_maintenance_seconds", ("d",)): 9,
+        ("twisted_kv_host_slow", ("a",)): 0,
+        ("twisted_kv_host_slow", ("d",)): 1,
+        ("twisted_kv_broken_links", ()): 1,
         ("twisted_kv_hosts_survived", ()): -1,
         ("twisted_kv_placement_steps", ()): 2,
         ("twisted_kv_placement_blocked", ()): 1,
@@ -210,7 +215,8 @@ def test_every_metric_has_a_value(tmp_path: Path) -> None:
 
 
 def test_a_lone_server_and_spares(tmp_path: Path) -> None:
-    learners = [{"spare": True, "behind": behind} for behind in (0, 1001, None)] + [{"returns": True, "behind": 0}]
+    learners = [{"spare": True, "behind": behind, "late": bool(behind)} for behind in (0, 3, None)]
+    learners += [{"returns": True, "behind": 0}]
     leader = values(group_view(tmp_path, Replica(), alone=True, learners=learners))
     assert [leader[name, *GROUP] for name in ("alone", "spare", "spares_ready")] == [1, 0, 1]
     spare = values(group_view(tmp_path, Replica(), role="copy", spare=True))

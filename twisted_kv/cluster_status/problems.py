@@ -207,11 +207,16 @@ def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
         text = "reaches no controller, so it follows no changes and notices no older copies: see its --controller"
         yield Problem(ProblemKind.CUT_OFF, Severity.DANGER, f"group {gid} {text}", gid)
     for server in report.unreached:
-        text = (
-            f"{server_title(server)} hears nothing of its leader: if it has moved, stop its old machine, and list "
-            "the present addresses of its group as peer in its file"
-        )
-        yield _of_server(ProblemKind.UNREACHED, server, text)
+        yield _of_server(ProblemKind.UNREACHED, server, _unreached_text(server, report))
+    for group, members in report.all_groups.items():
+        if node := _hidden_leader(members):
+            servers = [each for host in report.hosts for each in host.servers]
+            at = next((f" at {each.endpoint}" for each in servers if (each.group, each.node) == (group, node)), "")
+            text = (
+                f"node {node}{at} leads {group_title(group)} and does not answer here: if that lasts, the link from "
+                "this machine to it is broken"
+            )
+            yield Problem(ProblemKind.UNREACHED, Severity.DEGRADED, text, group, node)
 
 
 def _of_placement(report: ClusterReport) -> Iterator[Problem]:
@@ -226,7 +231,7 @@ def _of_members(report: ClusterReport) -> Iterator[Problem]:
     being_added = {(learner.group, learner.node) for learner in report.joining if not learner.returns}
     for group, members in report.all_groups.items():
         title, verb = group_title(group), "have" if group == "controller" else "has"
-        if leader_of(members) is NO_MEMBER:
+        if leader_of(members) is NO_MEMBER and not _hidden_leader(members):
             yield Problem(ProblemKind.NO_LEADER, Severity.DEGRADED, f"{title} {verb} no leader", group)
         if silent := len(report.silent_servers(group)):
             text = f"{silent} of the servers of {title} {'does' if silent == 1 else 'do'} not answer"
@@ -235,6 +240,15 @@ def _of_members(report: ClusterReport) -> Iterator[Problem]:
             if (group, member.node) not in being_added and (state := _member_state(member, members)):
                 text = f"node {member.node} {state}"
                 yield Problem(ProblemKind.MEMBER, Severity.DEGRADED, text, group, member.node, member.endpoint)
+
+
+def _hidden_leader(members: Members) -> int:
+    """Return the node that the voters of the latest term follow, if it has not answered; otherwise 0."""
+    newest = max(
+        [each for each in members if each.voter], key=lambda each: (each.term, each.leader or 0), default=NO_MEMBER
+    )
+    is_hidden = leader_of(members) is NO_MEMBER and all(each.node != newest.leader for each in members)
+    return (newest.leader or 0) if is_hidden else 0
 
 
 def _of_server(kind: ProblemKind, server: AffectedServer, text: str) -> Problem:
@@ -255,6 +269,18 @@ def _member_state(member: MemberStatus, group: Members) -> str | None:
     if (lag := lag_of(member, group) or 0) > LAG_MAX:
         return f"is {lag} entries behind"
     return f"was blocked for {member.stall_ms:.0f} ms" if member.stall_ms >= STALL_MS_MAX else None
+
+
+def _unreached_text(server: AffectedServer, report: ClusterReport) -> str:
+    """Return the message for a server that waits for a leader, although its group has one."""
+    members = report.all_groups.get(server.group, [])
+    ends = [each.endpoint for each in members if each.node == server.node or each is leader_of(members)]
+    link = f"between {' and '.join(ends)}" if len(ends) == 2 else "between them"
+    text = f"{server_title(server)} hears nothing of its leader: check the link {link}"
+    if report.placement is not None:
+        return text
+    advice = "stop its old machine, and list the present addresses of its group as peer in its file"
+    return f"{text}; if it has moved, {advice}"
 
 
 def _learner_text(server: LearnerStatus) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 
 from twisted_kv.cluster_status.report import ClusterReport, GroupName, Members, MemberStatus, Redundancy, leader_of
-from twisted_kv.state_machine.members import PAIR
+from twisted_kv.state_machine.members import CONTROLLERS, PAIR
 
 
 def survived_at_once(voters: int, working: int, is_pair: bool) -> int:
@@ -52,13 +52,15 @@ def working_voters(members: Members) -> set[int]:
 
 def find_survived(groups: Mapping[GroupName, Members], unserved: Container[GroupName]) -> list[Redundancy]:
     """Return for each group that serves how many more servers may fail."""
-    found = []
+    placement, found = leader_of(groups.get("controller", ())).placement, []
     for name, members in groups.items():
         leader = leader_of(members)
         if name in unserved or "voters" not in leader.raw:
             continue
         is_pair = leader.replicas == PAIR and "controller" not in unserved
         now = 0 if leader.alone else max(0, survived_at_once(leader.voters, len(working_voters(members)), is_pair))
+        if placement is not None:
+            now = min(now, placement.limited_by_links.get(CONTROLLERS if name == "controller" else name, now))
         later = survived_with_spares(now, count_places(leader), count_ready_spares(leader), is_pair)
         found.append(Redundancy(name, now, later))
     return found
@@ -80,8 +82,10 @@ def survival_text(report: ClusterReport) -> str:
         return ""
     # The table knows the hosts and their zones; only the servers know, for example, whether their disks are full.
     count = min([report.placement.hosts_survived, *[each.now for each in report.survives]])
-    if count < 0 or report.unserved:
+    if report.unserved:
         return "A group has no leader, so a part of the cluster does not serve."
+    if count < 0:
+        return "The controllers have no answer from the leader of a group, so it is unknown what the cluster survives."
     if count == 0:
         return "The cluster does not survive the failure of a host."
     zone = {True: ", or of any one zone", False: ", but not of a whole zone", None: ""}[report.placement.survives_zone]

@@ -114,6 +114,9 @@ class PlacementStatus(Struct):
     hosts_survived: int
     survives_zone: bool | None
     problems: list[PlacementProblem]
+    slow_hosts: list[str] = []
+    broken_links: list[list[str]] = []  # the names of two hosts each
+    limited_by_links: dict[int, int] = {}  # gid → how many voters may fail, if broken links lower that number
 
 
 class MemberStatus(ServerFields):

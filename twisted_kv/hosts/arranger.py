@@ -61,7 +61,7 @@ class Arranger:
         self._member = member
         self._machine = machine
         self._call_leader = call_leader
-        self._observer = ClusterObserver(machine, lambda: member.peers, call_leader, member.parts.clock)
+        self._observer = ClusterObserver(machine, lambda: member.peers, call_leader, member.parts.clock, wall)
         self._registry = HostRegistry(member, machine, self._observer, wall)
         self._silent: set[str] = set()
         self._blocked: set[str] = set()
@@ -158,7 +158,11 @@ class Arranger:
             answer = await self._call_leader(endpoints, ADM_MEMBERS, CHANGE_MEMBERS.encode(request), STEP_SECONDS)
         except KVError as error:
             return error.text
-        return answer.text if isinstance(answer, Refused) else None
+        if isinstance(answer, Refused):
+            return answer.text
+        if step.action is Action.LEAD:
+            self._observer.handovers.add(self._member.parts.clock.seconds(), step)
+        return None
 
     async def _record_silence(self, layout: Layout) -> None:
         """Write into the history which hosts have fallen silent, and which have returned."""

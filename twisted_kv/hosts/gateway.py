@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.errors import KVError
+from twisted_kv.errors import KVError, Overloaded, Unavailable
 from twisted_kv.hosts.messages import ENROLL_REQUESTS, HOST_REPORTS, ReportAnswer, as_answer, from_answer
 from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.interfaces import Handler, INetwork, LeaderCall, LostAnswer, NotSent
@@ -30,7 +30,6 @@ FORWARDED_VERBS: Final = (
     protocol.CTL_CHANGE,
     protocol.CTL_USERS,
     protocol.CTL_AUDIT,
-    protocol.ADM_HOSTS,
     protocol.ADM_MEMBERS,
 )
 
@@ -60,7 +59,11 @@ class HostGateway:
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
         forwarding = {verb: partial(self._answer, partial(self._forward, verb)) for verb in FORWARDED_VERBS}
-        return {**forwarding, protocol.HOST_ENROLL: partial(self._answer, self._enroll), protocol.WHO: self._identify}
+        return forwarding | {
+            protocol.ADM_HOSTS: partial(self._answer, self._forward_hosts_request),
+            protocol.HOST_ENROLL: partial(self._answer, self._enroll),
+            protocol.WHO: self._identify,
+        }
 
     def _answer(self, answer: Callable[[bytes], Any], body: bytes) -> Deferred[bytes]:
         return ensureDeferred(answer(body)).addCallback(ANSWERS.encode)
@@ -82,6 +85,15 @@ class HostGateway:
                 return Unsettled(NOBODY, NOBODY)
             self._turn = turn + 1
         return NotLeading(NOBODY, NOBODY)
+
+    async def _forward_hosts_request(self, body: bytes) -> Any:
+        """This request may be repeated, so it can take the way of the reports, which goes around a broken link."""
+        try:
+            return await self._call_leader(self._supervisor.controllers, protocol.ADM_HOSTS, body, FORWARD_SECONDS)
+        except (Unavailable, Overloaded):
+            return Unsettled(NOBODY, NOBODY)
+        except KVError as error:
+            return Rejected(NOBODY, type(error).__name__, error.text)
 
     async def _enroll(self, body: bytes) -> Any:
         try:

@@ -17,7 +17,16 @@ from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import Overloaded, Unavailable
 from twisted_kv.hosts.load_meter import LoadMeter
-from twisted_kv.hosts.messages import HOSTS_REQUESTS, HostsRequest, Overview, from_answer, hash_of
+from twisted_kv.hosts.messages import (
+    HOSTS_REQUESTS,
+    HostsRequest,
+    HostSummary,
+    Overview,
+    check_leaders_level,
+    from_answer,
+    hash_of,
+    is_named,
+)
 from twisted_kv.hosts.overview import judge
 from twisted_kv.hosts.tokens import CLUSTER_CHARACTERS, JoinToken
 from twisted_kv.placement.balance import Imbalance, find_imbalance
@@ -93,9 +102,26 @@ class HostAdmin:
         """Cancel the removal of hosts."""
         return await self._request("keep", host=" ".join(hosts))
 
-    async def change_settings(self, **settings: int | None) -> Overview:
-        """Change the fields of PlacementSettings that are not None."""
-        return await self._request("set", **settings)
+    async def change_settings(self, **settings: int | str | None) -> Overview:
+        """Change the settings that are not None; their names are fields of HostsRequest."""
+        return await self._request_at_level("set", **settings)
+
+    async def maintain(self, host: str, seconds: float) -> HostSummary:
+        """Announce the maintenance of a host as soon as it may stop, and wait until it leads nothing; 0 s ends it.
+
+        Returns the host, also at the timeout. It may stop if it has no ``stop_obstacle``.
+        """
+        deadline = self._clock.seconds() + self._seconds
+        overview = await self._request_at_level("maintain", host=host, maintenance_seconds=seconds)
+        while True:
+            named = [each for each in overview.hosts if is_named(host, each.id, each.name, each.endpoint)]
+            found = min(named, key=lambda each: each.state == "removed")
+            is_ready = not found.stop_obstacle and all(server.role != "leader" for server in found.servers)
+            if not seconds or (found.maintenance_seconds and is_ready) or self._clock.seconds() >= deadline:
+                return found
+            await deferLater(self._clock, POLL_SECONDS)
+            action = "list" if found.maintenance_seconds else "maintain"
+            overview = await self._request(action, host=host, maintenance_seconds=seconds)
 
     async def wait(
         self, is_done: Callable[[Overview], bool], on_progress: Callable[[Overview], None], seconds: float | None = None
@@ -113,6 +139,12 @@ class HostAdmin:
                 return overview
             on_progress(overview)
             await deferLater(self._clock, POLL_SECONDS)
+
+    async def _request_at_level(self, action: Any, **fields: Any) -> Overview:
+        """A controller of an older version would ignore the fields that it does not know."""
+        if (overview := await self.overview()).hosts:
+            check_leaders_level(HostsRequest(action, **fields), overview.level)
+        return await self._request(action, **fields)
 
     async def _request(self, action: Any, **fields: Any) -> Overview:
         # The query finds the present controllers, and their cluster.

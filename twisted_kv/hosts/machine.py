@@ -1,14 +1,20 @@
-"""What a host asks of its machine: how many cores it may use, and which kind of address its name has."""
+"""What a host asks of its machine: its cores, the kind of address that its name has, and the speed of its disk."""
 
 from __future__ import annotations
 
 import math
 import os
 import socket
+import tempfile
+import time
 from contextlib import suppress
 from pathlib import Path
+from typing import IO, Any
+
+from twisted.internet.defer import Deferred
 
 from twisted_kv.process_memory import find_cgroup_files
+from twisted_kv.storage.disk_executor import PROBE_BYTES, ThreadDisk, sync_data
 
 
 def count_cores(root: Path = Path("/")) -> int:
@@ -29,3 +35,27 @@ def has_only_ipv6(name: str) -> bool:
         OSError: it has no address at all.
     """
     return all(family == socket.AF_INET6 for family, *_ in socket.getaddrinfo(name, None))
+
+
+class SyncTimer:
+    """Times syncs in a directory, in a thread. Its file has no name, so nothing is left after a crash."""
+
+    def __init__(self, path: Path, reactor: Any) -> None:
+        self._path = path
+        self._disk = ThreadDisk(reactor)
+        self._file: IO[bytes] | None = None
+
+    def measure(self) -> Deferred[float]:
+        """Overwrite and sync a page, as a save of a log does, and return the seconds. Fails with OSError."""
+        return self._disk.run(self._sync)
+
+    def close(self) -> Deferred[None]:
+        """Fires when the thread has ended."""
+        return self._disk.close().addCallback(lambda _: self._file.close() if self._file else None)
+
+    def _sync(self) -> float:
+        self._file = self._file or tempfile.TemporaryFile(dir=self._path, buffering=0)  # noqa: SIM115
+        begun = time.monotonic()
+        os.pwrite(self._file.fileno(), os.urandom(PROBE_BYTES), 0)
+        sync_data(self._file.fileno())
+        return time.monotonic() - begun

@@ -11,8 +11,9 @@ from msgspec import Struct
 
 from twisted_kv.codec import Codec
 from twisted_kv.errors import BadRequest, by_name
-from twisted_kv.placement.layout import Action
+from twisted_kv.placement.layout import Action, HostTimings
 from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import HostAddress, HostEvent, HostRow, PlacementSettings
 from twisted_kv.state_machine.users import Users
 
@@ -26,6 +27,8 @@ REPLICAS_MAX: Final = 7
 TOKEN_ID_CHARACTERS: Final = 12
 NAMES_CHARACTERS_MAX: Final = 300
 """Of the address of a host together with its further names: a request without a login must be small."""
+MAINTENANCE_SECONDS_DEFAULT: Final = 3600
+MAINTENANCE_SECONDS_MAX: Final = 7 * 86400
 ZONES_MIN: Final = 3
 """Of two zones, one has at least half of the voters."""
 
@@ -72,6 +75,12 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
     revoked_count: int | None = None
 
 
+class TimedReport(SupervisorReport, frozen=True, array_like=True):
+    """A report as the controllers read it. It has no timings from an older version, nor in an EnrollRequest."""
+
+    timings: HostTimings | None = None
+
+
 class Assignment(Struct, frozen=True):
     """What a host has to run, and where its servers find the others.
 
@@ -79,6 +88,7 @@ class Assignment(Struct, frozen=True):
         peers: gid → node → endpoint, of the groups on this host and of the controllers.
         gateways: endpoints of some other hosts. Those with a controller stand first, since they sign certificates.
         revoked: the owners of the certificates that must be refused; None from a controller of an older version.
+        neighbours: id → endpoint of the hosts whose round trips it measures.
     """
 
     cluster: str
@@ -86,6 +96,7 @@ class Assignment(Struct, frozen=True):
     peers: dict[int, dict[int, str]] = {}
     gateways: tuple[str, ...] = ()
     revoked: tuple[str, ...] | None = None
+    neighbours: dict[str, str] = {}
 
 
 class ReportAnswer(Struct, frozen=True):
@@ -121,13 +132,16 @@ class HostsRequest(Struct, frozen=True, array_like=True):
 
     Attributes:
         action: "list" changes nothing; "token" lets hosts join; "remove" lets a host leave, and "keep" cancels that;
-            "set" changes the settings that are not None.
-        host: the addresses or ids of the hosts to remove or keep, separated by spaces. All are changed, or none.
+            "set" changes the settings that are not None; "maintain" announces the maintenance of a host if it may stop.
+        host: the addresses or ids of the hosts to change, separated by spaces. All are changed, or none.
         token_hash, token_seconds: of the secret of the token, and for how long the token is valid. "revoke" ends the
             tokens whose hashes begin with ``token_hash``.
+        leader_zone: "": none is preferred.
+        no_leaders, allow_leaders: hosts, as in ``host``, for "set".
+        maintenance_seconds: 0 ends the maintenance.
     """
 
-    action: Literal["list", "token", "revoke", "remove", "keep", "set"]
+    action: Literal["list", "token", "revoke", "remove", "keep", "set", "maintain"]
     host: str = ""
     token_hash: str = ""
     token_seconds: float = 0.0
@@ -136,6 +150,10 @@ class HostsRequest(Struct, frozen=True, array_like=True):
     balance_seconds: int | None = None
     caller: str = ""
     cluster: str = ""
+    leader_zone: str | None = None
+    no_leaders: str = ""
+    allow_leaders: str = ""
+    maintenance_seconds: float = 0.0
 
 
 class ServerSummary(Struct, frozen=True):
@@ -150,7 +168,16 @@ class ServerSummary(Struct, frozen=True):
 
 
 class HostSummary(Struct, frozen=True):
-    """A host, for people. ``silent_seconds`` is 0 while it answers."""
+    """A host, for people.
+
+    Attributes:
+        silent_seconds: 0 while it answers.
+        maintenance_seconds: what is left of its maintenance.
+        stop_obstacle: why it may not stop now; "" if it may.
+        sync_ms: what a sync of its disk takes at least; None: not known.
+        slow_disk: whether that is much longer than at another voter of one of its groups.
+        far_ms: its round trip to a majority of a group, if that is much longer than that of another voter; else 0.
+    """
 
     name: str
     id: str
@@ -162,6 +189,12 @@ class HostSummary(Struct, frozen=True):
     memory_bytes: int
     disk_bytes: int
     servers: tuple[ServerSummary, ...]
+    no_leaders: bool = False
+    maintenance_seconds: float = 0.0
+    stop_obstacle: str = ""
+    sync_ms: float | None = None
+    slow_disk: bool = False
+    far_ms: float = 0.0
 
 
 class StepSummary(Struct, frozen=True):
@@ -187,6 +220,9 @@ class Overview(Struct, frozen=True):
         survives_zone: whether any one zone may fail; None if there are no zones.
         history: the last events, oldest first.
         tokens: None from a controller of an older version.
+        broken_links: the names of two hosts that answer, but of which one does not reach the other.
+        limited_by_links: gid → how many voters may fail, of the groups in which broken links lower that number.
+        level: the feature level of the controllers; 0 from an older version.
     """
 
     cluster: str
@@ -197,6 +233,9 @@ class Overview(Struct, frozen=True):
     survives_zone: bool | None
     history: tuple[HostEvent, ...]
     tokens: tuple[TokenSummary, ...] | None = None
+    broken_links: tuple[tuple[str, str], ...] = ()
+    limited_by_links: dict[int, int] = {}
+    level: int = 0
 
     @property
     def is_at_rest(self) -> bool:
@@ -217,7 +256,7 @@ class Overview(Struct, frozen=True):
         )
 
 
-HOST_REPORTS: Final[Codec[SupervisorReport]] = Codec(SupervisorReport, 1 << 18)
+HOST_REPORTS: Final[Codec[SupervisorReport]] = Codec(TimedReport, 1 << 18)
 ENROLL_REQUESTS: Final[Codec[EnrollRequest]] = Codec(EnrollRequest, 1 << 13)
 HOSTS_REQUESTS: Final[Codec[HostsRequest]] = Codec(HostsRequest, 1 << 16)
 
@@ -232,6 +271,18 @@ def check_settings(settings: PlacementSettings) -> PlacementSettings:
                 f"--{option} {seconds} is too short: give {REPLACE_SECONDS_MIN} s or more, or -1 for never"
             )
     return settings
+
+
+def check_leaders_level(request: HostsRequest, level: int) -> None:
+    """Raise BadRequest if a request needs LEADERS_LEVEL, and the controllers have a lower one."""
+    is_maintenance = request.action == "maintain"
+    is_about_leaders = request.leader_zone is not None or request.no_leaders or request.allow_leaders
+    if level < LEADERS_LEVEL and (is_maintenance or is_about_leaders):
+        meanwhile = "; until then, host set --replace-after -1 keeps hosts from being replaced" * is_maintenance
+        raise BadRequest(
+            f"this needs feature level {LEADERS_LEVEL}, which the cluster reaches when all its controllers run "
+            f"version 0.3 or later{meanwhile}"
+        )
 
 
 def is_named(typed: str, id: str, name: str, endpoint: str) -> bool:

@@ -14,8 +14,10 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import KVError
+from twisted_kv.hosts.handovers import Handovers
 from twisted_kv.hosts.load_meter import LastingLoad, room_of
-from twisted_kv.hosts.messages import SILENT_SECONDS, SupervisorReport
+from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
+from twisted_kv.hosts.timing_probes import UNREACHED_SECONDS
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.placement.layout import HostState, Layout, ObservedGroup
 from twisted_kv.placement.rules import is_majority_silent
@@ -38,6 +40,8 @@ from twisted_kv.transport.protocol import (
 from twisted_kv.waiting import gather
 
 ASK_SECONDS: Final = 1.5
+DETOUR_SECONDS: Final = 4.0
+"""A leader that has just answered gets so long. If its link has broken, a follower can then pass the request on."""
 SERVER_SECONDS_MIN: Final = 60
 """A silent server on a host that answers is not replaced sooner: it may be starting on a busy machine."""
 
@@ -47,9 +51,11 @@ class ClusterObserver:
 
     Args:
         controllers: returns node → endpoint of the controllers, by their record.
+        wall: returns the seconds since 1970.
 
     Attributes:
         reports: id of a host → its last report.
+        handovers: those that this controller has ordered.
     """
 
     def __init__(
@@ -58,13 +64,17 @@ class ClusterObserver:
         controllers: Callable[[], Mapping[int, str]],
         call_leader: LeaderCall,
         clock: IReactorTime,
+        wall: Callable[[], float],
     ) -> None:
         self._machine = machine
         self._controllers = controllers
         self._call_leader = call_leader
         self._clock = clock
-        self.reports: dict[str, SupervisorReport] = {}
+        self._wall = wall
+        self.handovers = Handovers()
+        self.reports: dict[str, TimedReport] = {}
         self._heard_at: dict[str, float] = {}
+        self._returned_at: dict[str, float] = {}
         self._led_at = -inf
         self._listening_since = clock.seconds()
         self._counting_since = clock.seconds()
@@ -88,10 +98,13 @@ class ClusterObserver:
             self._count_anew()
         self._led_at = now
 
-    def add_report(self, report: SupervisorReport) -> None:
+    def add_report(self, report: TimedReport) -> None:
         """Record the report of a host."""
+        now = self._clock.seconds()
+        if now - self.heard_at(report.id) >= SILENT_SECONDS:
+            self._returned_at[report.id] = now
         self.reports[report.id] = report
-        self._heard_at[report.id] = self._clock.seconds()
+        self._heard_at[report.id] = now
 
     def reported_at(self, id: str) -> float:
         """Return when a host has last reported to this controller; -inf if it never has."""
@@ -122,11 +135,21 @@ class ClusterObserver:
 
     def _host_state(self, row: HostRow) -> HostState:
         report, heard_at = self.reports.get(row.id), self.reported_at(row.id)
-        answers = self._clock.seconds() - heard_at < SILENT_SECONDS
-        if report is None or not answers:
-            return HostState(row, False, self._is_overdue(heard_at), 0, 0, frozenset())
+        now, maintenance = self._clock.seconds(), max(0.0, (row.maintenance_ends_at or 0.0) - self._wall())
+        if report is None or now - heard_at >= SILENT_SECONDS:
+            is_lost = self._is_overdue(heard_at) and not maintenance
+            return HostState(row, False, is_lost, 0, 0, frozenset(), None, maintenance)
         listening = frozenset([(each.gid, each.node) for each in report.servers if each.is_listening])
-        return HostState(row, True, False, report.memory_bytes, report.disk_bytes, listening)
+        leading = report.timings, maintenance, self.handovers.is_pausing(now, row.id)
+        return HostState(row, True, False, report.memory_bytes, report.disk_bytes, listening, *leading)
+
+    def _find_broken_links(self, hosts: Sequence[HostState]) -> frozenset[frozenset[str]]:
+        """What was measured while a host was down or cut off from all others says nothing about a single link."""
+        since = self._clock.seconds() - UNREACHED_SECONDS
+        present = [host for host in hosts if host.answers and host.row.state != "removed"]
+        steady = {host.row.id: host.timings for host in present if self._returned_at.get(host.row.id, -inf) <= since}
+        unreached = [(id, other) for id, timings in steady.items() if timings for other in timings.unreached]
+        return frozenset([frozenset(link) for link in unreached if link[1] in steady])
 
     # ── groups ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -149,18 +172,20 @@ class ClusterObserver:
         found = {gid: answer for gid, answer in zip(gids, answers, strict=True) if answer is not None}
         self._groups = {gid: state for gid, (state, _) in found.items()}
         self._count_silent_servers()
+        self.handovers.check(self._clock.seconds(), self._groups)
         loads, settings = {gid: load for gid, (_, load) in found.items()}, self._machine.hosts.header.settings
         self._load.add(self._clock.seconds(), loads, self._machine.history[-1], settings.balance_seconds)
 
     async def _ask_group(self, gid: int, endpoints: Sequence[str]) -> tuple[ObservedGroup, GroupLoad] | None:
         cluster, claimed_by = self.cluster, self._machine.query(QueryConfiguration(-1, gid)).claimed_by
         show = CHANGE_MEMBERS.encode(ChangeMember(gid, "show", cluster=cluster, identity=claimed_by))
+        seconds = DETOUR_SECONDS if gid in self._groups else ASK_SECONDS
         try:
-            shown = await self._call_leader(endpoints, ADM_MEMBERS, show, ASK_SECONDS)
+            shown = await self._call_leader(endpoints, ADM_MEMBERS, show, seconds)
             load: Any = GroupLoad(0, 0, False, ())
             if gid != CONTROLLERS:
                 body = CUT_REQUEST.encode(CutRequest(gid, cluster))
-                load = await self._call_leader(endpoints, ADM_LOAD, body, ASK_SECONDS)
+                load = await self._call_leader(endpoints, ADM_LOAD, body, seconds)
         except KVError:
             return None
         if not (isinstance(shown, Done) and isinstance(load, GroupLoad)):
@@ -175,9 +200,16 @@ class ClusterObserver:
     def _count_silent_servers(self) -> None:
         """Without a leader it is unknown who is silent. Only a group that has no data yet is given up then."""
         now, silent_since = self._clock.seconds(), {}
-        for row in self._machine.hosts.hosts.values():
-            for server in row.needed_servers:
+        hosts = [*map(self._host_state, self._machine.hosts.hosts.values())]
+        host_ids = {server.id: host.row.id for host in hosts for server in host.row.servers}
+        broken_links = self._find_broken_links(hosts)
+        for host in [host for host in hosts if not host.maintenance_seconds]:
+            own_links = [link for link in broken_links if host.row.id in link]
+            for server in host.row.needed_servers:
                 state = self._groups.get(server.gid)
+                # A server is not to blame if the only broken link of its host is the one to its leader.
+                if state and own_links == [{host.row.id, host_ids.get((server.gid, state.members.leader))}]:
+                    continue
                 is_new = server.gid != CONTROLLERS and server.gid not in self._machine.ever_joined
                 if is_new if state is None else server.node not in state.answering:
                     silent_since[server.id] = self._silent_since.get(server.id, now)
@@ -204,4 +236,6 @@ class ClusterObserver:
             frozenset([id for id, since in self._silent_since.items() if self._is_overdue(since, SERVER_SECONDS_MIN)]),
             loads,
             moved_shards(newest, machine.history) if loads or is_filling else frozenset(),
+            self._find_broken_links(hosts),
+            self.handovers.pending(self._groups),
         )

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from twisted_kv.cluster_status.report import PlacementProblem, PlacementStatus
 from twisted_kv.hosts.messages import SILENT_SECONDS, ZONES_MIN, HostSummary, Overview, ServerSummary, SupervisorReport
-from twisted_kv.placement.layout import Action, HostState, Layout, ObservedGroup
-from twisted_kv.placement.occupancy import Occupancy, zone_of
+from twisted_kv.placement.layout import Action, HostState, ObservedGroup
+from twisted_kv.placement.leaders import Voters
+from twisted_kv.placement.occupancy import Occupancy
+from twisted_kv.placement.survival import find_stop_obstacle
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 
 
 def summarize_host(
-    host: HostState, groups: Mapping[int, ObservedGroup], report: SupervisorReport | None, silent_seconds: float
+    host: HostState, occupancy: Occupancy, report: SupervisorReport | None, silent_seconds: float
 ) -> HostSummary:
     """Return a host as ``twisted-kv host list`` shows it."""
-    row = host.row
+    row, groups = host.row, occupancy.layout.groups
     errors = {(each.gid, each.node): each.error for each in report.servers} if report and host.answers else {}
     servers = [
         ServerSummary(
@@ -31,7 +34,22 @@ def summarize_host(
     ]
     silent = 0.0 if host.answers else max(0.1, round(silent_seconds, 1))
     facts = row.zone, row.places, row.state, silent, host.memory_bytes, host.disk_bytes
-    return HostSummary(host.name, row.id, row.address.endpoint(), *facts, tuple(servers))
+    wishes = bool(row.no_leaders), round(host.maintenance_seconds, 1), find_stop_obstacle(occupancy, host)
+    return HostSummary(
+        host.name, row.id, row.address.endpoint(), *facts, tuple(servers), *wishes, *_speed(host, occupancy)
+    )
+
+
+def _speed(host: HostState, occupancy: Occupancy) -> tuple[float | None, bool, float]:
+    """Return the last three fields of a HostSummary."""
+    has_slow_disk, far_seconds = False, 0.0
+    for server in host.row.needed_servers:
+        if server.gid in occupancy.layout.groups and not occupancy.is_manual(server.gid):
+            voters, placed = Voters(occupancy, server.gid), occupancy.servers[server.gid][server.node]
+            has_slow_disk |= voters.has_slow_disk(placed)
+            far_seconds = max(far_seconds, voters.reach_timing(placed).low if voters.is_far(placed) else 0.0)
+    sync_seconds = 0.0 if host.timings is None else host.timings.sync.low
+    return round(1000 * sync_seconds, 2) if sync_seconds else None, has_slow_disk, round(1000 * far_seconds, 2)
 
 
 def _role(server: ServerRow, state: ObservedGroup | None) -> str:
@@ -44,38 +62,41 @@ def _role(server: ServerRow, state: ObservedGroup | None) -> str:
     return "learner" if state.members.find(server.node) else "new"
 
 
-def failures_survived(layout: Layout) -> tuple[int, bool | None]:
-    """Return how many more hosts may fail, and whether a whole zone may; the fields of an Overview."""
-    occupancy = Occupancy(layout)
-    hosts_survived, survives_zone = len(layout.hosts), True
-    for gid in (CONTROLLERS, *layout.configuration.groups):
-        state = layout.groups.get(gid)
-        spare = -1 if state is None else state.failures_survived
-        voters = state.copies if state else set()
-        hosts = [placed.host for node, placed in occupancy.needed(gid).items() if node in voters]
-        most_on_a_host = max(Counter(host.row.id for host in hosts).values(), default=1)
-        hosts_survived = min(hosts_survived, spare // most_on_a_host)
-        survives_zone &= max(Counter(map(zone_of, hosts)).values(), default=1) <= spare
-    return hosts_survived, survives_zone if any(host.row.zone for host in occupancy.active) else None
-
-
 def judge(overview: Overview) -> PlacementStatus:
     """Return what only the leader of the controllers knows about the health of a cluster.
 
     ``status``, ``host list`` and the console add it to the status of the servers, and the metrics count it.
     """
     problems = [*_problems_of_hosts(overview), *(_lacking_redundancy(overview) if overview.is_at_rest else ())]
-    return PlacementStatus(overview.hosts_survived, overview.survives_zone, problems)
+    slow = [host.name for host in overview.hosts if host.slow_disk or host.far_ms]
+    links = [[*link] for link in overview.broken_links], overview.limited_by_links
+    return PlacementStatus(overview.hosts_survived, overview.survives_zone, problems, slow, *links)
 
 
 def _problems_of_hosts(overview: Overview) -> Iterator[PlacementProblem]:
     for host in overview.hosts:
-        if host.state != "removed" and host.silent_seconds >= SILENT_SECONDS:
+        if host.maintenance_seconds:
+            text = (
+                f"host {host.name} is in maintenance, for at most {math.ceil(host.maintenance_seconds / 60)} min more"
+            )
+            if host.stop_obstacle and not host.silent_seconds:
+                yield PlacementProblem("degraded", f"{text}, but may not stop now: {host.stop_obstacle}")
+            else:
+                yield PlacementProblem("notice", text)
+        elif host.state != "removed" and host.silent_seconds >= SILENT_SECONDS:
             text = f"host {host.name} is silent: start it again, or remove it if it is gone for good"
             yield PlacementProblem("degraded", text)
+        if host.slow_disk:
+            yield PlacementProblem("degraded", f"host {host.name} has a slow disk: a sync takes {host.sync_ms:.0f} ms")
+        if host.far_ms:
+            text = f"host {host.name} is far from the others, or slow: a round trip takes {host.far_ms:.0f} ms"
+            yield PlacementProblem("notice", text)
         for server in host.servers:
             if server.error and server.role != "unneeded":
                 yield PlacementProblem("degraded", f"{server.name} on {host.name} does not run: {server.error}")
+    for one, other in overview.broken_links:
+        text = f"the link between the hosts {one} and {other} is broken: both run, so check the network between them"
+        yield PlacementProblem("degraded", text)
     for step in overview.steps:
         if step.action is Action.BLOCKED:
             yield PlacementProblem("blocked", f"blocked: {step.text}")

@@ -26,6 +26,7 @@ from twisted.logger import Logger, LogLevel, globalLogPublisher
 from twisted.python.failure import Failure
 
 from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.machine import SyncTimer
 from twisted_kv.hosts.memory_shares import divide, memory_for_groups
 from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
 from twisted_kv.process_memory import DATA_SHARE, LIMIT_BYTES_MIN, ProcessMemory
@@ -78,6 +79,7 @@ class ChildProcesses:
         self._reactor = reactor
         self._children: dict[str, _ServerProcess] = {}
         self._stopping: set[_ServerProcess] = set()
+        self._sync_timer = SyncTimer(directory.path, reactor)
         self._checks = LoopingCall(self._check)
         self._checks.clock = reactor
         self._checks.start(CHECK_SECONDS, now=False)
@@ -114,6 +116,9 @@ class ChildProcesses:
         unclaimed = memory_for_groups(limit, self._has_controller, self._has_listeners) - claimed
         return max(0, min(free, int(DATA_SHARE * unclaimed))), shutil.disk_usage(self._directory.path).free
 
+    def time_sync(self) -> Deferred[float]:
+        return self._sync_timer.measure() if self._checks.running else Deferred()
+
     def memory_share(self, server: ServerRow, row: HostRow) -> int:
         """Return the memory limit for a member of a group in the present row."""
         names = [each.name for each in row.needed_servers if each.gid]
@@ -130,7 +135,7 @@ class ChildProcesses:
         if self._checks.running:
             self._checks.stop()
         stopping = [child.stop(seconds) for child in (*self._children.values(), *self._stopping)]
-        return gather(stopping).addCallback(lambda _: None)
+        return gather([*stopping, self._sync_timer.close()]).addCallback(lambda _: None)
 
     async def _stop(self, server: ServerRow, delete: bool) -> None:
         if (child := self._children.pop(server.name, None)) is not None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 
@@ -20,6 +21,7 @@ from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
     HOSTS_REQUESTS,
+    MAINTENANCE_SECONDS_MAX,
     SILENT_SECONDS,
     Assignment,
     HostsRequest,
@@ -27,18 +29,22 @@ from twisted_kv.hosts.messages import (
     ReportAnswer,
     StepSummary,
     SupervisorReport,
+    TimedReport,
     TokenSummary,
     as_answer,
+    check_leaders_level,
     check_settings,
     hash_of,
     is_named,
     token_id,
 )
 from twisted_kv.hosts.observer import ClusterObserver
-from twisted_kv.hosts.overview import failures_survived, summarize_host
+from twisted_kv.hosts.overview import summarize_host
 from twisted_kv.interfaces import Handler
 from twisted_kv.placement import rules
 from twisted_kv.placement.layout import Action
+from twisted_kv.placement.occupancy import Occupancy
+from twisted_kv.placement.survival import failures_survived, find_stop_obstacle, limited_by_links
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, unchanged
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.commands import Done, Refused
@@ -55,6 +61,8 @@ from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, Busy
 
 GATEWAYS_MAX: Final = 10
+FURTHER_NEIGHBOURS: Final = 8
+"""A host probes those with which it shares a group, and so many others. In a small cluster, that is every link."""
 TOKENS_MAX: Final = 100
 EXPIRED_KEPT_SECONDS: Final = 7 * 86400
 """An expired token stays in the table for so long, so that its refusal can name the reason."""
@@ -137,7 +145,7 @@ class HostRegistry(Handlers):
 
     # ── hosts ──────────────────────────────────────────────────────────────────────────────────────
 
-    async def _on_report(self, report: SupervisorReport) -> Any:
+    async def _on_report(self, report: TimedReport) -> Any:
         table = self._machine.hosts
         row = table.hosts.get(report.id)
         self._authenticate(report, row)
@@ -230,7 +238,7 @@ class HostRegistry(Handlers):
                 # The leaders of the groups find the empty directories at the old addresses, and fill them.
                 servers = tuple([replace(server, stage="runs") for server in predecessor.needed_servers])
                 text = f"{name} has returned with an empty directory"
-                before = replace(before, state=predecessor.state, servers=servers)
+                before = replace(predecessor, id=before.id, secret_hash=before.secret_hash, servers=servers, version=0)
         after = self._with_reported_servers(replace(before, address=report.address), report, dropped)
         after = replace(after, zone=report.zone, places=report.places)
         return (None if after == row else HostsChange(header, (after,), dropped)), text
@@ -257,7 +265,14 @@ class HostRegistry(Handlers):
             self._peers = moment, self._observer.peers()
         gids = {CONTROLLERS, *[server.gid for server in row.needed_servers]}
         peers = {gid: self._peers[1].get(gid, {}) for gid in sorted(gids)}
-        return Assignment(self._observer.cluster, row, peers, self._gateways(), table.revoked)
+        return Assignment(self._observer.cluster, row, peers, self._gateways(), table.revoked, self._neighbours(row))
+
+    def _neighbours(self, row: HostRow) -> dict[str, str]:
+        others = [each for each in self._machine.hosts.hosts.values() if each.state != "removed" and each.id != row.id]
+        others.sort(key=lambda each: each.id < row.id)  # those that follow it come first, as in a ring
+        gids = {server.gid for server in row.servers}
+        sharing = [each for each in others if any(server.gid in gids for server in each.servers)]
+        return {each.id: each.address.endpoint() for each in (*sharing, *others[:FURTHER_NEIGHBOURS])}
 
     def _gateways(self) -> tuple[str, ...]:
         rows = [row for row in self._machine.hosts.hosts.values() if row.state != "removed"]
@@ -270,6 +285,9 @@ class HostRegistry(Handlers):
         if request.action != "list":
             if not self._machine.hosts.hosts:
                 raise BadRequest("this cluster has no hosts: its servers were not started by twistd kv-host")
+            check_leaders_level(request, self._machine.level)
+            if request.maintenance_seconds:  # another host may have stopped since the last round
+                await self._observer.observe()
             change, text = self._change_on_request(request)
             if change is not None and (refusal := await self.commit(self.command(change, text, request.caller))):
                 return refusal
@@ -289,11 +307,9 @@ class HostRegistry(Handlers):
             text = f"revoke the token {request.token_hash}" if request.token_hash else "revoke all tokens"
             return (None if kept == header.tokens else HostsChange(replace(header, tokens=kept))), text
         if request.action == "set":
-            names = "replicas", "replace_seconds", "balance_seconds"
-            given = {name: getattr(request, name) for name in names if getattr(request, name) is not None}
-            settings = check_settings(replace(header.settings, **given))
-            text = "set " + ", ".join([f"{name} to {value}" for name, value in given.items()])
-            return (None if settings == header.settings else HostsChange(replace(header, settings=settings))), text
+            return self._change_settings(request)
+        if request.action == "maintain":
+            return self._change_maintenance(self._find_host(request.host), request.maintenance_seconds)
         rows = {row.id: row for row in map(self._find_host, request.host.split() or [""])}.values()
         is_kept = request.action == "keep"
         for row in rows:
@@ -309,6 +325,40 @@ class HostRegistry(Handlers):
         if obstacle := rules.find_obstacle(self._observer.layout(), {row.id for row in changed}):
             raise BadRequest(f"{named} cannot be removed: {obstacle}; nothing was changed")
         return HostsChange(header, tuple([replace(row, state="leaving") for row in changed])), f"let {named} leave"
+
+    def _change_settings(self, request: HostsRequest) -> tuple[HostsChange | None, str]:
+        table, names = self._machine.hosts, ("replicas", "replace_seconds", "balance_seconds", "leader_zone")
+        given = {name: getattr(request, name) for name in names if getattr(request, name) is not None}
+        settings = check_settings(replace(table.header.settings, **given))
+        settings = replace(settings, leader_zone=settings.leader_zone or UNSET)
+        zones = sorted({row.zone for row in table.hosts.values() if row.state != "removed"} - {""})
+        if request.leader_zone and request.leader_zone not in zones:
+            known = f"the zones are {', '.join(zones)}" if zones else "start the hosts with --zone"
+            raise BadRequest(f"no host is in the zone {request.leader_zone!r}: {known}")
+        rows = {row.id: replace(row, no_leaders=UNSET) for row in map(self._find_host, request.allow_leaders.split())}
+        rows |= {row.id: replace(row, no_leaders=True) for row in map(self._find_host, request.no_leaders.split())}
+        changed = tuple([row for row in rows.values() if row != table.hosts[row.id]])
+        given |= {f"no_leaders of {row.address.name}": bool(row.no_leaders) for row in changed}
+        text = "set " + ", ".join([f"{name} to {'none' if value == '' else value}" for name, value in given.items()])
+        is_same = settings == table.header.settings and not changed
+        return (None if is_same else HostsChange(replace(table.header, settings=settings), changed)), text
+
+    def _change_maintenance(self, row: HostRow, seconds: float) -> tuple[HostsChange | None, str]:
+        """Nothing is changed for a host that may not stop. The overview tells the administrator why."""
+        layout, name = self._observer.layout(), row.address.name
+        if not 0 <= seconds <= MAINTENANCE_SECONDS_MAX:
+            raise BadRequest(f"a maintenance can last at most {MAINTENANCE_SECONDS_MAX} s")
+        if not seconds:
+            change = HostsChange(layout.header, (replace(row, maintenance_ends_at=UNSET),))
+            return (change if row.maintenance_ends_at else None), f"end the maintenance of {name}"
+        if row.state != "active":
+            raise BadRequest(f"{name} is {row.state}, so it needs no maintenance: host remove says when it may stop")
+        host = next(each for each in layout.hosts if each.row is row)
+        # A maintenance that goes on can always be prolonged: the host may be stopped already.
+        if not host.maintenance_seconds and find_stop_obstacle(Occupancy(layout), host):
+            return None, ""
+        change = HostsChange(layout.header, (replace(row, maintenance_ends_at=self._wall() + seconds),))
+        return change, f"begin the maintenance of {name}, for at most {seconds:.0f} s"
 
     def _find_host(self, name: str) -> HostRow:
         rows = self._machine.hosts.hosts.values()
@@ -328,8 +378,9 @@ class HostRegistry(Handlers):
         """Return the hosts and the steps, as this controller sees them."""
         observer, table, now = self._observer, self._machine.hosts, self._member.parts.clock.seconds()
         layout = observer.layout()
+        occupancy = Occupancy(layout)
         hosts = [
-            summarize_host(host, layout.groups, observer.reports.get(host.row.id), now - observer.heard_at(host.row.id))
+            summarize_host(host, occupancy, observer.reports.get(host.row.id), now - observer.heard_at(host.row.id))
             for host in sorted(layout.hosts, key=lambda host: (len(host.name), host.name))
         ]
         found = rules.steps(layout) if hosts else ()
@@ -338,6 +389,16 @@ class HostRegistry(Handlers):
             steps = (replace(steps[0], action=Action.BLOCKED),)
         history = tuple(table.events.values())
         tokens = tuple([TokenSummary(token_id(hash), at) for hash, at in table.header.tokens if at > self._wall()])
+        links = [sorted([table.hosts[id].address.name for id in link]) for link in layout.broken_links]
         return Overview(
-            observer.cluster, table.header.settings, tuple(hosts), steps, *failures_survived(layout), history, tokens
+            observer.cluster,
+            table.header.settings,
+            tuple(hosts),
+            steps,
+            *failures_survived(occupancy),
+            history,
+            tokens,
+            tuple(sorted([(one, other) for one, other in links])),
+            limited_by_links(occupancy),
+            self._machine.level,
         )

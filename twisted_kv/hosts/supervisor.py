@@ -12,11 +12,12 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
-from msgspec.structs import replace
-from twisted.internet.defer import Deferred
+from msgspec.structs import asdict, replace
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, StartRefused, Unavailable
@@ -28,9 +29,12 @@ from twisted_kv.hosts.messages import (
     ReportAnswer,
     ServerReport,
     SupervisorReport,
+    TimedReport,
     from_answer,
 )
+from twisted_kv.hosts.timing_probes import TimingProbes
 from twisted_kv.interfaces import INetwork, LeaderCall, LostAnswer, NotSent
+from twisted_kv.placement.layout import HostTimings
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerID, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
@@ -105,6 +109,9 @@ class IServers(Protocol):
 
     def free_bytes(self) -> tuple[int, int]:
         """Return the free memory and disk space."""
+
+    def time_sync(self) -> Deferred[float]:
+        """Sync a small write to the disk, and return how many seconds that took. Fails with OSError."""
 
 
 class Supervisor:
@@ -191,14 +198,14 @@ class Supervisor:
                 self._store(answer.assignment)
                 return answer
 
-    async def run(
+    def run(
         self,
         network: INetwork,
         call_leader: LeaderCall,
         prepare: Callable[[], Awaitable[None]],
         contacts: Sequence[str] = (),
-    ) -> None:
-        """Run the servers, and follow the table. Return when the host was removed, and has deleted its servers.
+    ) -> Deferred[None]:
+        """Run the servers, and follow the table. Fires when the host was removed, and has deleted its servers.
 
         Args:
             prepare: called after each report; gets the certificates that the servers need.
@@ -206,10 +213,26 @@ class Supervisor:
         Raises:
             StartRefused: another host has this one's id.
         """
+        probes = TimingProbes(self._servers.time_sync, lambda: self.record.assignment.neighbours, network, self._clock)
+
+        def end(result: Failure | None) -> Failure | None:
+            probes.close()
+            return result
+
+        return ensureDeferred(self._follow_table(network, call_leader, prepare, contacts, probes)).addBoth(end)
+
+    async def _follow_table(
+        self,
+        network: INetwork,
+        call_leader: LeaderCall,
+        prepare: Callable[[], Awaitable[None]],
+        contacts: Sequence[str],
+        probes: TimingProbes,
+    ) -> None:
         self._follow_row()
         while self.record.row.state != "removed" or not all(self._deleted.values()):
             try:
-                answer = await self._report(call_leader)
+                answer = await self._report(call_leader, probes.timings())
                 self.users = answer.users or self.users
                 self._store(answer.assignment)
             except BadRequest as error:
@@ -241,11 +264,11 @@ class Supervisor:
 
     # ── reports ────────────────────────────────────────────────────────────────────────────────────
 
-    async def _report(self, call_leader: LeaderCall) -> ReportAnswer:
+    async def _report(self, call_leader: LeaderCall, timings: HostTimings) -> ReportAnswer:
         """Report to the controllers. Go through another host if they have changed, or the certificate has expired."""
         users = -1 if isinstance(self.users, OutdatedUsers) else self.users.version
         report = replace(self._make_report(), users=users, waits=not self._is_busy(), revoked_count=len(self.revoked))
-        body = HOST_REPORTS.encode(report)
+        body = HOST_REPORTS.encode(TimedReport(**asdict(report), timings=timings))
         try:
             answer = await call_leader(self.controllers, HOST_REPORT, body, REPORT_SECONDS)
         except KVError as error:

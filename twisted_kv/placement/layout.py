@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import StrEnum
+from math import inf
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
@@ -20,6 +21,33 @@ KEY_BYTES: Final = 250
 """Memory that a key needs beside its name and its value, if its server sends no estimate."""
 
 
+class Timing(NamedTuple):
+    """How many seconds something takes (hosts/timing_probes). The defaults say that it is neither slow nor fast.
+
+    Attributes:
+        low, high: the second lowest and the second highest of the last ten samples.
+        peak: the highest ``low`` of the last two minutes.
+    """
+
+    low: float = 0.0
+    high: float = inf
+    peak: float = 0.0
+
+
+class HostTimings(NamedTuple):
+    """What a host has measured.
+
+    Attributes:
+        sync: of its disk.
+        round_trips: by the id of another host.
+        unreached: the ids of the hosts that have not answered it for some seconds.
+    """
+
+    sync: Timing = Timing()
+    round_trips: Mapping[str, Timing] = {}
+    unreached: tuple[str, ...] = ()
+
+
 class HostState(NamedTuple):
     """A host, with what it has reported.
 
@@ -28,6 +56,9 @@ class HostState(NamedTuple):
         is_lost: whether it has been silent for so long that its servers are replaced.
         memory_bytes, disk_bytes: what is free.
         listening: its servers that accept connections.
+        timings: None if it is silent, or of an older version.
+        maintenance_seconds: what is left of the maintenance that was announced for it.
+        has_failed_to_lead: whether a handover to it has failed lately.
     """
 
     row: HostRow
@@ -36,6 +67,9 @@ class HostState(NamedTuple):
     memory_bytes: int
     disk_bytes: int
     listening: Set[ServerID]
+    timings: HostTimings | None = None
+    maintenance_seconds: float = 0.0
+    has_failed_to_lead: bool = False
 
     @property
     def name(self) -> str:
@@ -76,10 +110,15 @@ class ObservedGroup(NamedTuple):
         return caught_up & self.members.incarnations.keys()
 
     @property
+    def voters_needed(self) -> int:
+        """With how many voters it can serve. A group of two also needs the controllers to continue."""
+        voters = len(self.members.voters)
+        return 1 if self.members.replicas == PAIR == voters else voters // 2 + 1
+
+    @property
     def failures_survived(self) -> int:
-        """How many more voters may fail. A group of two also needs the controllers to continue."""
-        voters = self.members.incarnations.keys()
-        needed = 1 if self.members.replicas == PAIR == len(voters) else len(voters) // 2 + 1
+        """How many more voters may fail."""
+        voters, needed = self.members.incarnations.keys(), self.voters_needed
         # A group whose majority answers can serve, if slowly, also while some of that majority catch up.
         return max(len(self.copies) - needed, min(0, len(voters & self.answering) - needed))
 
@@ -96,6 +135,8 @@ class Layout:
         failed: the servers that have been silent for so long that they are replaced.
         loads: the lasting one of each shard, if the load has been uneven for long enough; otherwise empty.
         pinned: the shards that an administrator has placed.
+        broken_links: the pairs of ids of hosts that answer, but of which one does not reach the other.
+        handing_over: the gids of the groups that were told to change their leader, and have not done so yet.
     """
 
     header: HostsHeader
@@ -106,6 +147,12 @@ class Layout:
     failed: Set[ServerID] = field(default_factory=frozenset)
     loads: Sequence[ShardLoad] = ()
     pinned: Set[int] = field(default_factory=frozenset)
+    broken_links: Set[frozenset[str]] = field(default_factory=frozenset)
+    handing_over: Set[int] = field(default_factory=frozenset)
+
+    def is_cut(self, one: HostState, other: HostState) -> bool:
+        """Return whether the link between two hosts is broken."""
+        return frozenset([one.row.id, other.row.id]) in self.broken_links
 
 
 class Action(StrEnum):

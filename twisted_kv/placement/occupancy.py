@@ -199,8 +199,9 @@ class Occupancy:
 
     @cached_property
     def _by_strain(self) -> list[HostState]:
-        def order(host: HostState) -> tuple[bool, float, str]:
-            return host.row.id in self.receiving, strain(self.counts[host.row.id] + 1, host.row.places), host.name
+        def order(host: HostState) -> tuple[bool, bool, float, str]:
+            strained = strain(self.counts[host.row.id] + 1, host.row.places)
+            return host.maintenance_seconds > 0, host.row.id in self.receiving, strained, host.name
 
         return sorted([host for host in self.active if host.answers], key=order)
 

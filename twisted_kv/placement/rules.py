@@ -1,8 +1,9 @@
 """The rules of placement: a pure function from a layout to the steps that may be taken next.
 
 Every step follows from the layout alone, so a new leader of the controllers continues where the last one stopped. The
-rules have two levels. Each group first gets its voters, independently of the others (``_Repair``). Only when all groups
-are complete is the cluster improved, by one change at a time (``_Improvement``).
+rules have two levels. Each group first gets its voters, independently of the others (``_Repair``), and a leader
+without handicaps (placement/leaders). Only when all groups are complete is the cluster improved, by one change at a
+time (``_Improvement``).
 
 A server moves in five steps: ASSIGN, ADD, PROMOTE, REMOVE and DELETE. Nothing records which voter the new one replaces:
 a group with too many voters gives up its worst one.
@@ -27,7 +28,8 @@ from twisted_kv.placement.layout import (
     PlacementStep,
     group_text,
 )
-from twisted_kv.placement.occupancy import Occupancy, Placed, strain, zone_of
+from twisted_kv.placement.leaders import move_leaders, spread_leaders
+from twisted_kv.placement.occupancy import Occupancy, Placed, zone_of
 from twisted_kv.placement.room import RECEIVING_SHARE, find_overflow, find_relief
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 from twisted_kv.state_machine.controller.rebalance import rebalance
@@ -53,21 +55,30 @@ def steps(layout: Layout) -> Iterator[PlacementStep]:
     occupancy = Occupancy(layout)
     repairs = [*_retirements(layout)]
     repairs += [step for gid in occupancy.gids if (step := _Repair(occupancy, gid).step())]
+    # A group that only waits may wait because of its leader, which does not reach a member.
+    changing = {step.gid for step in repairs if step.action not in IDLE_ACTIONS}
+    led = [gid for gid in occupancy.gids if gid in layout.groups and not occupancy.is_manual(gid)]
+    repairs += move_leaders(occupancy, [gid for gid in led if gid not in changing])
     yield from repairs
     silent = [host.name for host in occupancy.active if not (host.answers or host.is_lost)]
     if silent:
         yield PlacementStep(Action.WAIT, f"no report from {', '.join(silent)}")
-    if not repairs and not silent:
+    elif maintained := [host.name for host in occupancy.active if host.maintenance_seconds]:
+        yield PlacementStep(
+            Action.NOTE, f"the cluster is not rebalanced during the maintenance of {', '.join(maintained)}"
+        )
+    elif not repairs:
         yield from _Improvement(occupancy).steps()
 
 
 def is_majority_silent(hosts: Sequence[HostState]) -> bool:
     """Return whether half of the hosts or more are silent. Then the network is more likely to be broken than they are.
 
-    Leaving hosts do not count, and neither do silent ones whose servers were replaced.
+    Leaving hosts do not count, and neither do silent ones that are in maintenance or whose servers were replaced.
     """
-    replaced = {host.row.id for host in hosts if host.row.servers and not host.row.needed_servers and not host.answers}
-    counted = [host for host in hosts if host.row.state == "active" and host.row.id not in replaced]
+    excused = {host.row.id for host in hosts if host.row.servers and not host.row.needed_servers and not host.answers}
+    excused |= {host.row.id for host in hosts if host.maintenance_seconds and not host.answers}
+    counted = [host for host in hosts if host.row.state == "active" and host.row.id not in excused]
     return 2 * sum(not host.answers for host in counted) >= len(counted) > 0
 
 
@@ -169,7 +180,7 @@ class _Repair:
             text = f"{self._name} has no majority without {', '.join(lost)}: bring that back, or else {way_out}"
             return self._step(Action.BLOCKED, text)
         founder = next((each for each in servers if each.server.stage == "founds"), None)
-        return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"{self._name} has no leader")
+        return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"no leader of {self._name} answers")
 
     def _remove_abandoned(self, state: ObservedGroup) -> PlacementStep | None:
         """An ADD can take effect after its server was deleted. That learner must not pass for one added by hand."""
@@ -350,7 +361,7 @@ class _Improvement:
             lambda: None if fits else founding,
             self._join,
             self._relieve,
-            self._spread_leaders,
+            lambda: spread_leaders(self._occupancy, self._joined),
             self._spread_load,
         )
         for step in filter(None, (rule() for rule in rules)):
@@ -440,19 +451,6 @@ class _Improvement:
                 if gain > best_gain:
                     reason = "the group has none in that zone" if gain[0] else "it has less than its share"
                     best, best_gain = _assignment(gid, target, reason), gain
-        return best
-
-    def _spread_leaders(self) -> PlacementStep | None:
-        leaders = {gid: self._occupancy.servers[gid][self._layout.groups[gid].members.leader] for gid in self._joined}
-        counts = Counter(leader.host.row.id for leader in leaders.values())
-        best, best_gain = None, 0.0
-        for gid, leader in leaders.items():
-            present = strain(counts[leader.host.row.id], leader.host.row.places)
-            for node, other in self._occupancy.needed(gid).items():
-                gain = present - strain(counts[other.host.row.id] + 1, other.host.row.places)
-                if gain > best_gain:
-                    text = f"let {other.text} lead, because {leader.host.name} leads more than its share"
-                    best, best_gain = PlacementStep(Action.LEAD, text, gid, node), gain
         return best
 
     def _spread_load(self) -> PlacementStep | None:

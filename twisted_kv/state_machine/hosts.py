@@ -86,6 +86,9 @@ class HostRow(msgspec.Struct, frozen=True):
         places: how many members of groups the host is meant to run.
         state: a host that is "leaving" hands over its servers, and is "removed" afterwards.
         version: of the table, when this row was last changed.
+        no_leaders: whether its servers lead only if no others can.
+        maintenance_ends_at: until this time, in seconds since 1970, it has no leaders and is not replaced.
+            This field and the one before need LEADERS_LEVEL, and are stored only while they are set.
     """
 
     id: str
@@ -96,6 +99,8 @@ class HostRow(msgspec.Struct, frozen=True):
     state: Literal["active", "leaving", "removed"] = "active"
     servers: tuple[ServerRow, ...] = ()
     version: int = 0
+    no_leaders: bool | msgspec.UnsetType = msgspec.UNSET
+    maintenance_ends_at: float | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def needed_servers(self) -> list[ServerRow]:
@@ -127,12 +132,14 @@ class PlacementSettings(msgspec.Struct, frozen=True):
         replace_seconds: a host or server that is silent for so long is replaced; -1: never.
         balance_seconds: shards are exchanged when the load has been uneven for so long; -1: never.
         consensus: of new groups.
+        leader_zone: the zone in which leaders should run. It needs LEADERS_LEVEL, and is stored only while it is set.
     """
 
     replicas: int = 3
     replace_seconds: int = REPLACE_SECONDS_DEFAULT
     balance_seconds: int = BALANCE_SECONDS_DEFAULT
     consensus: str = "raft"
+    leader_zone: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class HostsHeader(msgspec.Struct, frozen=True):

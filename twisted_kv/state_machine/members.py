@@ -440,10 +440,12 @@ class MembersReport(Members, frozen=True):
 
     Attributes:
         leader: number of the server that answers; 0: the answer contains no progress.
+        chosen_seconds: how long ago an administrator has chosen that leader; None: none has.
     """
 
     leader: int = 0
     progress: tuple[ServerProgress, ...] = ()
+    chosen_seconds: float | None = None
 
 
 def report_of(members: Members, leader: int = 0, progress: tuple[ServerProgress, ...] = ()) -> MembersReport:

@@ -104,6 +104,9 @@ def _of_placement(overview: Overview) -> Values:
     for host in overview.hosts:
         if host.state != "removed":
             yield "host_silent_seconds", (host.name,), host.silent_seconds
+            yield "host_maintenance_seconds", (host.name,), host.maintenance_seconds
+            yield "host_slow", (host.name,), host.slow_disk or host.far_ms > 0
+    yield "broken_links", (), len(overview.broken_links)
     yield "hosts_survived", (), max(-1, overview.hosts_survived)
     yield "placement_steps", (), sum(step.action not in (Action.BLOCKED, Action.NOTE) for step in overview.steps)
     severities = [problem.severity for problem in judge(overview).problems]

@@ -34,6 +34,8 @@ from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
 from twisted_kv.hosts.messages import (
+    MAINTENANCE_SECONDS_DEFAULT,
+    MAINTENANCE_SECONDS_MAX,
     REPLICAS_MAX,
     TOKEN_ID_CHARACTERS,
     HostSummary,
@@ -370,24 +372,80 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
     return _with_admin(options, work)
 
 
+@host.command("maintain")
+@click.argument("name", metavar="HOST")
+@click.option(
+    "--for",
+    "seconds",
+    type=NumberRange(1, MAINTENANCE_SECONDS_MAX),
+    default=MAINTENANCE_SECONDS_DEFAULT,
+    show_default=True,
+    metavar="SECONDS",
+    help="After this time the maintenance ends by itself.",
+)
+@click.option("--end", "ends", is_flag=True, help="End the maintenance now.")
+@pass_connection_options
+def maintain_host(options: ConnectionOptions, name: str, seconds: float, ends: bool) -> int:
+    """Announce the maintenance of a host, and say whether it may stop now.
+
+    The cluster moves its leaders away, and does not replace it during the maintenance. If a group could not serve
+    without the host, the command waits for that to change until --timeout, and then exits with 1.
+
+    \b
+    twisted-kv host maintain 10.0.0.2 && ssh 10.0.0.2 reboot
+    twisted-kv host maintain 10.0.0.2 --end
+    """
+
+    async def work(admin: HostAdmin) -> int:
+        found = await admin.maintain(name, 0 if ends else seconds)
+        left, obstacle = found.maintenance_seconds, found.stop_obstacle
+        if options.as_json:
+            facts = {"may_stop": not obstacle, "stop_obstacle": obstacle, "maintenance_seconds": left}
+            render.write_json({"host": found.name} | facts)
+        elif ends:
+            render.write_line(f"{found.name} is not in maintenance any more.")
+        elif obstacle:
+            state = "Its maintenance is announced; --end ends it" if left else "Nothing was changed"
+            write_error(f"{found.name} may not stop now: {obstacle}. {state}.")
+        else:
+            if leading := [each.name for each in found.servers if each.role == "leader"]:
+                write_error(f"still leading, until the host stops: {', '.join(leading)}")
+            render.write_line(
+                f"{found.name} may stop now. It is not replaced before {_local_time(time.time() + left)}."
+            )
+        return ExitStatus.NO if obstacle and not ends else ExitStatus.DONE
+
+    return _with_admin(options, work)
+
+
 @host.command("set")
 @placement_options
+@click.option("--leader-zone", metavar="ZONE", help="Let the hosts of this zone lead where they can; '': of any zone.")
+@click.option("--no-leaders", multiple=True, metavar="HOST", help="Let this host lead only if no other one can.")
+@click.option("--allow-leaders", multiple=True, metavar="HOST", help="Undo --no-leaders for this host.")
 @pass_connection_options
-def set_command(options: ConnectionOptions, **given: int | None) -> int:
+def set_command(
+    options: ConnectionOptions, no_leaders: tuple[str, ...], allow_leaders: tuple[str, ...], **given: int | str | None
+) -> int:
     """Change the settings of the cluster, and show them.
 
     \b
     twisted-kv host set --replicas 5
-    twisted-kv host set --replace-after -1     # during maintenance
+    twisted-kv host set --no-leaders 10.0.0.3
     """
 
     async def work(admin: HostAdmin) -> int:
-        settings = (await admin.change_settings(**given)).settings
+        hosts = {"no_leaders": " ".join(no_leaders), "allow_leaders": " ".join(allow_leaders)}
+        overview = await admin.change_settings(**given, **hosts)
+        settings = overview.settings
+        kept_off = [each.name for each in overview.hosts if each.no_leaders and each.state != "removed"]
         if options.as_json:
-            render.write_json(msgspec.to_builtins(settings))
+            render.write_json(msgspec.to_builtins(settings) | ({"no_leaders": kept_off} if kept_off else {}))
         else:
             times = f"--replace-after {settings.replace_seconds} --balance-after {settings.balance_seconds}"
-            render.write_line(f"--replicas {settings.replicas} {times}")
+            leaders = [f"--leader-zone {settings.leader_zone}"] if settings.leader_zone else []
+            leaders += [f"--no-leaders {name}" for name in kept_off]
+            render.write_line(" ".join([f"--replicas {settings.replicas} {times}", *leaders]))
         return ExitStatus.DONE
 
     return _with_admin(options, work)
@@ -448,6 +506,9 @@ def _cells(host: HostSummary) -> list[str]:
     marks = {"leader": "*", "voter": ""}
     servers = [each.name + marks.get(each.role, f" ({each.role})") for each in host.servers]
     state = f"{host.state}, silent for {host.silent_seconds:.0f} s" if host.silent_seconds else host.state
+    notes = {"maintenance": host.maintenance_seconds, "no leaders": host.no_leaders}
+    notes |= {"slow disk": host.slow_disk, "far": host.far_ms}
+    state = ", ".join([state, *[note for note, applies in notes.items() if applies]])
     free = "-" if host.silent_seconds else f"{host.memory_bytes // 10**6}"
     return [host.name, host.zone or "-", state, str(host.places), free, " ".join(servers) or "-"]
 

@@ -66,6 +66,7 @@ class MemberRequests(Handlers):
         self._record = record
         self._greetings = greetings
         self._running = replica
+        self._chosen_at: float | None = None
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -89,6 +90,9 @@ class MemberRequests(Handlers):
     async def _change(self, request: ChangeMember) -> Any:
         """Handle ADM_MEMBERS. A repeated request has no further effect."""
         replica = self._running()
+        # The placement names the members from which it has derived its request, and an administrator does not.
+        if (request.action, request.node, request.num) == ("lead", self._node, None):
+            self._chosen_at = self._parts.clock.seconds()
         if replica is None or not replica.is_leader:
             return NotLeading(self._node, NOBODY if replica is None else replica.standing.leader)
         members = replica.members
@@ -98,7 +102,7 @@ class MemberRequests(Handlers):
             return CHANGED_MEANWHILE
         try:
             if request.action == "lead":
-                self._transfer(replica, members, request.node)
+                self._transfer(replica, members, request)
             if request.action in ("show", "lead", "lost"):
                 return await self._report(replica, members)
             if request.action in ("add", "replace"):
@@ -128,10 +132,14 @@ class MemberRequests(Handlers):
                 return answer
         return Done(encode_report(report_of(following)))
 
-    def _transfer(self, replica: Replica, members: Members, node: NodeID) -> None:
+    def _transfer(self, replica: Replica, members: Members, request: ChangeMember) -> None:
+        node = request.node
         if node not in members.incarnations:
             raise ValueError(f"node {node} is not a voter, and only a voter can become the leader")
         if node != self._node:
+            self._chosen_at = None
+            if request.num is None:  # the successor must know that it was chosen, or the placement would undo that
+                self._parts.network.send(self._parts.peers[node], ADM_MEMBERS, CHANGE_MEMBERS.encode(request))
             replica.step(TransferLeadership(node))
 
     # ── progress ───────────────────────────────────────────────────────────────────────────────────
@@ -144,7 +152,9 @@ class MemberRequests(Handlers):
     async def _report(self, replica: Replica, members: Members) -> Done:
         others = [node for node in members.endpoints if node != self._node]
         found = [ensureDeferred(self._progress(replica, members, node)) for node in others]
-        return Done(encode_report(report_of(members, self._node, tuple(await gather(found)))))
+        report = report_of(members, self._node, tuple(await gather(found)))
+        chosen = None if self._chosen_at is None else self._parts.clock.seconds() - self._chosen_at
+        return Done(encode_report(msgspec.structs.replace(report, chosen_seconds=chosen)))
 
     async def _progress(self, replica: Replica, members: Members, node: NodeID) -> ServerProgress:
         """Return how far another member is. A learner that has not caught up says how much it has copied."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
@@ -35,8 +36,10 @@ from twisted_kv.simulation.cluster.member_factory import (
     SimulatedMember,
 )
 from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
+from twisted_kv.simulation.world.disk import NORMAL_SECONDS
+from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.network import Hub
-from twisted_kv.simulation.world.world import Host, World
+from twisted_kv.simulation.world.world import Host, World, between
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings, ServerID, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS, Members
 
@@ -45,10 +48,13 @@ FREE_BYTES: Final = 1 << 40
 
 
 class MachineHub(Hub):
-    """A network whose links are cut between machines, also for processes that start later."""
+    """A network whose links are cut or slow between machines, also for processes that start later."""
 
     def is_cut(self, source: str, target: str) -> bool:
         return super().is_cut(source.partition("/")[0], target.partition("/")[0])
+
+    def link(self, source: str, target: str) -> Conditions:
+        return super().link(source.partition("/")[0], target.partition("/")[0])
 
 
 class HostedCluster:
@@ -138,6 +144,8 @@ class SimulatedMachine:
         self.children: dict[ServerID, SimulatedMember] = {}
         self.directories: dict[ServerID, str] = {}
         self.is_gone = False
+        self._sync_seconds = NORMAL_SECONDS
+        self._random = cluster.world.random_for(f"{name}/disk")
         self._wanted: dict[ServerID, tuple[ServerRow, ServerAddresses]] = {}
         self._controllers: list[str] = []
 
@@ -183,6 +191,13 @@ class SimulatedMachine:
         self._kill(id)
         assert self.process is not None
         self.process.clock.callLater(RESTART_SECONDS, self._start_child, id)
+
+    def set_disk_speed(self, seconds: tuple[float, float] = NORMAL_SECONDS) -> None:
+        """Let each piece of work on the disk take between so many seconds, also after a restart."""
+        self._sync_seconds = seconds
+        for child in self.children.values():
+            for disk in child.disks:
+                disk.seconds = seconds
 
     def _new_record(self) -> HostRecord:
         row = HostRow(f"{self.name}.{next(self._cluster.numbers)}", "", self.address, self._zone, self._places)
@@ -233,6 +248,11 @@ class SimulatedMachine:
     def free_bytes(self) -> tuple[int, int]:
         return FREE_BYTES, FREE_BYTES
 
+    def time_sync(self) -> Deferred[float]:
+        assert self.process is not None
+        seconds = between(self._random, *self._sync_seconds)
+        return deferLater(self.process.clock, seconds, lambda: seconds)
+
     # ── children ───────────────────────────────────────────────────────────────────────────────────
 
     def _check_deletion(self, server: ServerRow) -> None:
@@ -255,6 +275,7 @@ class SimulatedMachine:
         self.children[id] = child = cluster.make_factory(self._controllers).create(
             spec, process_name, addresses.peers, stopped
         )
+        self.set_disk_speed(self._sync_seconds)
         handlers, failed = dict(child.member.handlers), partial(stopped, child.host)
         if server.gid == CONTROLLERS:
             random = self._world.random_for(f"{process_name}/arranger")

@@ -2,7 +2,8 @@
 
 The cluster grows from one host. Then clients call while hosts are added, removed, killed, wiped and cut off, and the
 leader of the controllers is killed or paused. A machine is lost for good only if each group can spare its voter there.
-Afterwards the cluster must come to rest by itself, with all rules of placement met and nothing lost.
+Afterwards the cluster must come to rest by itself, with all rules of placement met and nothing lost. Then it meets
+one fault that lasts (lasting_host_faults).
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from twisted_kv.simulation.checkers.linearizability import Verdict, findings
 from twisted_kv.simulation.cluster.hosted_cluster import HostedCluster, SimulatedMachine
 from twisted_kv.simulation.cluster.member_factory import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
+from twisted_kv.simulation.runner.lasting_host_faults import LASTING_FAULTS, LastingHostFaults
 from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, RecoveryTimeout
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
 from twisted_kv.simulation.runner.run_parameters import draw_consensus
@@ -80,11 +82,13 @@ class HostsPlan(msgspec.Struct, frozen=True):
     Attributes:
         consensus: "raft", "paxos", or "mixed" for one of the two in each run.
         faults: (least, most) number of faults and changes.
+        lasting: the names from which the lasting fault is drawn.
     """
 
     name: str
     consensus: str = "raft"
     faults: tuple[int, int] = (4, 8)
+    lasting: tuple[str, ...] = LASTING_FAULTS
 
 
 HOSTS_PLAN: Final = HostsPlan("hosts")
@@ -164,6 +168,9 @@ class HostsRun:
     def _end_faults(self) -> None:
         self._world.trace.record_notable(RUN, "faults end")
         self.cluster.hub.conditions = RELIABLE
+        self._wait_for_rest()
+        self._world.trace.record_notable(RUN, lasting := one_of(self._random, self._plan.lasting))
+        getattr(LastingHostFaults(self.cluster, self._random, self._admin(), self._await), lasting)()
         self._wait_for_rest()
         writes = max(WRITES_DURING_MIN, self.history.writes_count + len(self._clients))
         self._wait_until(lambda: self.history.writes_count >= writes, "the clients cannot write")

@@ -76,11 +76,18 @@ function makeRow() {
 
 function updateRow(row, host) {
   const isSilent = host.silent_seconds > 0;
-  const state = isSilent ? `${host.state}, silent for ${formatDuration(host.silent_seconds)}` : host.state;
+  const notes = [
+    isSilent && `silent for ${formatDuration(host.silent_seconds)}`,
+    host.maintenance_seconds && "maintenance",
+    host.no_leaders && "no leaders",
+    host.slow_disk && "slow disk",
+    host.far_ms && "far",
+  ];
+  const state = [host.state, ...notes.filter(Boolean)].join(", ");
   const free = [host.memory_bytes, host.disk_bytes].map((bytes) => formatBytes(isSilent ? null : bytes));
   const cells = row.element.children;
   [host.name, host.zone || "–", state, String(host.places), ...free].forEach((text, index) => setText(cells[index], text));
-  cells[2].classList.toggle("wrong", isSilent);
+  cells[2].classList.toggle("wrong", (isSilent && !host.maintenance_seconds) || Boolean(host.slow_disk));
   if (JSON.stringify(host.servers) !== JSON.stringify(row.host?.servers)) cells[6].replaceChildren(...host.servers.map(makeServer));
   setText(row.button, host.state === "leaving" ? "Keep…" : "Remove…");
   row.host = host;

@@ -41,9 +41,11 @@ groups:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: A group serves as long as a majority of its members is up.
 
-      # The next six rules are for a cluster of kv-host. The leader of the controllers reports on all hosts.
+      # The next seven rules are for a cluster of kv-host. The leader of the controllers reports on all hosts.
       - alert: TwistedKvHostSilent
-        expr: max by (job, host) (twisted_kv_host_silent_seconds) > 0
+        expr: >-
+          max by (job, host) (twisted_kv_host_silent_seconds) > 0
+          unless on (job, host) twisted_kv_host_maintenance_seconds > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -73,6 +75,14 @@ groups:
         annotations:
           summary: The failure of one zone would stop a group
           description: The cluster needs hosts with places in three zones. twisted-kv host list shows the zones.
+
+      - alert: TwistedKvLinkBroken
+        expr: max by (job) (twisted_kv_broken_links) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Two running hosts do not reach each other"
+          description: twisted-kv host list names them. Check the network and the firewalls between them.
 
       - alert: TwistedKvHostCannotReport
         expr: twisted_kv_host_reports == 0

@@ -1,0 +1,131 @@
+"""Measures on one host how long its disk needs for a sync, and how long other hosts need to answer.
+
+The probes do not depend on the load, so the figures are also known on an idle host and on one that leads nothing. The
+host keeps the measurements and reports their summary, so a new leader of the controllers knows them at once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.interfaces import INetwork, LostAnswer, NotSent
+from twisted_kv.placement.layout import HostTimings, Timing
+from twisted_kv.transport.protocol import WHO, WHO_REQUEST, Who
+
+PROBE_SECONDS: Final = 1.0
+ANSWER_SECONDS: Final = 2.0
+SAMPLES: Final = 10
+PEAK_SAMPLES: Final = 120
+UNREACHED_SECONDS: Final = 8.0
+"""Longer than SILENT_SECONDS, so that a host which has died is silent before the others report it."""
+
+
+class TimingProbes:
+    """Probes the disk and each neighbour once a second, with at most one probe of each in progress.
+
+    Args:
+        time_sync: syncs the disk, and returns how many seconds that took. Raises OSError.
+        neighbours: returns id → endpoint of the hosts to probe.
+    """
+
+    def __init__(
+        self,
+        time_sync: Callable[[], Awaitable[float]],
+        neighbours: Callable[[], Mapping[str, str]],
+        network: INetwork,
+        clock: IReactorTime,
+    ) -> None:
+        self._neighbours = neighbours
+        self._network = network
+        self._clock = clock
+        self._disk = _Gauge(time_sync, clock)
+        self._links: dict[tuple[str, str], _Gauge] = {}
+        self._probe()
+
+    def close(self) -> None:
+        """Stop probing."""
+        self._next.cancel()
+        for gauge in (self._disk, *self._links.values()):
+            gauge.cancel()
+
+    def timings(self) -> HostTimings:
+        """Return what was measured."""
+        round_trips = {id: timing for (id, _), gauge in self._links.items() if (timing := gauge.timing())}
+        unreached = [id for (id, _), gauge in self._links.items() if gauge.failing_seconds >= UNREACHED_SECONDS]
+        return HostTimings(self._disk.timing() or Timing(), round_trips, tuple(unreached))
+
+    def _probe(self) -> None:
+        self._next = self._clock.callLater(PROBE_SECONDS, self._probe)
+        before = self._links
+        self._links = {
+            link: before.pop(link) if link in before else _Gauge(partial(self._time_call, link[1]), self._clock)
+            for link in self._neighbours().items()
+        }
+        for gauge in before.values():
+            gauge.cancel()
+        for gauge in (self._disk, *self._links.values()):
+            gauge.probe()
+
+    async def _time_call(self, endpoint: str) -> float:
+        begun = self._clock.seconds()
+        await self._network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), ANSWER_SECONDS)
+        return self._clock.seconds() - begun
+
+
+class _Gauge:
+    """The durations of one kind of work, which ``measure`` does and returns."""
+
+    def __init__(self, measure: Callable[[], Awaitable[float]], clock: IReactorTime) -> None:
+        self._measure = measure
+        self._clock = clock
+        self._samples: deque[float] = deque(maxlen=SAMPLES)
+        self._lows: deque[float] = deque(maxlen=PEAK_SAMPLES)
+        self._running: Deferred[None] | None = None
+        self._begun_at = 0.0
+        self._failing_since: float | None = None
+
+    @property
+    def failing_seconds(self) -> float:
+        """For how long all attempts have failed."""
+        return 0.0 if self._failing_since is None else self._clock.seconds() - self._failing_since
+
+    def timing(self) -> Timing | None:
+        """Return the summary; None before the first sample."""
+        ordered = sorted(self._samples)
+        if len(ordered) < SAMPLES:
+            # Too few to call the host slow or fast, but enough not to give it leaders after its restart.
+            return Timing(peak=ordered[0]) if ordered else None
+        return Timing(ordered[1], ordered[-2], max(self._lows))
+
+    def probe(self) -> None:
+        """Begin the work. If it is still in progress, it counts as a sample, so a disk that hangs is slow."""
+        if self._running is None or self._running.called:
+            self._begun_at = self._clock.seconds()
+            self._running = ensureDeferred(self._run())
+        elif self._failing_since is None:
+            self._add(self._clock.seconds() - self._begun_at)
+
+    def cancel(self) -> None:
+        """Give up the work in progress."""
+        if self._running is not None:
+            self._running.cancel()
+
+    async def _run(self) -> None:
+        try:
+            self._add(await self._measure())
+        except (OSError, NotSent, LostAnswer, CancelledError):
+            if self._failing_since is None:
+                self._failing_since = self._begun_at
+        else:
+            self._failing_since = None
+
+    def _add(self, seconds: float) -> None:
+        self._samples.append(seconds)
+        if len(self._samples) == SAMPLES:
+            self._lows.append(sorted(self._samples)[1])

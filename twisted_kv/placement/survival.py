@@ -1,0 +1,72 @@
+"""Which failures of hosts the groups survive, given the members that have caught up and the links that work."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from itertools import combinations
+
+from twisted_kv.placement.layout import HostState, group_text
+from twisted_kv.placement.occupancy import Occupancy, zone_of
+from twisted_kv.state_machine.members import CONTROLLERS
+
+
+def failures_survived(occupancy: Occupancy) -> tuple[int, bool | None]:
+    """Return how many more hosts may fail, negative if a group has no leader, and whether a whole zone may."""
+    layout = occupancy.layout
+    hosts_survived, survives_zone, limited = len(layout.hosts), True, limited_by_links(occupancy)
+    for gid in (CONTROLLERS, *layout.configuration.groups):
+        state = layout.groups.get(gid)
+        spare = -1 if state is None else limited.get(gid, state.failures_survived)
+        hosts = [placed.host for node, placed in occupancy.needed(gid).items() if state and node in state.copies]
+        most_on_a_host = max(Counter(host.row.id for host in hosts).values(), default=1)
+        hosts_survived = min(hosts_survived, spare // most_on_a_host)
+        survives_zone &= max(Counter(map(zone_of, hosts)).values(), default=1) <= spare
+    return hosts_survived, survives_zone if any(host.row.zone for host in occupancy.active) else None
+
+
+def limited_by_links(occupancy: Occupancy) -> dict[int, int]:
+    """Return gid → how many voters may fail, of the groups in which broken links lower that number."""
+    found = {}
+    for gid, state in occupancy.layout.groups.items() if occupancy.layout.broken_links else ():
+        for count in range(state.failures_survived, 0, -1):
+            if any(
+                not _can_serve(occupancy, gid, state.copies - {*lost}) for lost in combinations(state.copies, count)
+            ):
+                found[gid] = count - 1
+    return found
+
+
+def find_stop_obstacle(occupancy: Occupancy, host: HostState) -> str:
+    """Return why a host may not stop now; "" if it may. Other hosts in maintenance count as stopped."""
+    layout = occupancy.layout
+    for gid in sorted({server.gid for server in host.row.needed_servers}):
+        if gid != CONTROLLERS and gid not in layout.ever_joined:
+            continue
+        if (state := layout.groups.get(gid)) is None:
+            return f"no leader of {group_text(gid)} answers"
+        servers = occupancy.servers[gid]
+        stopping = {node for node, each in servers.items() if each.host is host or each.host.maintenance_seconds}
+        if _can_serve(occupancy, gid, state.copies - stopping):
+            continue
+        reasons = []
+        for node, placed in sorted(servers.items()):
+            if placed.host is not host and node in state.members.incarnations:
+                if node in stopping:
+                    reasons.append(f"{placed.host.name} is in maintenance")
+                elif node not in state.copies:
+                    reasons.append(f"{placed.text} {'catches up' if node in state.answering else 'does not answer'}")
+        is_cut = len(state.copies - stopping) >= state.voters_needed
+        reason = "a link between the others is broken" if is_cut else ", ".join(reasons) or "it has too few voters"
+        return f"{group_text(gid)} would have no majority, because {reason}"
+    return ""
+
+
+def _can_serve(occupancy: Occupancy, gid: int, nodes: Collection[int]) -> bool:
+    """Return whether one of these voters reaches enough of them to lead."""
+    layout, servers = occupancy.layout, occupancy.servers.get(gid, {})
+
+    def reaches(one: int, other: int) -> bool:
+        return not (one in servers and other in servers and layout.is_cut(servers[one].host, servers[other].host))
+
+    return any(sum(reaches(leader, node) for node in nodes) >= layout.groups[gid].voters_needed for leader in nodes)
