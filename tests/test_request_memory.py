@@ -13,7 +13,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.replica.log.pending import PendingCommands
 from twisted_kv.request_memory import ALWAYS_BYTES, request_memory
-from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads
+from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads, UploadTurns
 
 
 def test_a_buffer_may_have_a_quarter_of_what_is_free_and_always_a_little(free_memory):
@@ -35,7 +35,8 @@ def test_commands_wait_for_the_log_only_while_memory_is_free(free_memory):
 
 def test_only_as_many_uploads_begin_as_can_finish(free_memory):
     free_memory(0)
-    uploads, count, begun = Uploads(MemoryBudget(), Clock()), 2 * MIB // PART_BYTES, []
+    memory, clock = MemoryBudget(), Clock()
+    uploads, count, begun = Uploads(memory, clock, UploadTurns(memory, clock)), 2 * MIB // PART_BYTES, []
     with pytest.raises(Overloaded):
         for upload in range(20):
             uploads.part(upload, 0, count, bytes(PART_BYTES))

@@ -326,6 +326,7 @@ class ISnapshot(Protocol):
 
     index: int
     term: int
+    run_count: int
 
     def rows(self, after: RowKey | None, bytes_max: int) -> Sequence[Row]:
         """Return the next rows in key order, about ``bytes_max`` but at least one; empty at the end."""
@@ -349,8 +350,13 @@ class IDisk(Protocol):
 class INetwork(Protocol):
     """Sends messages to servers by their Twisted client endpoint strings."""
 
-    def send(self, endpoint: str, verb: str, body: bytes) -> None:
-        """Send a message without an answer. It may be lost; never raises. Small messages can overtake large ones."""
+    def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
+        """Send a message without an answer. It may be lost; never raises.
+
+        Returns:
+            None, unless the message is sent in parts, so that later ones can overtake it. Then a Deferred that fires
+            when it has arrived or is lost.
+        """
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         """Send a request. Fires with the reply; can be cancelled.

@@ -84,7 +84,7 @@ def test_gathered_calls_share_a_request(node: str) -> None:
             link = next(iter(clerk._open_client().wrapped._own_network._connections.values()))
             sent: list[str] = []
             call = link.call
-            link.call = lambda verb, body, timeout: sent.append(verb) or call(verb, body, timeout)
+            link.call = lambda verb, *rest: sent.append(verb) or call(verb, *rest)
             await asyncio.gather(*[clerk.put("k0", str(n)) for n in range(100)])
             assert sent.count(KV_WRITE) == 1
 

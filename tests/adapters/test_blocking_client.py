@@ -155,7 +155,7 @@ def test_calls_of_many_threads_share_a_request(node: str) -> None:
         thread, link = clerk._thread, next(iter(clerk._client.wrapped._own_network._connections.values()))
         sent: list[str] = []
         call = link.call
-        link.call = lambda verb, body, timeout: sent.append(verb) or call(verb, body, timeout)
+        link.call = lambda verb, *rest: sent.append(verb) or call(verb, *rest)
         all_here, busy, go_on = threading.Barrier(21), threading.Event(), threading.Event()
         thread.run(lambda: (busy.set(), go_on.wait(SECONDS)))
         assert busy.wait(SECONDS)

@@ -14,7 +14,7 @@ from typing import Any
 from fuzz_servers import Finding
 from fuzz_targets import Target, Verdict
 from fuzz_values import one_of, up_to
-from twisted.internet.defer import Deferred, DeferredSemaphore, fail, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
@@ -27,9 +27,10 @@ from twisted_kv.transport.chunks import (
     Answers,
     MemoryBudget,
     Uploads,
-    fetch_parts,
+    UploadTurns,
     part_count,
 )
+from twisted_kv.transport.transfers import Window, fetch_parts
 
 CONNECTIONS = 4
 RESERVE = 3 * WIRE_PART_BYTES
@@ -185,11 +186,11 @@ class Parts(Target):
         answers: dict[int, Any] = {0: bytes(WIRE_PART_BYTES), 1: b"", 2: None, 3: BadRequest("no"), 4: (1, 2)}
 
         def call(*arguments: Any, **keywords: Any) -> Deferred[Any]:
-            answer = answers[kinds[arguments[-1] % len(kinds)]]
+            answer = answers[kinds[arguments[-1] % len(kinds)]] if arguments[1:] else None
             return fail(answer) if isinstance(answer, Exception) else succeed(answer)
 
         ended: list[Any] = []
-        Deferred.fromCoroutine(fetch_parts(call, DeferredSemaphore(2), 1, size)).addBoth(ended.append)
+        Deferred.fromCoroutine(fetch_parts(Window(call, self._clock), 1, size)).addBoth(ended.append)
         [result] = ended
         if isinstance(result, bytes):
             if len(result) != size:
@@ -200,7 +201,8 @@ class Parts(Target):
     # ── the model ──────────────────────────────────────────────────────────────────────────────────
 
     def _end(self) -> tuple[Uploads, Answers]:
-        return Uploads(self._reserve, self._clock), Answers(self._reserve, self._clock)
+        turns = UploadTurns(self._reserve, self._clock)
+        return Uploads(self._reserve, self._clock, turns), Answers(self._reserve, self._clock)
 
     def _check_model(self) -> None:
         held = sum(map(len, self._taken)) + sum(map(len, self._kept.values()))

@@ -4,9 +4,17 @@ import msgspec
 import pytest
 from fake_parts import some_parts
 from replica_fakes import RecordingNetwork
+from twisted.internet.defer import Deferred
 
 from twisted_kv.codec import Codec, Malformed
+from twisted_kv.consensus.paxos import messages as paxos
+from twisted_kv.consensus.raft import messages as raft
+from twisted_kv.consensus.types import Entry
+from twisted_kv.replica.log.entries_in_transit import WAITING_BYTES_MAX
 from twisted_kv.replica.log.peer_messages import PeerMessenger
+from twisted_kv.simulation.checkers.paxos_kind import PAXOS
+from twisted_kv.simulation.checkers.raft_kind import RAFT
+from twisted_kv.transport.protocol import STEP
 
 
 class Note(msgspec.Struct, frozen=True, tag="n", array_like=True):
@@ -62,3 +70,50 @@ def test_a_forged_sender_is_refused():
     messenger.send([Note(3, 2, "x")])
     with pytest.raises(Malformed):
         make_messenger(2)[0].decode(network.sent[0][2])
+
+
+class SlowPeer:
+    """A messenger whose messages of more than 1,000 bytes are in transit until ``arrive``."""
+
+    def __init__(self, codec):
+        self.sent, self._codec, self._in_transit = [], codec, []
+        parts = some_parts(gid=7, peers=ENDPOINTS, codec=codec, network=self)
+        self.messenger = PeerMessenger(parts, 1, "i1", DIRECTORIES)
+
+    def send(self, endpoint, verb, body):
+        self.sent += self._codec.decode(STEP.decode(body).body)
+        if len(body) <= 1000:
+            return None
+        self._in_transit.append(Deferred())
+        return self._in_transit[-1]
+
+    def arrive(self):
+        self._in_transit.pop(0).callback(None)
+
+
+def append(index, *sizes, to=2, term=1):
+    return raft.Append(1, to, term, index - 1, 1, 0, tuple(Entry(index, term, (bytes(size),)) for size in sizes))
+
+
+def test_entries_wait_behind_a_large_message_and_are_not_repeated_meanwhile():
+    peer, heartbeat = SlowPeer(RAFT.codec), raft.Heartbeat(1, 2, 1, 0, 0, 0, 0, 0)
+    large, small, next_large, last = append(1, 2000), append(2, 1), append(3, 2000), append(4, 1)
+    for messages in ([large], [small, heartbeat], [large, small, append(3)], [next_large, last], [append(1, 1, to=3)]):
+        peer.messenger.send(messages)
+    assert peer.sent == [large, heartbeat, append(1, 1, to=3)]
+    peer.arrive()
+    peer.messenger.send([append(3, 1, term=2)])
+    assert peer.sent[3:] == [small, next_large]
+    peer.arrive()
+    peer.messenger.send([large])
+    assert peer.sent[5:] == [last, append(3, 1, term=2), large], "it may have been lost"
+
+
+def test_only_a_window_of_entries_waits_for_a_peer_that_is_slower_than_the_group():
+    peer = SlowPeer(PAXOS.codec)
+    for index in range(1, 20):
+        peer.messenger.send([paxos.Accept(1, 2, 1, 0, (Entry(index, 1, (bytes(WAITING_BYTES_MAX // 4),)),))])
+    peer.messenger.send([paxos.ChosenAnswer(1, 2, 1, 1, peer.sent[0].entries)])
+    for _ in range(5):
+        peer.arrive()
+    assert [message.entries[0].index for message in peer.sent] == [1, 2, 3, 4, 5]

@@ -1,33 +1,30 @@
 """Large request and response bodies are sent in parts."""
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.constants import OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, OutcomeUnknown, Overloaded
-from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import (
+    ARRIVING_BYTES_MAX,
     TRANSFER_BYTES_MAX,
     TRANSFER_IDLE_SECONDS,
+    TURN_SECONDS,
     UNFINISHED_MAX,
     Answers,
     MemoryBudget,
     Uploads,
-    fetch_parts,
+    UploadTurns,
     part_count,
-    upload_parts,
 )
 
 PART = WIRE_PART_BYTES
 
 
 def uploads(memory=None, clock=None):
-    return Uploads(memory or MemoryBudget(), clock or Clock())
-
-
-# ── server ─────────────────────────────────────────────────────────────────────────────────────────
+    memory, clock = memory or MemoryBudget(), clock or Clock()
+    return Uploads(memory, clock, UploadTurns(memory, clock))
 
 
 def test_a_body_is_complete_with_its_last_part_and_is_taken_once():
@@ -166,111 +163,6 @@ def test_the_memory_limit_allows_several_bodies_of_maximum_size():
     assert OUTBOX_BYTES_MAX >= WIRE_BODY_BYTES_MAX
 
 
-# ── client ─────────────────────────────────────────────────────────────────────────────────────────
-
-
-class Root:
-    """A fake remote root; the test fires the Deferreds in ``waiting``."""
-
-    def __init__(self):
-        self.called = []
-        self.waiting = []
-
-    def call(self, verb, *arguments, pbanswer=True):
-        self.called.append((verb, *arguments))
-        if not pbanswer:
-            return None
-        self.waiting.append(Deferred())
-        return self.waiting[-1]
-
-
-def fired(coroutine):
-    got = []
-    running = Deferred.fromCoroutine(coroutine)
-    running.addBoth(got.append)
-    return running, got
-
-
-def test_a_large_request_is_sent_in_parts_with_few_in_flight():
-    root, slots, body = Root(), DeferredSemaphore(2), b"a" * PART + b"b" * PART + b"c"
-    _, got = fired(upload_parts(root.call, slots, 5, body))
-    assert root.called == [(chunks.PART, 5, 0, 3, b"a" * PART), (chunks.PART, 5, 1, 3, b"b" * PART)]
-    root.waiting[0].callback(None)
-    assert root.called[2:] == [(chunks.PART, 5, 2, 3, b"c")]
-    root.waiting[2].callback(None)
-    assert got == []
-    root.waiting[1].callback(None)
-    assert got == [None] and slots.tokens == 2
-
-
-def test_transfers_on_one_connection_alternate():
-    """Otherwise a large body would delay the next one until it is complete."""
-    root, slots = Root(), DeferredSemaphore(1)
-    fired(upload_parts(root.call, slots, 1, b"x" * 3 * PART))
-    fired(upload_parts(root.call, slots, 2, b"x" * 3 * PART))
-    for _ in range(5):
-        root.waiting.pop().callback(None)
-    assert [upload for _, upload, *_ in root.called] == [1, 1, 2, 1, 2, 2]
-
-
-@pytest.mark.parametrize("error", [Overloaded(), LostAnswer("lost"), NotSent("down"), OutcomeUnknown("odd")])
-def test_a_request_with_a_lost_part_was_not_sent(error):
-    """The parts have no effect without the call that uses them."""
-    root, slots = Root(), DeferredSemaphore(2)
-    _, got = fired(upload_parts(root.call, slots, 5, b"x" * 9 * PART))
-    root.waiting[0].errback(error)
-    root.waiting[1].callback(None)
-    assert type(got[0].value) is NotSent
-    assert len(root.called) == 2 and slots.tokens == 2
-
-
-@pytest.mark.parametrize("received", [0, 1])
-def test_cancelling_a_transfer_notifies_the_server_and_frees_its_slots(received):
-    for coroutine, last_call in (
-        (lambda call, slots: upload_parts(call, slots, 5, b"x" * 3 * PART), (chunks.CANCEL, 5)),
-        (lambda call, slots: fetch_parts(call, slots, 5, 3 * PART), (chunks.FORGET, 5)),
-    ):
-        root, slots = Root(), DeferredSemaphore(2)
-        running, got = fired(coroutine(root.call, slots))
-        for waiting in root.waiting[:received]:
-            waiting.callback(b"x" * PART)
-        running.cancel()
-        assert got[0].check(CancelledError)
-        assert root.called[-1] == last_call
-        for waiting in root.waiting:
-            if not waiting.called:
-                waiting.callback(b"")
-        assert slots.tokens == 2
-
-
-def test_the_parts_of_an_answer_may_arrive_in_any_order():
-    root, slots = Root(), DeferredSemaphore(2)
-    _, got = fired(fetch_parts(root.call, slots, 9, PART + 1))
-    assert root.called == [(chunks.FETCH, 9, 0), (chunks.FETCH, 9, 1)]
-    root.waiting[1].callback(b"b")
-    root.waiting[0].callback(b"a" * PART)
-    assert got == [b"a" * PART + b"b"]
-
-
-@pytest.mark.parametrize("size", [0, -1, WIRE_BODY_BYTES_MAX + 1])
-def test_an_answer_of_invalid_size_is_a_lost_answer(size):
-    """Nothing is fetched then."""
-    root = Root()
-    _, got = fired(fetch_parts(root.call, DeferredSemaphore(2), 9, size))
-    assert type(got[0].value) is LostAnswer and root.called == []
-
-
-@pytest.mark.parametrize("part", [b"short", None, "x" * 100, BadRequest("gone"), LostAnswer("lost"), NotSent("down")])
-def test_a_missing_or_invalid_part_of_an_answer_is_a_lost_answer(part):
-    """The call has been executed, so the error of a part does not mean that it had no effect."""
-
-    def call(verb, *arguments):
-        return fail(part) if isinstance(part, Exception) else succeed(part)
-
-    _, got = fired(fetch_parts(call, DeferredSemaphore(2), 9, 100))
-    assert type(got[0].value) is LostAnswer
-
-
 def test_the_number_of_parts_is_limited():
     """Each part also needs some memory besides its bytes."""
     memory = MemoryBudget()
@@ -280,3 +172,41 @@ def test_the_number_of_parts_is_limited():
     assert memory.free == TRANSFER_BYTES_MAX
     assert part_count(WIRE_BODY_BYTES_MAX) <= chunks.PARTS_MAX
     receiver.part(2, 0, chunks.PARTS_MAX, b"ab")
+
+
+def test_uploads_begin_in_turn_and_a_slow_one_does_not_hold_up_the_others():
+    clock, begun = Clock(), []
+    receiver = uploads(clock=clock)
+    for upload in range(5):
+        turn = receiver.wait_for_turn(upload, ARRIVING_BYTES_MAX // 2)
+        turn.addCallbacks(lambda _, upload=upload: begun.append(upload), lambda failure: begun.append(failure.type))
+    with pytest.raises(Overloaded):
+        receiver.part(5, 0, 3, bytes(PART))
+    receiver.part(6, 0, 2, bytes(PART))
+    assert begun == [0, 1], "only the small one has passed"
+    receiver.cancel(3)
+    receiver.cancel(0)
+    assert begun == [0, 1, Overloaded, 2]
+    clock.advance(TURN_SECONDS)
+    receiver.expire()
+    assert begun == [0, 1, Overloaded, 2, 4]
+
+
+def test_an_upload_waits_until_an_executed_request_has_freed_its_memory():
+    receiver = uploads(MemoryBudget(4 * PART))
+    for index in range(3):
+        receiver.part(1, index, 3, bytes(PART))
+    body, turn = receiver.take(1), receiver.wait_for_turn(2, 3 * PART)
+    assert not turn.called
+    receiver.release(body)
+    assert turn.called
+
+
+@pytest.mark.parametrize(("upload", "size"), [(1, 1), (2, 0), (2, WIRE_BODY_BYTES_MAX + 1)])
+def test_a_turn_is_only_for_a_new_upload_of_a_valid_size(upload, size):
+    receiver = uploads()
+    receiver.wait_for_turn(1, 1)
+    with pytest.raises(BadRequest):
+        receiver.wait_for_turn(upload, size)
+    with pytest.raises(BadRequest):
+        receiver.take(1)

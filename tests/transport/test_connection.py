@@ -15,7 +15,8 @@ from twisted_kv.constants import MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIR
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.request_memory import request_memory
-from twisted_kv.transport.connection import MISSING_SECONDS, SLOW_UPLOAD_SECONDS, TIMEOUTS, Connection
+from twisted_kv.transport.chunks import Uploads
+from twisted_kv.transport.connection import MISSING_SECONDS, TIMEOUTS, Connection
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ServerFactory
 from twisted_kv.transport.protocol import ANSWERS, Outcomes
@@ -87,9 +88,9 @@ class Env:
                     target.protocol.dataReceived(data[start : start + 65_536])
         return moved
 
-    def call(self, verb="echo", body=b"x", timeout=10.0):
+    def call(self, verb="echo", body=b"x", timeout=10.0, *limit):
         fired = []
-        call = self.connection.call(verb, body, timeout)
+        call = self.connection.call(verb, body, timeout, *limit)
         call.addBoth(fired.append)
         return call, fired
 
@@ -461,7 +462,7 @@ def test_a_large_answer_that_comes_too_late_uses_no_memory_of_the_server(size):
     """After a pause of the server, such answers would leave no room for others."""
     answer = Deferred()
     env = connected(handlers={"slow": lambda body: answer})
-    _, fired = env.call("slow", b"x" * size, timeout=1.0)
+    _, fired = env.call("slow", b"x" * size, 1.0, 1.0)
     env.advance(2)
     assert type(fired[0].value) is LostAnswer
     answer.callback(b"x" * 5 * WIRE_PART_BYTES)
@@ -504,12 +505,12 @@ def test_heartbeats_overtake_large_bodies():
     _, fired = env.call("write", large)
     turns = 0
     while not fired:
-        if turns in (3, 30):
+        if turns in (3, 90):
             env.connection.send("beat", b"beat %d" % turns)
         turns += 1
         assert env.turn()
     assert fired == [large]
-    assert order == [b"beat 3", "large", b"beat 30"]
+    assert order == [b"beat 3", "large", b"beat 90"]
 
 
 def test_a_large_one_way_message():
@@ -521,18 +522,16 @@ def test_a_large_one_way_message():
     assert env.got == [large] and env.connection.backlog == 0
 
 
-def test_large_one_way_messages_are_dropped_while_an_earlier_one_is_slow():
-    env = connected()
-    first, second, dropped, later = (bytes([number]) * 3 * WIRE_PART_BYTES for number in range(4))
-    env.connection.send("step", first)
-    env.connection.send("step", second)
-    env.clock.advance(SLOW_UPLOAD_SECONDS)
-    env.connection.send("step", dropped)
-    env.connection.send("step", b"heartbeat")
-    env.pump()
-    env.connection.send("step", later)
-    env.pump()
-    assert env.got == [b"heartbeat", first, second, later]
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_sender_learns_when_a_large_one_way_message_is_no_longer_in_transit(is_lost):
+    env, large = connected(), b"x" * 3 * WIRE_PART_BYTES
+    assert env.connection.send("step", b"small") is None
+    arrived = env.connection.send("step", large)
+    env.turn()
+    assert not arrived.called
+    arrived.addCallback(lambda _: env.connection.send("step", b"later"))
+    env.client.lose() if is_lost else env.pump()
+    assert arrived.called and env.got == ([b"small"] if is_lost else [b"small", large, b"later"])
 
 
 def test_a_partly_sent_request_was_not_sent():
@@ -776,16 +775,6 @@ def write_with_retries(env, size):
     return fired
 
 
-@pytest.mark.parametrize("size", [2 * MIB, 8 * MIB])
-def test_a_large_request_gets_through_a_slow_link(size):
-    env = connected(handlers={"write": lambda _: succeed(ANSWERS.encode(EXECUTED))})
-    fired = write_with_retries(env, size)
-    while not fired:
-        env.advance(1.3, pumping=False)
-        env.turn()  # two parts, so the link carries 0.4 MB in a second
-    assert fired == [(EXECUTED, False)]
-
-
 @pytest.mark.parametrize("refused", ["part", "request"])
 def test_a_server_that_has_refused_gets_the_usual_time_for_its_next_answer(refused, monkeypatch):
     """The short attempt for an unreachable server would make the outcome of the write unknown."""
@@ -797,8 +786,9 @@ def test_a_server_that_has_refused_gets_the_usual_time_for_its_next_answer(refus
     def write(_):
         return fail(Overloaded()) if refuses("request") else deferLater(env.clock, 0.8, ANSWERS.encode, EXECUTED)
 
-    env = connected(handlers={"write": write})
     monkeypatch.setattr(request_memory, "exceeds", lambda *_: refuses("part"))
+    monkeypatch.setattr(Uploads, "wait_for_turn", lambda *_: fail(Overloaded()))
+    env = connected(handlers={"write": write})
     fired = write_with_retries(env, WIRE_PART_BYTES + 1)
     env.advance(5)
     assert not refusals and fired == [(EXECUTED, False)]

@@ -6,11 +6,12 @@ See tests/docs/test_limits_document.py for the limits.
 import re
 from pathlib import Path
 
-from twisted_kv.constants import KIB, WIRE_PART_BYTES
+from twisted_kv.constants import KIB, MIB, WIRE_PART_BYTES
 from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.transport import chunks, protocol
-from twisted_kv.transport.chunks import PARTS_IN_FLIGHT, TRANSFER_IDLE_SECONDS
+from twisted_kv.transport.chunks import ARRIVING_BYTES_MAX, TRANSFER_IDLE_SECONDS, TURN_SECONDS
 from twisted_kv.transport.connection import TIMEOUTS
+from twisted_kv.transport.transfers import DELAY_SECONDS, WINDOW_BYTES_MIN
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 DOC = (DOCS / "internals" / "protocol.md").read_text()
@@ -56,7 +57,9 @@ def test_the_plain_functions_and_their_arguments():
 
 def test_the_numbers_in_the_text():
     text = " ".join(DOC.split())
-    assert f"parts of {WIRE_PART_BYTES // KIB} KiB, with at most two parts in flight" in text and PARTS_IN_FLIGHT == 2
+    assert f"parts of {WINDOW_BYTES_MIN // KIB} to {WIRE_PART_BYTES // KIB} KiB" in text
+    assert f"more than {1000 * DELAY_SECONDS:g} ms longer than a ping" in text
+    assert f"at most {ARRIVING_BYTES_MAX // MIB} MiB" in text and f"for at most {TURN_SECONDS:g} s" in text
     assert f"when untouched for {TRANSFER_IDLE_SECONDS:g} s" in text
     assert f"grow from {TIMEOUTS.retry_first:g} s to {TIMEOUTS.retry_max:g} s" in text
     assert f"closed after {TIMEOUTS.idle:g} s without use" in text

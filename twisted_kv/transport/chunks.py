@@ -2,49 +2,46 @@
 
 A large request is uploaded with ``wire_part`` calls; then ``wire_whole`` names the verb and the upload, and only that
 call executes it. A large answer is kept by the server, which answers (number, size); the client fetches it with
-``wire_fetch`` calls. ``wire_cancel`` and ``wire_forget`` end a transfer early. At most PARTS_IN_FLIGHT parts of a
-connection are in transit, so a small message waits for no more than these.
+``wire_fetch`` calls. ``wire_cancel`` and ``wire_forget`` end a transfer early. This is the server's side; the caller's
+is transport/transfers.
 
 A server limits the number of unfinished transfers per connection and their bytes for all connections. They expire, and
-end with their connection.
+end with their connection. Only a few large uploads arrive at a time, since many would share the server and all end
+late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore
-from twisted.python.failure import Failure
+from twisted.internet.defer import Deferred
 
-from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.constants import MIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Overloaded
-from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.request_memory import request_memory
-from twisted_kv.waiting import gather
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
 
 PART: Final = "wire_part"  # upload, index, count, bytes → None
+TURN: Final = "wire_turn"  # upload, size → None
 WHOLE: Final = "wire_whole"  # verb, upload → what the verb answers
 CANCEL: Final = "wire_cancel"  # upload, one way
 FETCH: Final = "wire_fetch"  # answer, index → bytes
 FORGET: Final = "wire_forget"  # answer, one way
 PING: Final = "wire_ping"  # nothing → None
 
-PARTS_IN_FLIGHT: Final = 2
 UNFINISHED_MAX: Final = 64
 TRANSFER_IDLE_SECONDS: Final = 30.0
 TRANSFER_BYTES_MAX: Final = 6 * WIRE_BODY_BYTES_MAX
+ARRIVING_BYTES_MAX: Final = 16 * MIB
+"""The bytes that are still missing of the uploads whose turn it is."""
+TURN_SECONDS: Final = 2.0
+"""A slow upload goes on after so long, but the next one does not wait for it any more."""
 PART_BYTES = WIRE_PART_BYTES
-"""Size of a part. This is no constant: some simulated runs use small parts."""
+"""Largest size of a part. This is no constant: some simulated runs use small parts."""
 PARTS_MAX = 2 * WIRE_BODY_BYTES_MAX // PART_BYTES
 """Maximum parts of one request: very small parts would use much more memory than is counted."""
-
-Call = Callable[..., "Deferred[Any]"]
-"""callRemote of the root object."""
 
 
 class MemoryBudget:
@@ -59,9 +56,13 @@ class MemoryBudget:
         """Bytes in use."""
         return self._bytes_max - self.free
 
+    def has_room(self, size: int) -> bool:
+        """Return whether so many bytes are free."""
+        return not request_memory.exceeds(self.used + size, self._bytes_max)
+
     def use(self, size: int) -> None:
         """Use some bytes; raise Overloaded if fewer are free."""
-        if request_memory.exceeds(self.used + size, self._bytes_max):
+        if not self.has_room(size):
             raise Overloaded("no room for more large bodies")
         self.free -= size
 
@@ -70,43 +71,100 @@ class MemoryBudget:
         self.free += size
 
 
-# ── server ─────────────────────────────────────────────────────────────────────────────────────────
-
-
 class _Upload:
-    def __init__(self, count: int) -> None:
-        self.count = count
+    """``expected``: its size, about. ``turn``: fires when it may begin. ``is_awaited``: its caller waits for that."""
+
+    def __init__(self, expected: int, now: float) -> None:
+        self.expected = expected
+        self.count = self.size = 0
         self.pieces: list[bytes] = []
-        self.size = 0
-        self.touched_at = 0.0
+        self.touched_at = now
+        self.turn: Deferred[None] = Deferred()
+        self.is_awaited = False
+
+
+class UploadTurns:
+    """Lets the large uploads of all connections of a server begin in the order of their arrival."""
+
+    def __init__(self, reserve: MemoryBudget, clock: IReactorTime) -> None:
+        self._reserve = reserve
+        self._clock = clock
+        self._ends_of_turns: dict[_Upload, float] = {}
+        self._waiting: dict[_Upload, None] = {}
+
+    def add(self, upload: _Upload) -> None:
+        """Fire the turn of an upload, now or later."""
+        self._waiting[upload] = None
+        self.advance()
+
+    def remove(self, upload: _Upload) -> None:
+        """End the turn of an upload, or its waiting."""
+        self._ends_of_turns.pop(upload, None)
+        self._waiting.pop(upload, None)
+        self.advance()
+
+    def advance(self) -> None:
+        """Let further uploads begin, as far as there is room."""
+        while self._waiting:
+            upload, now = next(iter(self._waiting)), self._clock.seconds()
+            missing = sum([max(0, each.expected - each.size) for each, end in self._ends_of_turns.items() if now < end])
+            if missing and missing + upload.expected > ARRIVING_BYTES_MAX:
+                return
+            if (missing or self._reserve.used) and not self._reserve.has_room(missing + upload.expected):
+                return
+            del self._waiting[upload]
+            self._ends_of_turns[upload], upload.touched_at = now + TURN_SECONDS, now
+            upload.turn.callback(None)
 
 
 class Uploads:
     """Unfinished large requests of one connection."""
 
-    def __init__(self, reserve: MemoryBudget, clock: IReactorTime) -> None:
+    def __init__(self, reserve: MemoryBudget, clock: IReactorTime, turns: UploadTurns) -> None:
         self._reserve = reserve
         self._clock = clock
+        self._turns = turns
         self._unfinished: dict[int, _Upload] = {}
+
+    def wait_for_turn(self, upload: int, size: int) -> Deferred[None]:
+        """Fire when an upload of this size may begin; fail with Overloaded if that takes TRANSFER_IDLE_SECONDS.
+
+        Raises:
+            BadRequest: it has begun already, or is too large.
+            Overloaded: the connection has too many.
+        """
+        if upload in self._unfinished or not 0 < size <= WIRE_BODY_BYTES_MAX:
+            raise BadRequest("a turn for a request that has begun, or of a wrong size")
+        unfinished = self._begin(upload, size)
+        unfinished.is_awaited = True
+        return unfinished.turn
+
+    def _begin(self, upload: int, size: int) -> _Upload:
+        if len(self._unfinished) >= UNFINISHED_MAX:
+            raise Overloaded("too many large requests at once on one connection")
+        unfinished = self._unfinished[upload] = _Upload(size, self._clock.seconds())
+        if size > 2 * PART_BYTES:
+            self._turns.add(unfinished)
+        else:
+            unfinished.turn.callback(None)
+        return unfinished
 
     def part(self, upload: int, index: int, count: int, piece: bytes) -> None:
         """Add the next part.
 
         Raises:
             BadRequest: it is not the next one, or exceeds a limit; the upload is discarded.
-            Overloaded: there is not enough memory; the upload is discarded.
+            Overloaded: there is not enough memory, or it is not its turn; the upload is discarded.
         """
         unfinished = self._unfinished.get(upload)
         if unfinished is None and index == 0:
-            if len(self._unfinished) >= UNFINISHED_MAX:
-                raise Overloaded("too many large requests at once on one connection")
-            # The uploads that have just begun will grow like this one. If all were admitted, none could finish.
-            if request_memory.exceeds((self._reserve.used + len(piece)) * min(count, PARTS_MAX), sys.maxsize):
-                raise Overloaded("no room for more large bodies")
-            unfinished = self._unfinished[upload] = _Upload(count)
+            unfinished = self._begin(upload, min(count * len(piece), WIRE_BODY_BYTES_MAX))
         if unfinished is None:
             raise BadRequest("a part of an unknown request")
+        unfinished.count = unfinished.count or count
         try:
+            if not unfinished.turn.called:
+                raise Overloaded("no room for more large bodies")
             if not (index == len(unfinished.pieces) < count == unfinished.count <= PARTS_MAX):
                 raise BadRequest("a part out of order, or of too many")
             if not 0 < len(piece) <= PART_BYTES or unfinished.size + len(piece) > WIRE_BODY_BYTES_MAX:
@@ -126,26 +184,32 @@ class Uploads:
             BadRequest: the upload is unknown, expired or incomplete.
         """
         unfinished = self._unfinished.get(upload)
-        if unfinished is None or len(unfinished.pieces) < unfinished.count:
+        if unfinished is None or not 0 < len(unfinished.pieces) == unfinished.count:
             raise BadRequest("parts of the request are missing")
         del self._unfinished[upload]
+        self._turns.remove(unfinished)
         return b"".join(unfinished.pieces)
 
     def release(self, body: bytes) -> None:
         """Free the bytes of a request that was executed."""
         self._reserve.release(len(body))
+        self._turns.advance()
 
     def cancel(self, upload: int) -> None:
         """Discard an upload."""
         unfinished = self._unfinished.pop(upload, None)
         if unfinished is not None:
             self._reserve.release(unfinished.size)
+            self._turns.remove(unfinished)
+            if unfinished.is_awaited and not unfinished.turn.called:
+                unfinished.turn.errback(Overloaded("no room for more large bodies"))
 
     def expire(self) -> None:
         """Discard transfers without progress for TRANSFER_IDLE_SECONDS."""
         before = self._clock.seconds() - TRANSFER_IDLE_SECONDS
         for upload in [key for key, unfinished in self._unfinished.items() if unfinished.touched_at < before]:
             self.cancel(upload)
+        self._turns.advance()
 
     def clear(self) -> None:
         """Discard all uploads."""
@@ -211,59 +275,6 @@ class Answers:
             self.forget(number)
 
 
-# ── client ─────────────────────────────────────────────────────────────────────────────────────────
-
-
-async def upload_parts(call: Call, slots: DeferredSemaphore, upload: int, body: bytes) -> None:
-    """Upload a large request, without executing it.
-
-    Args:
-        call: callRemote of the root object.
-        slots: limits the parts in transit; the transfers of a connection share it and so take turns.
-        upload: a number that was not used on this connection before.
-    Raises:
-        NotSent: a part did not arrive.
-        CancelledError: the upload was cancelled, also at the server.
-    """
-    count = part_count(len(body))
-
-    def sent(index: int) -> Deferred[Any]:
-        return call(PART, upload, index, count, body[index * PART_BYTES : (index + 1) * PART_BYTES])
-
-    try:
-        await _call_in_slots(sent, count, slots)
-    except CancelledError:
-        call(CANCEL, upload, pbanswer=False)
-        raise
-    except (KVError, LostAnswer, NotSent) as error:
-        is_refused = isinstance(error, KVError)
-        raise NotSent(f"a part of the request did not arrive: {error}", is_connected=is_refused) from None
-
-
-async def fetch_parts(call: Call, slots: DeferredSemaphore, number: int, size: int) -> bytes:
-    """Fetch a large answer.
-
-    Args:
-        call, slots: as for ``upload_parts``.
-        number, size: as the server answered.
-    Raises:
-        LostAnswer: a part is missing, or the size is wrong.
-        CancelledError: the transfer was cancelled, also at the server.
-    """
-    if not 0 < size <= WIRE_BODY_BYTES_MAX:
-        raise LostAnswer(f"an answer of {size} bytes was announced")
-    try:
-        pieces = await _call_in_slots(lambda index: call(FETCH, number, index), part_count(size), slots)
-    except CancelledError:
-        call(FORGET, number, pbanswer=False)
-        raise
-    except (KVError, LostAnswer, NotSent) as error:
-        raise LostAnswer(f"a part of the answer did not come: {error}") from None
-    if sum(len(piece) if type(piece) is bytes else 0 for piece in pieces) != size:
-        raise LostAnswer("the parts of the answer are not what was announced")
-    return b"".join(pieces)
-
-
 def part_count(size: int) -> int:
     """Return the number of parts for a size in bytes.
 
@@ -271,29 +282,3 @@ def part_count(size: int) -> int:
     (1, 2)
     """
     return -(-size // PART_BYTES)
-
-
-async def _call_in_slots(call: Callable[[int], Deferred[Any]], count: int, slots: DeferredSemaphore) -> list[Any]:
-    """Make ``count`` calls, each in a slot, and return their answers in order. Stop at the first failure."""
-    answers: list[Any] = [None] * count
-    failures: list[BaseException | None] = []
-
-    def answered(result: Any, index: int) -> None:
-        if isinstance(result, Failure):
-            failures.append(result.value)
-        else:
-            answers[index] = result
-        slots.release()
-
-    under_way: list[Deferred[None]] = []
-    for index in range(count):
-        await slots.acquire()
-        if failures:
-            slots.release()
-            break
-        under_way.append(call(index).addBoth(answered, index))
-    await gather(under_way)
-    if failures:
-        assert failures[0] is not None
-        raise failures[0]
-    return answers

@@ -6,6 +6,10 @@ its timeout; a one-way message is dropped unless an attempt is in progress.
 A connection in use that receives nothing is tested with a ping, and closed without an answer: TCP alone would notice a
 broken path only after minutes.
 
+Each part that arrives counts as progress for all calls of the connection, since they may wait behind it. For a large
+request, so does the answer to a ping, for TRANSFER_IDLE_SECONDS: the server may be busy with the requests of others,
+and to send it again would only add to the load.
+
 A call whose request was not sent completely fails with ``NotSent``; one without an answer when the connection is lost
 fails with ``LostAnswer``.
 """
@@ -13,9 +17,10 @@ fails with ``LostAnswer``.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
-from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore, fail, maybeDeferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
 from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedError
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -23,9 +28,7 @@ from twisted.spread import pb
 
 from twisted_kv.constants import (
     CONNECTION_REFUSED,
-    HEARTBEAT_TICKS,
     OUTBOX_BYTES_MAX,
-    TICK_SECONDS,
     WIRE_BODY_BYTES_MAX,
 )
 from twisted_kv.deadlines import Deadlines
@@ -34,8 +37,9 @@ from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.call_outcome import CallOutcome
-from twisted_kv.transport.chunks import FORGET, PARTS_IN_FLIGHT, PING, WHOLE, fetch_parts, upload_parts
+from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE
 from twisted_kv.transport.jelly import PlainOnly
+from twisted_kv.transport.transfers import Window, fetch_parts, upload_parts
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress, IDelayedCall, IStreamClientEndpoint
@@ -71,11 +75,6 @@ TIMEOUTS: Final = Timeouts()
 
 
 CHECK_SECONDS: Final = 0.5
-SLOW_UPLOAD_SECONDS: Final = HEARTBEAT_TICKS * TICK_SECONDS
-"""When a large one-way message has been in transit for this long, further large ones are dropped until it has arrived.
-
-Heartbeats overtake a large message, so a leader takes it for lost and repeats it with every heartbeat. On a slow link
-each copy would delay the others, which causes still more copies."""
 MISSING_SECONDS: Final = 10.0
 """Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
 NO_HANDSHAKE: Final = "the server sent no handshake"
@@ -120,12 +119,12 @@ class Connection:
         self._lost = lost
         self._login = login
         self._problem_with = problem_with
-        self._slots = DeferredSemaphore(PARTS_IN_FLIGHT)
+        # For requests and for answers; each established connection has its own.
+        self._upload_window = self._fetch_window = Window(lambda: succeed(None), reactor)
         self._uploads = 0
-        # When the uploads of the large one-way messages in transit began, the oldest first.
-        self._uploading_since: list[float] = []
-        # Requests that were sent at once and are not answered.
-        self._answers_due: Deadlines[Deferred[Any]] = Deadlines(reactor, Deferred.cancel)
+        # The calls in progress, and those of them whose request is larger than a part.
+        self._answers_due: Deadlines[CallOutcome] = Deadlines(reactor, self._on_overdue)
+        self._large_calls: set[CallOutcome] = set()
         # Calls that wait for the connection, and one-way messages to send when it is established.
         self._waiting: list[Deferred[pb.RemoteReference]] = []
         self._outbox: list[tuple[str, bytes]] = []
@@ -157,34 +156,39 @@ class Connection:
         """Bytes that were accepted and not yet passed to the transport."""
         return self._held_bytes + (self._broker.queued_bytes if self._broker is not None else 0)
 
-    def send(self, verb: str, body: bytes) -> None:
-        """Send a one-way message. It may be lost, and is dropped if more than OUTBOX_BYTES_MAX wait already."""
+    def send(self, verb: str, body: bytes) -> Deferred[None] | None:
+        """Send a one-way message (``INetwork.send``). It is dropped if more than OUTBOX_BYTES_MAX wait already."""
         if self._closing is not None or self.backlog + len(body) > OUTBOX_BYTES_MAX:
-            return
+            return None
         self._used_at = self._clock.seconds()
         if self._root is not None:
-            self._send_now(self._root, verb, body)
-            return
+            return self._send_now(self._root, verb, body)
         self._connect()
         if self._attempt is not None:
             self._held_bytes += len(body)
             self._outbox.append((verb, body))
+        return None
 
-    def call(self, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         """Send a request; the Deferred fires with the answer (``INetwork.call``) and may be cancelled."""
         if self.backlog + len(body) > OUTBOX_BYTES_MAX:
             return fail(NotSent(f"{self._name}: {self.backlog} bytes are waiting already"))
         if len(body) > WIRE_BODY_BYTES_MAX:
             return fail(NotSent(f"a body of {len(body)} bytes; at most {WIRE_BODY_BYTES_MAX} can cross"))
-        if self._root is not None and len(body) <= chunks.PART_BYTES:
-            self._used_at = self._clock.seconds()
-            asked: Deferred[Any] = self._root.callRemote(verb, body, late=self._on_late_answer)
-            self._answers_due.add(asked, self._used_at + timeout)
-            return asked.addBoth(self._on_result, asked, self._used_at + timeout, timeout)
-        exchange = CallOutcome(self._name, self._connection_error)
-        answer = Deferred.fromCoroutine(self._hand_over(exchange, verb, body))
-        answer.addCallbacks(self._on_answer, exchange.on_failed)
-        return answer.addTimeout(timeout, self._clock, exchange.on_timeout)
+        self._used_at = now = self._clock.seconds()
+        exchange = CallOutcome(self._name, self._connection_error, now, timeout, seconds_max)
+        answer: Deferred[Any]
+        if self._root is not None and len(body) <= self._upload_window.part_bytes(now):
+            exchange.request_sent = True
+            answer = self._root.callRemote(verb, body, late=self._on_late_answer)
+        else:
+            answer = Deferred.fromCoroutine(self._hand_over(exchange, verb, body))
+            if len(body) > chunks.PART_BYTES:
+                self._large_calls.add(exchange)
+        exchange.answer = answer
+        if not answer.called:
+            self._answers_due.add(exchange, now + min(timeout, seconds_max))
+        return answer.addBoth(self._on_result, exchange)
 
     def ask(self, name: str, arguments: tuple[Any, ...], timeout: float) -> Deferred[Any]:
         """Call a plain remote name; fails as ``call`` does, or with the KVError of the server."""
@@ -218,67 +222,76 @@ class Connection:
         self._held_bytes += len(body)
         try:
             root = await self._connected()
-            if len(body) > chunks.PART_BYTES:
-                upload = self._next_upload()
-                await upload_parts(root.callRemote, self._slots, upload, body)
+            part_bytes = self._upload_window.part_bytes(self._clock.seconds())
+            upload = await self._upload(body, part_bytes) if len(body) > part_bytes else 0
         finally:
             self._held_bytes -= len(body)
         exchange.request_sent = True
-        if len(body) > chunks.PART_BYTES:
+        if upload:
             return await root.callRemote(WHOLE, verb, upload, late=self._on_late_answer)
         return await root.callRemote(verb, body, late=self._on_late_answer)
+
+    async def _upload(self, body: bytes, part_bytes: int) -> int:
+        """Upload a body in parts, and return its number."""
+        self._uploads = upload = self._uploads + 1
+        await upload_parts(self._upload_window, upload, body, part_bytes)
+        return upload
+
+    def _on_overdue(self, exchange: CallOutcome) -> None:
+        """Cancel a call, unless there was progress within its timeout."""
+        progressed_at, broker = max(self._upload_window.progressed_at, self._fetch_window.progressed_at), self._broker
+        if broker is not None and self._root is not None:
+            if broker.has_partial_message:
+                progressed_at = broker.received_at
+            elif exchange in self._large_calls:
+                waits_until = max(progressed_at, exchange.began_at) + TRANSFER_IDLE_SECONDS
+                progressed_at = min(broker.received_at, waits_until)
+        due = min(max(progressed_at, exchange.progressed_at) + exchange.timeout, exchange.ends_at)
+        if due > self._clock.seconds():
+            self._answers_due.add(exchange, due)
+        elif exchange.answer is not None:
+            exchange.timed_out_after = due - exchange.began_at
+            exchange.answer.cancel()
 
     def _on_late_answer(self, answer: Any) -> None:
         """The answer of a cancelled call has arrived. The server would keep a large one, to be fetched."""
         if self._root is not None and _is_announced(answer):
             self._root.callRemote(FORGET, answer[0], pbanswer=False)
 
-    def _on_result(self, answer: Any, asked: Deferred[Any], deadline: float, timeout: float) -> Any:
-        """Handle the result of a request that was sent at once, which is nearly always the answer as bytes."""
-        in_time = self._answers_due.drop(asked)
-        if type(answer) is bytes:
+    def _on_result(self, answer: Any, exchange: CallOutcome) -> Any:
+        """Handle the result of a call, nearly always bytes. A large answer is announced by its number and size."""
+        if type(answer) is not bytes and not isinstance(answer, Failure):
+            exchange.progressed_at = self._clock.seconds()
+            return Deferred.fromCoroutine(self._fetch_answer(answer)).addBoth(self._on_result, exchange)
+        self._answers_due.drop(exchange)
+        self._large_calls.discard(exchange)
+        exchange.answer = None
+        if not isinstance(answer, Failure):
             return answer
-        exchange = CallOutcome(self._name, self._connection_error)
-        exchange.request_sent = True
-        if isinstance(answer, Failure):
-            return exchange.on_failed(answer) if in_time else exchange.on_timeout(answer, timeout)
-        left = max(0.0, deadline - self._clock.seconds())
-        return self._fetch_answer(answer).addTimeout(
-            left, self._clock, lambda late, _: exchange.on_timeout(late, timeout)
-        )
+        seconds = exchange.timed_out_after
+        return exchange.on_failed(answer) if seconds is None else exchange.on_timeout(answer, seconds)
 
-    def _on_answer(self, answer: Any) -> bytes | Deferred[bytes]:
-        """Return the answer; a large one is announced by its number and size, and fetched."""
-        return answer if type(answer) is bytes else self._fetch_answer(answer)
-
-    def _fetch_answer(self, answer: Any) -> Deferred[bytes]:
+    async def _fetch_answer(self, answer: Any) -> bytes:
         if self._root is None or not _is_announced(answer):
             raise LostAnswer(f"{self._name}: the link is down, or the answer is none of ours")
-        return Deferred.fromCoroutine(fetch_parts(self._root.callRemote, self._slots, *answer))
+        return await fetch_parts(self._fetch_window, *answer)
 
-    def _send_now(self, root: pb.RemoteReference, verb: str, body: bytes) -> None:
-        if len(body) <= chunks.PART_BYTES:
+    def _send_now(self, root: pb.RemoteReference, verb: str, body: bytes) -> Deferred[None] | None:
+        if len(body) <= self._upload_window.part_bytes(self._used_at):
             root.callRemote(verb, body, pbanswer=False)
         elif len(body) <= WIRE_BODY_BYTES_MAX:
-            Deferred.fromCoroutine(self._send_large(root, verb, body)).addErrback(lambda failure: failure.trap(NotSent))
+            return Deferred.fromCoroutine(self._send_large(root, verb, body))
+        return None
 
     async def _send_large(self, root: pb.RemoteReference, verb: str, body: bytes) -> None:
-        now = self._clock.seconds()
-        if self._uploading_since and now - self._uploading_since[0] >= SLOW_UPLOAD_SECONDS:
-            return
-        self._uploading_since.append(now)
         self._held_bytes += len(body)
         try:
-            upload = self._next_upload()
-            await upload_parts(root.callRemote, self._slots, upload, body)
+            upload = await self._upload(body, self._upload_window.part_bytes(self._used_at))
+        except NotSent:
+            return
         finally:
             self._held_bytes -= len(body)
-            self._uploading_since.remove(now)
         root.callRemote(WHOLE, verb, upload, pbanswer=False)
-
-    def _next_upload(self) -> int:
-        self._uploads += 1
-        return self._uploads
 
     # ── connecting ─────────────────────────────────────────────────────────────────────────────────
 
@@ -407,6 +420,8 @@ class Connection:
         self._missing_seconds = MISSING_SECONDS
         self._stop_timer()
         self._root = root
+        self._upload_window = Window(root.callRemote, self._clock)
+        self._fetch_window = Window(root.callRemote, self._clock)
         self._connected_at = self._clock.seconds()
         self._pinged_at = None
         self._timer = self._clock.callLater(CHECK_SECONDS, self._check)
@@ -468,7 +483,7 @@ class Connection:
                 self._logger.warn("{endpoint} gives no sign of life", event="peer_silent", endpoint=self._name)
                 broker.abort()
         elif broker.waitingForAnswers or self.backlog or self._used_at >= broker.received_at:
-            if now - broker.received_at > self._timeouts.ping_after:
+            if self._large_calls or now - broker.received_at > self._timeouts.ping_after:
                 self._pinged_at = now
                 root.callRemote(PING).addBoth(self._on_ping_answered)
         elif now - self._used_at > self._timeouts.idle:
@@ -489,6 +504,7 @@ class Connection:
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
+        self._answers_due.stop()
         for deferred in self._take_waiting():
             deferred.errback(NotSent(f"the link to {self._name} is closed"))
         gone, self._closing = self._closing, []

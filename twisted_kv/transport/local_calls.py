@@ -59,8 +59,8 @@ class LocalCalls:
         maybeDeferred(handler, body).addBoth(on_result)
         return answer
 
-    def send(self, endpoint: str, verb: str, body: bytes) -> None:
-        self._network.send(endpoint, verb, body)
+    def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
+        return self._network.send(endpoint, verb, body)
 
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None:
         self._network.watch(endpoint, lost)

@@ -69,16 +69,16 @@ class PBNetwork:
         """Whether there are connections, or attempts to make one."""
         return bool(self._connections)
 
-    def send(self, endpoint: str, verb: str, body: bytes) -> None:
-        """Send a one-way message, which may be lost. Small messages overtake large ones."""
+    def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
+        """Send a one-way message, which may be lost. Small messages overtake large ones (``INetwork.send``)."""
         try:
             link = self._connection(endpoint)
         except NotSent as error:
             self._logger.warn(
                 "cannot send to {endpoint}: {error}", event="endpoint_unusable", endpoint=endpoint, error=str(error)
             )
-        else:
-            link.send(verb, body)
+            return None
+        return link.send(verb, body)
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         """Send a request; the Deferred fires with the answer and may be cancelled.
@@ -87,7 +87,7 @@ class PBNetwork:
         in part), with LostAnswer if it may have been.
         """
         try:
-            return self._connection(endpoint).call(verb, body, min(timeout, seconds_max))
+            return self._connection(endpoint).call(verb, body, timeout, seconds_max)
         except NotSent as error:
             return fail(error)
 

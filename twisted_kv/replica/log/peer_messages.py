@@ -6,13 +6,17 @@ directory was deleted has a new incarnation, and must not count as the voter tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
+
+from twisted.internet.defer import Deferred
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.paxos import messages as paxos
 from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.types import NodeID
+from twisted_kv.replica.log.entries_in_transit import EntriesInTransit
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
 
@@ -55,6 +59,7 @@ class PeerMessenger:
         self._epoch = epoch
         self._on_later_epoch = on_later_epoch
         self._heartbeats: dict[NodeID, Any] = {}
+        self._in_transit: dict[NodeID, EntriesInTransit] = {}
         self.levels: dict[NodeID, int] = {}
         self.from_voters = 0
 
@@ -70,24 +75,31 @@ class PeerMessenger:
             if type(message) in _HEARTBEAT_TYPES:
                 self._heartbeats[message.to] = message
         for receiver, bundle in by_receiver.items():
-            endpoint = self._endpoints.get(abs(receiver))
-            if endpoint is None:
-                continue
-            body = self._codec.encode(tuple(bundle))
-            memory = self._memory
-            step = PeerStep(
-                self._gid,
-                self._node,
-                self._epoch,
-                self._incarnation,
-                receiver,
-                body,
-                self._feature_level,
-                memory.own.data_bytes,
-                memory.own.limit_bytes,
-                memory.demanded_bytes,
-            )
-            self._network.send(endpoint, PEER_STEP, STEP.encode(step))
+            if receiver in self._in_transit:
+                bundle = self._in_transit[receiver].hold(bundle)
+            arrived = self._send_to(receiver, bundle) if bundle else None
+            if arrived is not None and receiver not in self._in_transit:
+                send, on_end = partial(self._send_to, receiver), partial(self._in_transit.pop, receiver)
+                self._in_transit[receiver] = in_transit = EntriesInTransit(bundle, send, on_end)
+                arrived.addCallback(in_transit.on_arrived)
+
+    def _send_to(self, receiver: NodeID, bundle: Sequence[Any]) -> Deferred[None] | None:
+        endpoint, memory = self._endpoints.get(abs(receiver)), self._memory
+        if endpoint is None:
+            return None
+        step = PeerStep(
+            self._gid,
+            self._node,
+            self._epoch,
+            self._incarnation,
+            receiver,
+            self._codec.encode(tuple(bundle)),
+            self._feature_level,
+            memory.own.data_bytes,
+            memory.own.limit_bytes,
+            memory.demanded_bytes,
+        )
+        return self._network.send(endpoint, PEER_STEP, STEP.encode(step))
 
     def repeat_heartbeats(self) -> None:
         """Send each peer the last heartbeat, or the last answer to one, again. The network may do that too."""

@@ -97,8 +97,8 @@ class AuthenticatedNetwork:
         self.watch = network.watch
         self.close = network.close
 
-    def send(self, endpoint: str, verb: str, body: bytes) -> None:
-        self._network.send(endpoint, verb, self._with_caller(verb, body))
+    def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
+        return self._network.send(endpoint, verb, self._with_caller(verb, body))
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         return self._network.call(endpoint, verb, self._with_caller(verb, body), timeout, seconds_max)

@@ -170,12 +170,11 @@ class _ObservedNetwork:
         self.watch = network.watch
         self.close = network.close
 
-    def send(self, endpoint: str, verb: str, body: bytes) -> None:
+    def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
         self._count(verb, body)
         if self._hub.must_withhold(self._host.name, body):
             self._hub.streams.freeze(self._host.name, self._hub.host_of(endpoint))
-        if not self._host.clock.stopped:
-            self._network.send(endpoint, verb, body)
+        return None if self._host.clock.stopped else self._network.send(endpoint, verb, body)
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         self._count(verb, body)
