@@ -24,10 +24,11 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.interfaces import LostAnswer, SaveRefused
 from twisted_kv.replica.log.checkpoints import NEVER, Checkpoints
+from twisted_kv.replica.log.snapshot_installation import CHUNK_SIZES
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
-from twisted_kv.transport.protocol import ROWS_ANSWER, RowsAnswer
+from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer
 
 
 class FakeReplica:
@@ -105,12 +106,13 @@ class Env:
         checkpoint = self.data.checkpoint()
         write_rows(checkpoint, [Row(0, 1, "key", "stale", "of this replica")])
         checkpoint.commit(3, 1)
+        self.clock = Clock()
         self.events = []
         self.counts = Stats()
         self.memory = Memory()
 
     def install_snapshot(self, index, term, peer=None, disk=None, failed=None):
-        disk, clock = disk or InlineDisk(), Clock()
+        disk, clock = disk or InlineDisk(), self.clock
         replica = FakeReplica(self.events, 3, 2)
         for number, store in (("log", self.log), ("data", self.data)):
             self._record(number, store)
@@ -299,3 +301,18 @@ def test_an_installation_is_abandoned_when_a_save_needs_disk_space(env, steps):
     assert failures == [] and not checkpoints.busy
     env.data.checkpoint().abort()
     assert env.on_disk() == {"stale"}
+
+
+@pytest.mark.parametrize(("seconds", "size"), [(0.0, CHUNK_SIZES[-1]), (2.0, CHUNK_SIZES[0])])
+def test_chunks_are_small_on_a_slow_link(env, seconds, size):
+    """The peer closes a snapshot whose next chunk is not requested in time."""
+    sizes = []
+
+    class SlowPeer(Peer):
+        def call(self, endpoint, verb, body, timeout):
+            sizes.append(ROWS_REQUEST.decode(body).bytes_max)
+            env.clock.advance(seconds)
+            return super().call()
+
+    env.install_snapshot(9, 2, SlowPeer(9, 2))
+    assert sizes == [CHUNK_SIZES[0], size] and env.on_disk() == {"fresh"}

@@ -1,15 +1,17 @@
 """A member sends its checkpoint in chunks to other members of its group, from one SQLite snapshot."""
 
 import sqlite3
+from types import SimpleNamespace
 
 import pytest
 from replica_fakes import InlineDisk
 from row_helpers import write_rows
 from twisted.internet.defer import Deferred, ensureDeferred, execute
-from twisted.internet.task import Clock
+from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.snapshots import SNAPSHOT_SECONDS_MAX, SNAPSHOTS_MAX, Snapshots
+from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.storage.directory import open_directory
@@ -199,3 +201,17 @@ def test_a_chunk_that_was_read_ahead_is_discarded_if_another_is_requested(env):
     opened.snapshot.rows = lambda after, size: 1 / 0
     clock.advance(0)
     snapshots.stop()
+
+
+@pytest.mark.parametrize("serves", [False, True])
+def test_a_chunk_waits_as_long_as_it_was_read_while_clients_are_served(env, serves):
+    _, directory, clock = env
+    disk, stats = SimpleNamespace(run=lambda work: deferLater(clock, 0.125, work)), Stats()
+    snapshots = Snapshots(7, directory.data, disk, clock, stats=stats)
+    stats.reads += serves
+    answer = ensureDeferred(snapshots.page(RowsRequest(7, 0, None, 1000), None))
+    while not answer.called:
+        clock.advance(0.125)
+    assert answer.result.chunk and clock.seconds() == 0.25 + 0.125 * serves
+    snapshots.stop()
+    clock.advance(1)

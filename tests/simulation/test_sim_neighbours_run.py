@@ -15,7 +15,16 @@ from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.slices import SLICE_WORK
 
-PASSING = ["slow-disk", "slow-processor", "far-member", "cut-members", "cut-leaders", "cut-client"]
+PASSING = [
+    "slow-disk",
+    "slow-processor",
+    "far-member",
+    "cut-members",
+    "cut-leaders",
+    "cut-client",
+    "large-answer",
+    "returning-member",
+]
 
 
 def test_the_connections_of_a_link_share_its_bandwidth():

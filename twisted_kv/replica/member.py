@@ -22,6 +22,7 @@ from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, Back
 from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.relay import RelayHandlers
+from twisted_kv.replica.log.catch_up import SentChunk
 from twisted_kv.replica.log.loading import load_state
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import Snapshots
@@ -104,14 +105,23 @@ class Member:
         self._stopped = False
         self._stopping: Deferred[None] | None = None
         data, disk, clock = parts.directory.data, parts.read_disk, parts.clock
-        self._snapshots = Snapshots(parts.gid, data, disk, clock, identity=lambda: self.identity, term=self._term)
+        self._snapshots = Snapshots(
+            parts.gid,
+            data,
+            disk,
+            clock,
+            identity=lambda: self.identity,
+            term=self._term,
+            stats=parts.stats,
+            on_sent=self._on_chunk_sent,
+        )
         self.context = context = HandlerContext(
             parts.node, parts.gid, self._answering, self.long_polls, parts.stats, lambda: self.cluster
         )
         self._backups = BackupHandlers(
             context,
             lambda: None if self._running is None else self._running.checkpoints,
-            Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX),
+            Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX, stats=parts.stats),
         )
         self._requests = MemberRequests(context, parts, self.record, self.greetings, lambda: self.replica)
         service_handlers, self.make_tasks = make_service(context)
@@ -313,6 +323,10 @@ class Member:
 
     def _answering(self) -> Replica | None:
         return None if self._running is None else self._running.answering
+
+    def _on_chunk_sent(self, chunk: SentChunk) -> None:
+        if self._running is not None:
+            self._running.checkpoints.catch_up.on_sent(chunk)
 
     def _term(self) -> int:
         """Return the current term; 0 for Paxos, where a chosen value stays chosen in every ballot."""

@@ -2,8 +2,8 @@
 
 A checkpoint contains the rows that changed, as of one index, and counts as a whole or not at all. It is written in
 slices, so that the reactor is never blocked for long. The log is compacted only after its commit, and only up to the
-checkpoint before, so that a follower which is slightly behind needs no snapshot. Then the store may merge what it has
-written before.
+checkpoint before, so that a follower which is slightly behind needs no snapshot. More is kept for one that has
+fetched a snapshot (catch_up). Then the store may merge what it has written before.
 
 The log grows in memory meanwhile. So the more of it there is, the larger the slices are, and merging is continued after
 the next checkpoint when another ``log_bytes_max`` have been applied.
@@ -31,6 +31,7 @@ from twisted_kv.interfaces import (
     IMaintenance,
     SaveRefused,
 )
+from twisted_kv.replica.log.catch_up import CatchUp
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshot_installation import NEEDED, VOTERS_CHANGED, SnapshotInstaller
 from twisted_kv.replica.member_parts import MemberParts
@@ -57,6 +58,9 @@ class Checkpoints:
         compact: deletes the log up to an index.
         failed: called after a write of unknown outcome: the replica must stop.
         first_bytes: count as applied already, so that the members of a group do not write at the same time.
+
+    Attributes:
+        catch_up: must be told of the snapshots that are sent.
     """
 
     def __init__(
@@ -91,6 +95,8 @@ class Checkpoints:
         self._written_rows = 0
         self._written_seconds = 0.0
         self._installer = SnapshotInstaller(parts, replica, self._on_installed, self._abort)
+        self.catch_up = CatchUp(parts.log_bytes_max, parts.clock, lambda: replica.status().peers)
+        replica.check_write = self.catch_up.check_write
 
     @property
     def busy(self) -> bool:
@@ -117,8 +123,11 @@ class Checkpoints:
         self._last = (entries[-1].index, entries[-1].term)
         if self._log_bytes_max == NEVER:
             return
+        size = 0
         for entry in entries:
-            self._bytes += ENTRY_OVERHEAD_BYTES + sum(map(len, entry.commands))
+            size += ENTRY_OVERHEAD_BYTES + sum(map(len, entry.commands))
+        self._bytes += size
+        self.catch_up.applied_bytes += size
         if self._bytes > self._log_bytes_max:
             self._begin_checkpoint()
 
@@ -136,6 +145,7 @@ class Checkpoints:
         is the maintenance of the file, which needs space. One that waits for its turn begins after this.
         """
         waiting, self._next_snapshot = self._next_snapshot, None
+        self.catch_up.give_up()
         must_cancel = self._installer.give_way(NEEDED)
         if self._busy is not None and (self._is_maintaining or must_cancel):
             self._busy.cancel()
@@ -266,6 +276,7 @@ class Checkpoints:
                 raise CancelledError
             changes = self._unwritten = merge(self._unwritten, self._machine.take_changes())
             index, term = self._last
+            self.catch_up.on_checkpoint(index)
             for shard, num in changes.dropped:
                 await run(partial(checkpoint.drop, shard, num))
             for _ in changes.rows.sort_in_steps():
@@ -292,8 +303,7 @@ class Checkpoints:
         # Otherwise a snapshot would cost a follower more than the entries that are kept for it.
         if data_bytes < 2 * self._log_bytes_max:
             await deferLater(self._clock, FOLLOWERS_SECONDS)
-            if self._checkpoint_positions:
-                await self._drop_entries(*self._checkpoint_positions.pop())
+            await self._drop_entries(spared=0)
             await self._log_disk.run(self._log_store.shrink)
 
     async def _carry_out(self, work: IMaintenance) -> None:
@@ -324,16 +334,21 @@ class Checkpoints:
             return  # the checkpoint was for a backup: the log is never compacted
         self._checkpoint_positions.append((index, term))
         if self._kept_bytes > LOG_KEPT_TIMES_MAX * self._log_bytes_max:
-            self._checkpoint_positions = deque([(index, term)])
             await self._next_turn()  # with an inline disk, the core has not yet advanced to this index
-        elif len(self._checkpoint_positions) < 2:
-            return
-        await self._drop_entries(*self._checkpoint_positions.popleft())
+            await self._drop_entries(spared=0)
+        elif len(self._checkpoint_positions) > 1:
+            await self._drop_entries(spared=1)
 
-    async def _drop_entries(self, index: int, term: int) -> None:
+    async def _drop_entries(self, spared: int) -> None:
+        """Compact the log up to a checkpoint, except the so many last ones and those that a member has not reached."""
         self._kept_bytes = 0
-        self._compact(index)
-        await self._trim_log(index, term)
+        positions, needed_after, dropped = self._checkpoint_positions, self.catch_up.needed_after(), None
+        while len(positions) > spared and positions[0][0] <= needed_after:
+            dropped = positions.popleft()
+        if dropped is not None:
+            self._compact(dropped[0])
+            self.catch_up.on_compacted(dropped[0])
+            await self._trim_log(*dropped)
 
     async def _trim_log(self, index: int, term: int) -> None:
         while not await self._log_disk.run(partial(self._log_store.trim, index, term, TRIMMED_AT_ONCE)):

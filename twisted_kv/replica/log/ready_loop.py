@@ -9,6 +9,7 @@ saving and sending meanwhile, so long work causes no election.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, TypeVar
 
@@ -70,12 +71,14 @@ class Replica:
 
     Attributes:
         members: of its group; the listener keeps them up to date.
+        check_write: gets the size of each command before it is appended, and may raise Overloaded.
     """
 
     def __init__(
         self, parts: MemberParts, core: IConsensus, messenger: IMessenger, applied: int, listener: IReplicaListener
     ) -> None:
         self.members = Members()
+        self.check_write: Callable[[int], None] = lambda size: None
         self._log_fields = parts.log_fields
         self._stats = parts.stats
         self._core = core
@@ -215,6 +218,7 @@ class Replica:
         if self._is_passive:
             raise NotLeader
         self._commands.check_capacity(len(command))
+        self.check_write(len(command))
         ticket = self._core.propose(command)
         self._stats.proposed += 1
         self.wake()

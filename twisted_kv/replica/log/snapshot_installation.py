@@ -31,6 +31,11 @@ from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, 
 
 _log: Final = Logger("twisted_kv.replica.snapshot_installation.SnapshotInstaller")
 ROWS_TIMEOUT_SECONDS = 5.0
+"""Without progress."""
+CHUNK_SECONDS: Final = 1.0
+"""Chunks take about so long at most: the peer sees only their requests, and keeps snapshot and log while they come."""
+CHUNK_SIZES: Final = (STREAM_CHUNK_BYTES // 16, STREAM_CHUNK_BYTES // 4, STREAM_CHUNK_BYTES)
+"""Few, since the peer reads the next chunk in advance, with the size of the last one."""
 DISK_FULL_PAUSE_SECONDS = 2.0
 """Pause before a snapshot that did not fit on the disk is requested again."""
 NEEDED = "a save needs the room"
@@ -178,7 +183,8 @@ class SnapshotInstaller:
         """Receive the peer's snapshot; each chunk is checked and written while the peer sends the next one."""
         first_run = 0
         first = None
-        request = self._request_rows(endpoint, 0, first_run)
+        asked_at = self._clock.seconds()
+        request = self._request_rows(endpoint, 0, first_run, CHUNK_SIZES[0])
         written: Deferred[None] = succeed(None)
         try:
             while True:
@@ -190,7 +196,9 @@ class SnapshotInstaller:
                     raise SnapshotUnusable("the peer's snapshot has expired")
                 if not answer.last:
                     first_run += len(answer.runs)
-                    request = self._request_rows(endpoint, answer.snapshot, first_run)
+                    seconds, asked_at = self._clock.seconds() - asked_at, self._clock.seconds()
+                    in_time = [size for size in CHUNK_SIZES if size * seconds <= len(body) * CHUNK_SECONDS]
+                    request = self._request_rows(endpoint, answer.snapshot, first_run, max([CHUNK_SIZES[0], *in_time]))
                 for each in answer.runs:
                     each.check()
                 before, written = written, succeed(None)  # its error cannot be raised a second time
@@ -215,8 +223,8 @@ class SnapshotInstaller:
             request.addErrback(lambda _: None)
             request.cancel()
 
-    def _request_rows(self, endpoint: str, snapshot: int, first_run: int) -> Deferred[bytes]:
-        request = RowsRequest(self._gid, snapshot, None, STREAM_CHUNK_BYTES, self._replica.identity, first_run)
+    def _request_rows(self, endpoint: str, snapshot: int, first_run: int, size: int) -> Deferred[bytes]:
+        request = RowsRequest(self._gid, snapshot, None, size, self._replica.identity, first_run)
         return self._network.call(endpoint, PEER_ROWS, ROWS_REQUEST.encode(request), ROWS_TIMEOUT_SECONDS)
 
     def _check_term(self, answer: RowsAnswer) -> None:

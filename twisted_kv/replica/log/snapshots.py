@@ -2,23 +2,28 @@
 
 A peer gets runs (state_machine/runs) as they are on disk, a backup single rows. A snapshot is
 a read-only transaction of SQLite. It is closed when nobody asks for more, or when the disk is full, since the
-write-ahead log cannot be truncated meanwhile. The next chunk is read while one is being sent.
+write-ahead log cannot be truncated meanwhile. The next chunk is read while one is being sent. While the replica
+serves clients, each chunk waits for as long as its reading has taken, so that they have at least half of the time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import STREAM_CHUNK_BYTES
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import IDisk, ISnapshot
+from twisted_kv.replica.log.catch_up import SentChunk
+from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
@@ -26,6 +31,7 @@ from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer,
 _log: Final = Logger("twisted_kv.replica.snapshots.Snapshots")
 SNAPSHOT_SECONDS_MAX = 120.0
 SNAPSHOTS_MAX = 4
+PAUSE_SECONDS_MAX: Final = 0.5
 
 At = RowKey | int | None
 """Where a chunk begins: after this row, None: with the first one; or with the run of this number."""
@@ -68,6 +74,8 @@ class Snapshots:
         seconds_max: how long a snapshot stays open without a request.
         identity: returns the identity of the group; only its members get rows.
         term: returns the current term, which is sent along.
+        stats: show whether clients are served.
+        on_sent: called with each chunk for a peer.
     """
 
     def __init__(
@@ -79,6 +87,8 @@ class Snapshots:
         seconds_max: float = SNAPSHOT_SECONDS_MAX,
         identity: Callable[[], str] = str,
         term: Callable[[], int] = int,
+        stats: Stats | None = None,
+        on_sent: Callable[[SentChunk], None] = lambda chunk: None,
     ) -> None:
         self._gid = gid
         self._seconds_max = seconds_max
@@ -87,6 +97,9 @@ class Snapshots:
         self._clock = clock
         self._identity = identity
         self._term = term
+        self._stats = stats or Stats()
+        self._served = 0
+        self._on_sent = on_sent
         self._count = 0
         # The most recently used ones are at the end: the first is closed when there are too many.
         self._open: dict[int, _OpenSnapshot] = {}
@@ -131,6 +144,11 @@ class Snapshots:
         snapshot = opened.snapshot
         size = min(request.bytes_max, STREAM_CHUNK_BYTES)
         chunk: Any = await (opened.take(at, size) or self._read(opened, at, size))
+        if number in self._open and isinstance(at, int):
+            share = at / snapshot.run_count if chunk else 1.0
+            self._on_sent(SentChunk(number, snapshot.index, sum([len(run.rows) for run in chunk]), share))
+        if chunk and number in self._open:
+            await self._yield_to_clients(opened)
         if not chunk:
             self._close(number)
         elif number in self._open:
@@ -139,9 +157,22 @@ class Snapshots:
             opened.next_read = self._clock.callLater(0, self._read_ahead, opened, following, size)
         return Page(number, (snapshot.index, snapshot.term), opened.sender_term, tuple(chunk))
 
+    async def _yield_to_clients(self, opened: _OpenSnapshot) -> None:
+        before, self._served = self._served, self._stats.proposed + self._stats.reads
+        if self._served > before and opened.read_seconds:
+            opened.pause = deferLater(self._clock, min(opened.read_seconds, PAUSE_SECONDS_MAX))
+            with suppress(CancelledError):
+                await opened.pause
+
     def _read(self, opened: _OpenSnapshot, at: At, size: int) -> Deferred[Chunk]:
         read: Callable[[Any, int], Chunk] = opened.snapshot.runs if isinstance(at, int) else opened.snapshot.rows
-        return self._disk.run(partial(read, at, size))
+        began = self._clock.seconds()
+
+        def on_read(chunk: Chunk) -> Chunk:
+            opened.read_seconds = self._clock.seconds() - began
+            return chunk
+
+        return self._disk.run(partial(read, at, size)).addCallback(on_read)
 
     def _read_ahead(self, opened: _OpenSnapshot, at: At, size: int) -> None:
         opened.next_chunk = (at, size, self._read(opened, at, size))
@@ -177,6 +208,7 @@ class _OpenSnapshot:
         sender_term: term of this replica when it was opened.
         next_read: the scheduled start of reading in advance.
         next_chunk: where the chunk begins, its maximum size, and its content.
+        read_seconds, pause: how long the last chunk was read, and the wait before it is sent.
     """
 
     def __init__(self, snapshot: ISnapshot, expiry: IDelayedCall, sender_term: int) -> None:
@@ -185,6 +217,8 @@ class _OpenSnapshot:
         self.sender_term = sender_term
         self.next_read: IDelayedCall | None = None
         self.next_chunk: tuple[At, int, Deferred[Chunk]] | None = None
+        self.read_seconds = 0.0
+        self.pause: Deferred[None] = succeed(None)
 
     def take(self, at: At, size: int) -> Deferred[Chunk] | None:
         """Return the chunk that was read in advance if it is the requested one; else discard it and return None."""
@@ -199,6 +233,7 @@ class _OpenSnapshot:
         """Cancel all timers and discard what was read in advance."""
         if self.expiry.active():
             self.expiry.cancel()
+        self.pause.cancel()
         self._discard_next()
 
     def _discard_next(self) -> None:

@@ -208,14 +208,14 @@ class MassExpiry(LargeWork):
 
 
 class ReturningMember(LargeWork):
-    """A follower returns and needs a snapshot, while a client writes at an eighth of the speed of its link."""
+    """A follower returns and needs a snapshot, while a client writes at an eighth of its link's speed, or more."""
 
-    VALUES: Final = 40
+    VALUES: Final = 75
     VALUE_BYTES: Final = 100_000
     WRITTEN_BYTES: Final = 25_000
     speeds = Speeds(link_bytes=1_000_000)
-    log_bytes_max = 100_000
-    SECONDS_MAX: Final = 4 * VALUES * VALUE_BYTES / speeds.link_bytes
+    log_bytes_max = 250_000
+    SECONDS_MAX: Final = 3 * VALUES * VALUE_BYTES / speeds.link_bytes
 
     async def prepare(self) -> None:
         gid = self._gid()
@@ -226,15 +226,17 @@ class ReturningMember(LargeWork):
     async def do(self) -> None:
         cluster, gid, began = self._cluster, self._gid(), self._clock.seconds()
         cluster.restart(self._member)
-        writes_in_step = 0
+        writes_in_step, pause_seconds = 0, one_of(self._random, (8, 0)) * self.WRITTEN_BYTES / self.speeds.link_bytes
         while writes_in_step < 10:
             assert self._clock.seconds() < began + self.SECONDS_MAX, f"{self._member} has not caught up"
             applied = max(replica.applied for name in cluster.groups[gid] if (replica := cluster.replica(name)))
-            pause: Deferred[None] = deferLater(self._clock, 8 * self.WRITTEN_BYTES / self.speeds.link_bytes)
+            pause: Deferred[None] = deferLater(self._clock, pause_seconds)
             await self._clerk.put(LARGE_PREFIX, bytes(self.WRITTEN_BYTES), timeout=WORK_SECONDS_MAX)
             await pause
             returned = cluster.replica(self._member)
             writes_in_step += returned is not None and returned.applied >= applied
+        installed = cluster.running(self._member).member.parts.stats.snapshots_installed
+        assert installed == 1, f"{self._member} has installed {installed} snapshots"
 
 
 LARGE_WORK: Final[Mapping[str, type[LargeWork]]] = {

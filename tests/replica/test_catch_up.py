@@ -1,0 +1,118 @@
+"""The log is kept for a member that catches up from a snapshot, within a bound at which writes are slowed down."""
+
+from math import inf
+
+import pytest
+from twisted.internet.task import Clock
+
+from twisted_kv.consensus.types import PeerStatus
+from twisted_kv.constants import MIB
+from twisted_kv.errors import Overloaded
+from twisted_kv.replica.log.catch_up import (
+    BYTES_PER_SECOND_MIN,
+    GIVEN_UP_FROM,
+    INSTALLED_BYTES_PER_SECOND,
+    KEPT_TIMES,
+    SLOWED_FROM,
+    STALLED_SECONDS,
+    CatchUp,
+    SentChunk,
+)
+
+LOG = 10 * MIB
+SNAPSHOT = 100
+
+
+class Leader:
+    """Node 2 fetches the snapshot at index SNAPSHOT, and node 3 is dead. Each write is an entry."""
+
+    def __init__(self):
+        self.clock, self.index, self.matched, self.answers = Clock(), SNAPSHOT, 0, True
+        self.catch_up = CatchUp(LOG, self.clock, self.peers)
+        self.catch_up.on_checkpoint(SNAPSHOT)
+        self.send(0.0)
+
+    def peers(self):
+        return PeerStatus(2, self.matched, True, self.answers), PeerStatus(3, 0, True, False)
+
+    def send(self, share, size=0):
+        self.catch_up.on_sent(SentChunk(1, SNAPSHOT, size, share))
+
+    def write(self, size):
+        """Return whether it was accepted."""
+        try:
+            self.catch_up.check_write(size)
+        except Overloaded:
+            return False
+        self.index += 1
+        self.catch_up.applied_bytes += size
+        if self.catch_up.applied_bytes % LOG < size:
+            self.catch_up.on_checkpoint(self.index)
+        return True
+
+    def write_for(self, seconds, size):
+        """Write as much as is accepted, up to 100 times a second; return the bytes."""
+        written = 0
+        for _ in range(round(100 * seconds)):
+            self.clock.advance(0.01)
+            written += size * self.write(size)
+        return written
+
+
+def test_the_log_is_kept_until_the_receiver_has_reached_the_newest_checkpoint():
+    leader = Leader()
+    assert leader.write_for(0.2, MIB) == SLOWED_FROM * LOG and leader.catch_up.needed_after() == SNAPSHOT
+    leader.send(1.0)
+    for leader.matched in (SNAPSHOT, SNAPSHOT + 15):
+        assert leader.catch_up.needed_after() == leader.matched
+    leader.matched = SNAPSHOT + 20
+    assert leader.catch_up.needed_after() == inf and leader.write_for(1, MIB) == 100 * MIB
+
+
+def test_writes_are_slowed_down_so_that_the_log_lasts_for_transfer_and_installation():
+    leader, written = Leader(), []
+    for second in range(1, 61):
+        written.append(leader.write_for(1, MIB // 16) + leader.write(4096) * 4096)
+        if second <= 30:
+            leader.send(second / 30, 10 * MIB)
+        else:
+            leader.answers = False
+    assert min(written) > 2 * BYTES_PER_SECOND_MIN and SLOWED_FROM * LOG < sum(written) < KEPT_TIMES * LOG
+    assert leader.catch_up.needed_after() == SNAPSHOT
+
+
+def test_small_writes_do_not_wait_for_large_ones_but_are_limited_too():
+    leader = Leader()
+    leader.clock.advance(10)
+    leader.send(0.001)
+    leader.write_for(0.3, MIB)
+    assert not leader.write(MIB)
+    assert leader.write_for(5, 200) == 500 * 200
+    assert leader.write_for(5, 4000) == pytest.approx(5 * BYTES_PER_SECOND_MIN, rel=0.1)
+
+
+def test_a_receiver_that_has_died_slows_nothing_down_and_the_log_stays_bounded():
+    leader = Leader()
+    leader.answers = False
+    assert leader.write_for(0.5, MIB) == GIVEN_UP_FROM * LOG and leader.catch_up.needed_after() == SNAPSHOT
+    leader.write(1)
+    assert leader.catch_up.needed_after() == inf
+
+
+@pytest.mark.parametrize(("share", "seconds"), [(0.5, STALLED_SECONDS), (1.0, STALLED_SECONDS + 10)])
+def test_nothing_is_kept_without_progress(share, seconds):
+    leader = Leader()
+    leader.send(share, 10 * INSTALLED_BYTES_PER_SECOND)
+    leader.clock.advance(seconds)
+    assert leader.catch_up.needed_after() == SNAPSHOT
+    leader.clock.advance(1)
+    assert leader.catch_up.needed_after() == inf
+
+
+def test_nothing_is_kept_for_a_snapshot_whose_following_entries_are_deleted():
+    leader = Leader()
+    leader.write(LOG)
+    leader.catch_up.give_up()
+    leader.catch_up.on_compacted(SNAPSHOT + 1)
+    leader.send(0.5)
+    assert leader.catch_up.needed_after() == inf

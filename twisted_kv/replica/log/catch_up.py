@@ -1,0 +1,163 @@
+"""Keeps the log for members that fetch a snapshot, until they have caught up. Otherwise each would need the next one.
+
+The log is kept on disk and in memory, so its size is bounded. Near that bound, writes are slowed down so that the rest
+lasts until the member is expected to be done. Small and large commands have separate limits, so that one large command
+delays no small one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.consensus.types import PeerStatus
+from twisted_kv.constants import KIB, MIB
+from twisted_kv.errors import Overloaded
+
+# In multiples of ``log_bytes_max``, what a member lacks: from there on writes are slowed down, so that it stays below
+# the second number. The lowest rate, or one large command, can exceed that; then its entries are no longer kept.
+SLOWED_FROM: Final = 2
+KEPT_TIMES: Final = 4
+GIVEN_UP_FROM: Final = 5
+
+STALLED_SECONDS: Final = 30.0
+"""Nothing is kept for a member without progress for so long."""
+INSTALLED_BYTES_PER_SECOND: Final = 5 * MIB
+"""A member is silent while it installs its snapshot, which may be as slow as this."""
+BYTES_PER_SECOND_MIN: Final = 32 * KIB
+"""Of small and of large commands: no minority may stop the group."""
+SMALL_BYTES: Final = 4 * KIB
+BURST_SECONDS: Final = 0.2
+RETRY_SECONDS_MAX: Final = 0.5
+
+
+@dataclass(frozen=True)
+class SentChunk:
+    """A chunk of the snapshot with this number and index. ``share``: of the snapshot that is sent, 1 at its end."""
+
+    snapshot: int
+    index: int
+    size: int
+    share: float
+
+
+@dataclass
+class _Hold:
+    """The entries after ``index`` are kept for the receiver of one snapshot.
+
+    Attributes:
+        expected_at: when it will probably have installed the snapshot.
+        ends_at: unless it makes progress.
+        receivers: the members that lacked the snapshot when its last chunk was sent, since requests name no sender.
+    """
+
+    index: int
+    began_at: float
+    expected_at: float = 0.0
+    ends_at: float = 0.0
+    sent_bytes: int = 0
+    receivers: Sequence[int] | None = None
+    slows_writes: bool = False
+
+
+class CatchUp:
+    """The members that catch up from the snapshots and the log of one replica.
+
+    Args:
+        peers: returns the other members; none unless this one leads.
+
+    Attributes:
+        applied_bytes: of all entries since the start; the owner counts them.
+    """
+
+    def __init__(self, log_bytes_max: int, clock: IReactorTime, peers: Callable[[], Sequence[PeerStatus]]) -> None:
+        self.applied_bytes = 0
+        self._log_bytes_max = log_bytes_max
+        self._clock = clock
+        self._peers = peers
+        # (index, applied_bytes) of the checkpoints, from the one at which the log begins.
+        self._checkpoints = [(0, 0)]
+        self._holds: dict[int, _Hold] = {}
+        # For small and for large commands: when the accepted ones have used up their time.
+        self._free_at = [0.0, 0.0]
+
+    def on_checkpoint(self, index: int) -> None:
+        """A checkpoint contains all that is applied now."""
+        self._checkpoints.append((index, self.applied_bytes))
+
+    def on_compacted(self, index: int) -> None:
+        """The log begins after this checkpoint."""
+        del self._checkpoints[: self._checkpoint_before(index)]
+
+    def on_sent(self, chunk: SentChunk) -> None:
+        """Keep the log after a snapshot that is making progress, if it is still there."""
+        if self._log_bytes_max < 0 or chunk.index < self._checkpoints[0][0]:
+            return
+        now = self._clock.seconds()
+        hold = self._holds.setdefault(chunk.snapshot, _Hold(chunk.index, now))
+        hold.sent_bytes += chunk.size
+        hold.ends_at = now + STALLED_SECONDS
+        if chunk.share:  # the installation is assumed to take as long as the transfer
+            hold.expected_at = hold.began_at + 2 * (now - hold.began_at) / chunk.share
+        if chunk.share == 1:
+            hold.ends_at += hold.sent_bytes / INSTALLED_BYTES_PER_SECOND
+            hold.receivers = _lacking(self._peers(), hold.index)
+
+    def give_up(self) -> None:
+        """Keep nothing for those who catch up now."""
+        self._holds.clear()
+
+    def needed_after(self) -> float:
+        """Return the index after which the log must be kept; infinity if nobody needs it."""
+        self._update(self._peers() if self._holds else ())
+        return min([hold.index for hold in self._holds.values()], default=inf)
+
+    def check_write(self, size: int) -> None:
+        """Count a command of this size; raise Overloaded if it must not be appended now."""
+        if not self._holds:
+            return
+        now, peers, is_large = self._clock.seconds(), self._peers(), size > SMALL_BYTES
+        self._update(peers)
+        rate = min([self._rate(hold, peers, now) for hold in self._holds.values()], default=inf)
+        wait = self._free_at[is_large] - now
+        if rate < inf and wait > BURST_SECONDS:
+            raise Overloaded("writes are slowed down until a member has caught up", min(wait, RETRY_SECONDS_MAX))
+        self._free_at[is_large] = now + (max(0.0, wait) + size / rate if rate < inf else 0.0)
+
+    def _rate(self, hold: _Hold, peers: Sequence[PeerStatus], now: float) -> float:
+        """Return the bytes per second that small commands may have, and large ones as well."""
+        lacking = self._bytes_after(hold.index)
+        hold.slows_writes |= lacking > SLOWED_FROM * self._log_bytes_max
+        is_silent = hold.receivers is None and not _lacking(peers, hold.index)
+        if is_silent or not hold.slows_writes:
+            return inf
+        # The longer it takes beyond the expected time, the slower the writes, until the member is faster than they are.
+        seconds = max(hold.expected_at - now, (now - hold.began_at) / 2, 1.0)
+        return max(BYTES_PER_SECOND_MIN, (KEPT_TIMES * self._log_bytes_max - lacking) / seconds / 2)
+
+    def _update(self, peers: Sequence[PeerStatus]) -> None:
+        """Follow the receivers through the log, and end the holds of those that have caught up, or will not."""
+        now = self._clock.seconds()
+        for number, hold in [*self._holds.items()]:
+            matched = min([peer.matched for peer in peers if abs(peer.node) in (hold.receivers or ())], default=-1)
+            if matched > hold.index:
+                hold.index, hold.ends_at = matched, now + STALLED_SECONDS
+            is_too_far = self._bytes_after(hold.index) > GIVEN_UP_FROM * self._log_bytes_max
+            if matched >= max(hold.index, self._checkpoints[-1][0]) or is_too_far or now > hold.ends_at:
+                del self._holds[number]
+
+    def _bytes_after(self, index: int) -> int:
+        return self.applied_bytes - self._checkpoints[self._checkpoint_before(index)][1]
+
+    def _checkpoint_before(self, index: int) -> int:
+        return max(0, bisect_right(self._checkpoints, (index, inf)) - 1)
+
+
+def _lacking(peers: Sequence[PeerStatus], index: int) -> list[int]:
+    """Return the members that answer, and lack this index."""
+    return [abs(peer.node) for peer in peers if peer.active and peer.matched < index]
