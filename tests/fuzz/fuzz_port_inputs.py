@@ -59,7 +59,7 @@ PEER_BODIES: dict[str, Any] = {
 }
 PLAIN_DATA = ("get", *OPERATION_NAMES.values(), "status")
 PLAIN = (*PLAIN_DATA, "join", "leave", "move", "readdress", "query")
-TRANSFERS = (chunks.PART, chunks.WHOLE, chunks.CANCEL, chunks.FETCH, chunks.FORGET, chunks.PING)
+TRANSFERS = (chunks.PART, chunks.TURN, chunks.WHOLE, chunks.CANCEL, chunks.FETCH, chunks.FORGET, chunks.PING)
 COMMANDS = (b"version", b"message", b"answer", b"error", b"decref", b"decache", b"cachemessage", b"didNotUnderstand")
 TAGS = (
     b"None", b"boolean", b"unicode", b"list", b"tuple", b"dictionary", b"reference", b"dereference", b"set", b"class",

@@ -35,6 +35,7 @@ from twisted_kv.replica.tasks import reporter
 from twisted_kv.replica.tasks.consistency_check import NEVER
 from twisted_kv.simulation.world.world import between, one_of
 from twisted_kv.state_machine import large_dict, sessions, slices
+from twisted_kv.state_machine.group import group_state
 from twisted_kv.state_machine.keys import history, key_table
 from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.sessions import RESULT_INLINE_BYTES
@@ -55,7 +56,8 @@ class Knobs(msgspec.Struct, frozen=True):
     Attributes:
         settings: of every consensus core.
         chunk_bytes: size of the chunks that receivers of rows request.
-        sessions_max: sessions per shard; results_max: stored results per session.
+        sessions_max: sessions per shard; if they are few, they also age within seconds.
+        results_max: stored results per session.
         inline_bytes: larger results get a row of their own; −1: all results do.
         drift: the clocks of members run slower or faster by up to this fraction.
         part_bytes: larger messages are sent in parts, with the production transport.
@@ -113,6 +115,8 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_HELD_SECONDS}))
             stack.enter_context(patch.object(work_queue, "SLICE_WORK", self.slice_work))
             stack.enter_context(patch.object(slices, "LARGER_STEP_WORK", self.slice_work // 32))
+            if self.sessions_max != SESSIONS_PER_SHARD_MAX:
+                stack.enter_context(patch.object(group_state, "SESSION_PERIOD_MS", 1500))
             if self.report_seconds is not None:
                 stack.enter_context(patch.object(reporter, "REPORT_SECONDS", 0.0))
                 stack.enter_context(
