@@ -19,7 +19,7 @@ from setuptools.command.build_ext import build_ext
 IS_REQUIRED = os.environ.get("TWISTED_KV_COMPILED") == "required"
 IS_REQUESTED = IS_REQUIRED or os.environ.get("TWISTED_KV_COMPILED") == "1"
 COMPILED = {
-    "twisted_kv": "codec deadlines fast_deferred",
+    "twisted_kv": "callers codec deadlines fast_deferred",
     "twisted_kv/client": "clerk",
     "twisted_kv/client/batching": "batcher group_client load_shedding pending_calls read_batcher write_batcher",
     "twisted_kv/client/routing": "controller_list failed_attempts leader_client",
@@ -32,8 +32,8 @@ COMPILED = {
     "twisted_kv/redis/commands": "table",
     "twisted_kv/redis/execution": "batches command_queue commits key_reader shard_reads view",
     "twisted_kv/replica": "stats",
-    "twisted_kv/replica/handlers": "base group_handlers load_shedding",
-    "twisted_kv/replica/log": "log_writer peer_messages pending ready_loop",
+    "twisted_kv/replica/handlers": "base group_handlers",
+    "twisted_kv/replica/log": "fair_queue log_writer peer_messages pending proposals ready_loop",
     "twisted_kv/state_machine": "key_shards operations parted_dict sessions",
     "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",
     "twisted_kv/state_machine/keys": "key_order key_table records transaction_checks transaction_execution",

@@ -5,13 +5,14 @@ from __future__ import annotations
 import weakref
 
 import pytest
+from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from twisted_kv.consensus.types import Ticket
+from twisted_kv.callers import Share
 from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.process_memory import ProcessMemory
-from twisted_kv.replica.log.pending import PendingCommands
+from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads, UploadTurns
 
@@ -25,12 +26,13 @@ def test_a_buffer_may_have_a_quarter_of_what_is_free_and_always_a_little(free_me
 
 
 def test_commands_wait_for_the_log_only_while_memory_is_free(free_memory):
-    pending = PendingCommands()
-    pending.add(Ticket(1, 1, 0), ALWAYS_BYTES)
-    pending.check_capacity(MIB)
+    queue, share, refusals = FairQueue(Clock()), Share(), []
+    for size in (MIB, ALWAYS_BYTES, MIB):
+        queue.run(share, size, Deferred).addErrback(refusals.append)
+    assert not refusals
     free_memory(0)
-    with pytest.raises(Overloaded):
-        pending.check_capacity(MIB)
+    queue.run(share, MIB, Deferred).addErrback(refusals.append)
+    assert [refusal.type for refusal in refusals] == [Overloaded]
 
 
 def test_only_as_many_uploads_begin_as_can_finish(free_memory):

@@ -104,12 +104,12 @@ SOURCES = {
     "Unread answers of a client while the server is above that total": (
         "transport.broker.UNREAD_BY_OUR_CLIENTS_BYTES",
     ),
-    "Time that a leader would need to execute the requests that it has accepted": (
-        "replica.handlers.load_shedding.QUEUE_SECONDS",
+    "Small requests of one connection that a leader executes without waiting, for reads and for writes": (
+        "replica.log.fair_queue.SMALL_BYTES",
     ),
-    "Size of the requests that a leader accepts however slow it is": ("replica.handlers.load_shedding.BYTES_MIN",),
-    "Commands that wait for the log of a group": ("replica.log.pending.COMMANDS_WAITING_MAX",),
-    "Size of the commands that wait for the log of a group": ("replica.log.pending.COMMAND_BYTES_WAITING_MAX",),
+    "Time for which a request waits for its turn": ("replica.log.fair_queue.WAIT_SECONDS",),
+    "Size of the requests that wait for their turn": ("replica.log.fair_queue.WAITING_BYTES_MAX",),
+    "Keys of one operation that a leader executes in one piece": ("state_machine.group.extents.LONG_KEYS",),
     "Time for which a server keeps a snapshot that `backup` does not read": (
         "replica.handlers.backup_handlers.BACKUP_SECONDS_MAX",
     ),

@@ -77,9 +77,10 @@ class OneGroup:
 
     # As a replica.
 
-    def submit(self, command: bytes) -> Deferred[Any]:
+    def submit(self, command: bytes, caller: Any = None, hold: Any = None) -> Deferred[Any]:
         self.applied += 1
-        outcome = self.machine.apply(self.applied, command)
+        applying = self.machine.apply_in_slices(self.applied, command)
+        outcome = finish(applying if hold is None else hold.complete(applying))
         self.polls.check()
         return succeed(outcome)
 
@@ -95,7 +96,7 @@ class OneGroup:
     def query_in_slices(self, query: Any) -> Work[Any]:
         return self.machine.query_in_slices(query)
 
-    def run(self, work: Work[Any]) -> Deferred[Any]:
+    def run(self, work: Work[Any], conflicts: Any = None) -> Deferred[Any]:
         return succeed(finish(work))
 
     def between_jobs(self, amount: int = 0) -> Deferred[bool]:

@@ -225,7 +225,7 @@ def test_a_put_in_the_other_branch_is_not_executed(filled: EtcdTestServer) -> No
 def test_a_kept_value_that_others_change_meanwhile_is_read_again(filled: EtcdTestServer) -> None:
     execute, changes = filled.group.submit, ["new"]
 
-    def submit(command: bytes) -> Any:
+    def submit(command: bytes, *_: Any) -> Any:
         if changes:
             value = changes.pop()
             filled.put("a", value)

@@ -22,7 +22,7 @@ class WorksAtOnce:
     def query_in_slices(self, query):
         return returning(self.query(query))
 
-    def run(self, work):
+    def run(self, work, conflicts=None):
         return fail(ReadAbandoned()) if self.is_replaced else succeed(finish(work))
 
     def between_jobs(self, amount=0):
@@ -53,7 +53,7 @@ class FakeReplica(WorksAtOnce):
             else succeed(ANSWERS.encode(self.leader_answer))
         )
 
-    def submit(self, command):
+    def submit(self, command, caller=None, hold=None):
         if self.error is not None:
             raise self.error
         self.submitted.append(command)
@@ -78,6 +78,7 @@ class Machine:
     cluster = "ours"
     level = 1
     servers_num = 0
+    held = frozenset()
     controllers = Controllers(2, ("c4", "c5"))
 
     def wrong_group_outcomes(self, command):
@@ -87,6 +88,9 @@ class Machine:
 
     def sort_some(self, shards):
         return True
+
+    def uses_held(self, value):
+        return False
 
     def is_frozen(self, shard, num):
         return shard == 9

@@ -174,6 +174,9 @@ class RecordingListener:
     def on_applied(self, entries):
         self.events.append(("applied", tuple(entry.index for entry in entries)))
 
+    def on_released(self):
+        self.events.append(("released", None))
+
     def on_soft_state(self, standing):
         self.events.append(("soft state", standing.role))
 

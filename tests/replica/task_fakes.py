@@ -40,7 +40,7 @@ class FakeLeader(WorksAtOnce):
     def read(self, query):
         return self.all_applied
 
-    def submit(self, command):
+    def submit(self, command, caller=None):
         self.submitted.append(command)
         return succeed(Done(True))
 

@@ -187,7 +187,7 @@ def test_the_revisions_are_raised_by_the_leader(env: Any) -> None:
     group, handlers, _ = env
     submitted: list[Any] = []
 
-    def submit(command: bytes) -> Deferred[Any]:
+    def submit(command: bytes, *_: Any) -> Deferred[Any]:
         submitted.append(GROUP_COMMANDS.decode(command))
         return succeed(Done([0, 3]))
 

@@ -9,10 +9,10 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.errors import Overloaded
-from twisted_kv.replica.log.pending import LeadershipLost
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.tasks.expiry_clock import CHECK_SECONDS, LOGGED_MS_MAX, ExpiryClock
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock, Done
+from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 
 
 class FakeGroup:
@@ -21,6 +21,7 @@ class FakeGroup:
     def __init__(self, *deadlines: int) -> None:
         self.is_leader = True
         self.clock = 0
+        self.level, self.serving, self.held = PIECES_LEVEL, frozenset([0]), frozenset()
         self.deadlines = list(deadlines)
         self.logged: list[AdvanceClock] = []
         self.delay: Deferred[None] | None = None
@@ -29,8 +30,11 @@ class FakeGroup:
     def next_clock_time(self) -> int | None:
         return min(self.deadlines, default=None)
 
-    def submit(self, command: bytes) -> Deferred[Any]:
-        if isinstance(self.error, NotLeader | Overloaded):
+    def count_due(self, shard: int, now: int) -> int:
+        return sum(deadline <= now for deadline in self.deadlines)
+
+    def submit(self, command: bytes, hold: Any) -> Deferred[Any]:
+        if isinstance(self.error, NotLeader):
             raise self.error
         if self.error is not None:
             return fail(self.error)
@@ -114,7 +118,7 @@ def test_time_passes_while_a_command_is_logged_and_a_new_leader_counts_on(time: 
     follower.stop()
 
 
-@pytest.mark.parametrize("error", [NotLeader(2), Overloaded("full"), LeadershipLost()])
+@pytest.mark.parametrize("error", [NotLeader(2), Overwritten(), LeadershipLost()])
 def test_a_command_that_fails_is_tried_again(time: Clock, error: Exception) -> None:
     group = FakeGroup(0)
     group.error = error

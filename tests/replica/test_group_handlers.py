@@ -8,14 +8,15 @@ from handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
+from twisted_kv.callers import Caller
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
-from twisted_kv.replica.handlers.load_shedding import QUEUE_SECONDS
-from twisted_kv.replica.log.pending import LeadershipLost
+from twisted_kv.replica.log.fair_queue import RETRY_SECONDS
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
+    READS,
     SCANS,
     Done,
     Open,
@@ -159,7 +160,7 @@ def test_no_rows_are_served_while_a_snapshot_is_loaded(group, replica):
     """The destination would take a part of the shard for the whole."""
     replica.is_leader, replica.is_replaced = False, True
     replica.held = PullAnswer("rows", last=True)
-    assert isinstance(decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False)))), Busy)
+    assert isinstance(decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False)))), NotLeading)
 
 
 def test_only_the_leader_answers_for_a_shard_that_is_not_frozen(group, replica):
@@ -191,23 +192,18 @@ def test_a_large_shard_is_sorted_over_several_turns(replica):
     assert [ANSWERS.decode(answer) for answer in answers] == [PullAnswer("ahead")]
 
 
-def test_an_overloaded_leader_refuses_before_it_decodes_the_request(replica):
-    """Refusals must be cheap, or throughput falls with the load."""
-    group = GroupHandlers(context_of(lambda: replica), Machine(), {}).handlers
-    replica.submit = replica.read = lambda _: Deferred()
-    large = GROUP_COMMANDS.encode(Write((put(value="v" * 100),) * 1000))
-    assert not group["kv_write"](large).called
-    assert decoded(group["kv_write"](b"nonsense" * 10_000)) == Busy(1, QUEUE_SECONDS, leads=True)
-    assert decoded(group["kv_read"](b"nonsense" * 10_000)) == Busy(1, QUEUE_SECONDS, leads=True)
-
-
-def test_every_answer_frees_capacity(replica):
-    group = GroupHandlers(context_of(lambda: replica), Machine(), {}).handlers
-    large = GROUP_COMMANDS.encode(Write((put(value="v" * 100),) * 1000))
-    for outcome in ((Done(),) * 1000, LeadershipLost(2)):
-        replica.answer = outcome
-        for _ in range(100):
-            assert not isinstance(decoded(group["kv_write"](large)), Busy)
+def test_reads_with_large_answers_take_turns_and_do_not_delay_small_ones(replica):
+    clock, scanner, light, reading = Clock(), Caller(), Caller(), []
+    read = GroupHandlers(context_of(lambda: replica, clock), Machine(), {}).handlers["kv_read"]
+    replica.answer, body = (Done("v" * 1_000_000),), READS.encode(Read(("k",)))
+    scanner.call(read, body)
+    replica.read = lambda query: reading.append(query) or Deferred()
+    answers = [scanner.call(read, body) for _ in range(3)]
+    assert len(reading) == 1
+    light.call(read, body)
+    assert len(reading) == 2
+    clock.advance(2)
+    assert [decoded(answer) for answer in answers[1:]] == [Busy(1, RETRY_SECONDS, leads=True)] * 2
 
 
 def test_the_last_request_of_the_new_owner_is_recorded(replica):

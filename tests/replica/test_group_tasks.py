@@ -164,7 +164,7 @@ class CopyingLeader(FakeLeader):
         self._env = env
         self.logging = []
 
-    def submit(self, command):
+    def submit(self, command, caller=None):
         self.submitted.append(command)
         self.logging.append(Deferred())
         return self.logging[-1]

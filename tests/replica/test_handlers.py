@@ -76,19 +76,16 @@ def test_a_handler_accepts_only_its_own_commands(group, controller, replica):
     assert replica.submitted == []
 
 
-@pytest.mark.parametrize(
-    ("raised", "answer"),
-    [(NotLeader(2), NotLeading(1, 2)), (Overloaded("full", 0.5), Busy(1, 0.5, True))],
-)
-def test_errors_of_submit_are_answers(group, replica, raised, answer):
-    replica.error = raised
-    assert decoded(group["kv_write"](WRITE)) == answer
+def test_an_error_of_submit_is_an_answer(group, replica):
+    replica.error = NotLeader(2)
+    assert decoded(group["kv_write"](WRITE)) == NotLeading(1, 2)
 
 
 @pytest.mark.parametrize(
     ("failure", "answer"),
     [
         (LeadershipLost(2), Unsettled(1, 2)),
+        (Overloaded("full", 0.5), Busy(1, 0.5, True)),
         (Overwritten(), NotLeading(1, 2)),
         (ReadAbandoned(2), NotLeading(1, 2)),
     ],

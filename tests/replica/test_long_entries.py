@@ -29,8 +29,6 @@ class Deleting(ChangingGroup):
         monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * KEY_WORK)
         monkeypatch.setattr(slices, "LARGER_STEP_WORK", KEY_WORK)
         monkeypatch.setattr(key_table, "DELETED_AT_ONCE", 1)
-        for member in self.group.members.values():
-            member.replica._queue._left = 0  # what is left of its last, large slice
         self.deletion = self.transaction([Step("d", "{tag}/", end="{tag}0")])
         self.results = []
         self.replica.submit(GROUP_COMMANDS.encode(self.deletion)).addBoth(self.results.append)

@@ -1,11 +1,7 @@
 """Commands and reads that wait for their result."""
 
-import pytest
-
 from twisted_kv.consensus.types import Ticket
-from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import (
-    COMMAND_BYTES_WAITING_MAX,
     LeadershipLost,
     PendingCommands,
     PendingReads,
@@ -13,19 +9,9 @@ from twisted_kv.replica.log.pending import (
 )
 
 
-def test_the_bytes_of_waiting_commands_are_limited():
-    pending = PendingCommands()
-    pending.check_capacity(COMMAND_BYTES_WAITING_MAX + 1)
-    pending.add(Ticket(1, 1, 0), COMMAND_BYTES_WAITING_MAX)
-    with pytest.raises(Overloaded):
-        pending.check_capacity(1)
-    pending.settle(1, 1, ["done"])
-    pending.check_capacity(1)
-
-
 def test_a_cancelled_command_is_removed():
     pending = PendingCommands()
-    waiting = pending.add(Ticket(1, 1, 0), 10)
+    waiting = pending.add(Ticket(1, 1, 0))
     waiting.addErrback(lambda _: None)
     waiting.cancel()
     assert len(pending) == 0
@@ -35,7 +21,7 @@ def test_a_cancelled_command_is_removed():
 def test_abandon_reports_the_new_leader():
     pending = PendingCommands()
     seen = []
-    pending.add(Ticket(1, 1, 0), 1).addErrback(seen.append)
+    pending.add(Ticket(1, 1, 0)).addErrback(seen.append)
     pending.abandon(2)
     assert seen[0].check(LeadershipLost)
     assert seen[0].value.leader == 2
@@ -102,7 +88,7 @@ def test_fail_all_ends_confirmed_and_unconfirmed_reads():
 def test_the_failure_of_a_call_may_cancel_another_one():
     commands, reads = PendingCommands(), PendingReads()
     for calls, add in (
-        (commands, lambda place: commands.add(Ticket(1, place, 0), 1)),
+        (commands, lambda place: commands.add(Ticket(1, place, 0))),
         (reads, lambda place: reads.add(place, "q")),
     ):
         first, second = add(1), add(2)

@@ -338,7 +338,9 @@ def test_an_exception_in_apply_stops_the_replica(env, logged_errors):
 
 
 def test_not_leader_contains_the_leader(env):
-    env.core.leading = False
+    env.core.readys.append(Ready(standing=SoftState(Role.FOLLOWER, 2, 3)))
+    env.replica.wake()
+    turn(env.clock)
     with pytest.raises(NotLeader) as caught:
         env.replica.submit(b"a")
     assert caught.value.leader == 3

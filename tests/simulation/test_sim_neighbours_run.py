@@ -22,6 +22,10 @@ PASSING = [
     "cut-members",
     "cut-leaders",
     "cut-client",
+    "large-transactions",
+    "range-deletion",
+    "mass-expiry",
+    "large-values",
     "large-answer",
     "returning-member",
 ]

@@ -213,6 +213,9 @@ class RunningMember:
             written = ensureDeferred(self.checkpoints.write_up_to(self.replica.applied))
             written.addErrback(lambda failure: failure.trap(SaveRefused, Overloaded, CancelledError))
 
+    def on_released(self) -> None:
+        self._server.long_polls.check()
+
     def on_soft_state(self, standing: SoftState) -> None:
         self._role_since = self._parts.clock.seconds()
         if self._led_since is None and standing.leader != NOBODY:

@@ -23,6 +23,7 @@ from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.entry import Entry as Entry
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.fragments import Fragment
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
 from twisted_kv.state_machine.operations import LEVELS
@@ -82,6 +83,13 @@ class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
     operations: tuple[Operation, ...]
     caller: str = ""
     cluster: str = ""
+
+
+class Begin(Write, frozen=True, array_like=True, tag="b"):
+    """A Write of one long spanning transaction, which takes two-phase commit even if the group serves all its shards.
+
+    Only a leader makes this command.
+    """
 
 
 class Open(msgspec.Struct, frozen=True, array_like=True, tag="o"):
@@ -150,14 +158,17 @@ class EvictSessions(msgspec.Struct, frozen=True, array_like=True, tag="es"):
     sessions: tuple[tuple[int, int, int], ...]
 
 
-class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, tag="k"):
+class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="k"):
     """Advance the clock of the group from ``since`` to ``now``, in ms, and delete the keys that are due.
 
     Result: Done(True), or Done(False) if the clock is not at ``since``.
+
+    ``shards``: only these follow the clock now, and the others at a later entry; none: all (PIECES_LEVEL).
     """
 
     since: int
     now: int
+    shards: tuple[int, ...] = ()
 
 
 class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
@@ -224,6 +235,8 @@ GroupCommand = (
     | RaiseLevel
     | CommitSteps
     | SetFull
+    | Begin
+    | Fragment
 )
 
 GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)

@@ -61,7 +61,7 @@ class FinishPart(msgspec.Struct, frozen=True, array_like=True, tag="f", gc=False
     branch: Branch
 
 
-class Decide(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
+class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="d", gc=False):
     """Decide an open transaction, store its result in its session, and finish the locks in the home's group.
 
     Outcome: Done(whether it was open), or WrongGroup.
@@ -69,6 +69,7 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
     Attributes:
         tokens: of the votes.
         result: the encoded TransactionResult, unless there is a ``refusal``.
+        finishes_later: the locks in the home's group are left to FinishPart too, since they are long (PIECES_LEVEL).
     """
 
     id: TransactionId
@@ -76,6 +77,7 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
     branch: Branch
     result: bytes = b""
     refusal: Refused | None = None
+    finishes_later: bool = False
 
 
 class Forget(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):

@@ -43,6 +43,8 @@ LEADERS_LEVEL: Final = 3
 """The table of hosts stores where leaders should run, and the maintenance of a host."""
 EVICTION_LEVEL: Final = 3
 """The clock of a group ages its sessions, and the leader evicts them."""
+PIECES_LEVEL: Final = 3
+"""Large commands are logged in fragments, and long transactions and mass expiry are executed in pieces."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

@@ -31,6 +31,8 @@ Work = Generator[int, None, T]
 
 KEY_WORK: Final = 1 * KIB
 """The work to look at one key, or to change it in one table."""
+PASS_WORK: Final = KEY_WORK // 8
+"""The work for one step of a transaction in a loop that only decodes, hashes or collects the steps."""
 STEP_WORK: Final = 4 * KEY_WORK
 """The work of one command, query, operation, step or condition, besides its bytes and its ranges."""
 SLICE_WORK: Final = 4 * MIB

@@ -35,6 +35,8 @@ _COMMANDS: Final = {
     "t": "commitsteps",
     "F": "found",
     "z": "setfull",
+    "b": "begin",
+    "g": "fragment",
     "E": "enroll",
     "A": "administer",
     "C": "claim",

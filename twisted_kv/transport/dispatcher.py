@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from twisted.internet.defer import Deferred
 from twisted.spread import pb
 
+from twisted_kv.callers import Caller
 from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType
 from twisted_kv.interfaces import Handler
@@ -124,6 +125,7 @@ class ConnectionRoot(pb.Referenceable):
 
     def __init__(self, permissions: Permissions | None, uploads: Uploads, answers: Answers) -> None:
         self.permissions = permissions
+        self._caller = Caller()
         self._uploads = uploads
         self._answers = answers
         self._transfers: dict[str, tuple[tuple[type, ...], Callable[..., Any]]] = {
@@ -149,7 +151,7 @@ class ConnectionRoot(pb.Referenceable):
         if handler is not None:
             if type(args) is not list or len(args) != 2 or type(args[1]) is not bytes or kw != _NO_KEYWORDS:
                 raise BadRequest(f"{name} takes one body of bytes")
-            answer = handler(args[1])
+            answer = self._caller.call(handler, args[1])
             # Messages of peers are handled at once, without the cost of callbacks.
             if answer.called and type(answer.result) is bytes:
                 return self._encode_answer(answer.result)
@@ -204,7 +206,7 @@ class ConnectionRoot(pb.Referenceable):
             return result
 
         try:
-            entered: Deferred[Jelly] = handler(body).addCallback(self._encode_answer)
+            entered: Deferred[Jelly] = self._caller.call(handler, body).addCallback(self._encode_answer)
         except BaseException:
             self._uploads.release(body)
             raise

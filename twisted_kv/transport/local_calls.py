@@ -11,6 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.callers import Caller
 from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer
 
@@ -38,6 +39,7 @@ class LocalCalls:
         self._clock = clock
         self._own_endpoints = own_endpoints
         self._handlers = handlers
+        self._caller = Caller()
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         handler = self._handlers.get(verb)
@@ -56,7 +58,7 @@ class LocalCalls:
                 timer.cancel()
                 timer = self._clock.callLater(0, answer.callback, result)
 
-        maybeDeferred(handler, body).addBoth(on_result)
+        maybeDeferred(self._caller.call, handler, body).addBoth(on_result)
         return answer
 
     def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:

@@ -12,15 +12,17 @@ from typing import Any, Final, Protocol
 from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
+from twisted_kv.callers import CALLER, Caller
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import CoreStatus, NotLeader, SoftState
 from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.load_shedding import LoadLimiter
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
+from twisted_kv.replica.log.proposals import Hold
+from twisted_kv.replica.log.work_queue import Conflicts, always
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, GroupCommand, Outcome, WrongGroup
 from twisted_kv.state_machine.configuration import is_other_cluster
@@ -78,7 +80,7 @@ class IRequestReplica(Protocol):
 
     def status(self) -> CoreStatus: ...
 
-    def submit(self, command: bytes) -> Deferred[Any]: ...
+    def submit(self, command: bytes, caller: Caller | None = None, hold: Hold | None = None) -> Deferred[Any]: ...
 
     def read(self, query: Any) -> Deferred[Any]: ...
 
@@ -90,7 +92,7 @@ class IRequestReplica(Protocol):
 
     def query_in_slices(self, query: Any) -> Work[Any]: ...
 
-    def run(self, work: Work[Any]) -> Deferred[Any]: ...
+    def run(self, work: Work[Any], conflicts: Conflicts = always) -> Deferred[Any]: ...
 
     def between_jobs(self, amount: int = 0) -> Deferred[bool]: ...
 
@@ -149,17 +151,11 @@ class Handlers:
 
         return answer
 
-    def _handler(self, verb: str, answering: AnswerFunction, limiter: LoadLimiter | None = None) -> Handler:
-        """Return a handler that encodes and counts the answers of another one.
-
-        Args:
-            limiter: refuses requests while the leader is overloaded, before they are decoded.
-        """
+    def _handler(self, verb: str, answering: AnswerFunction) -> Handler:
+        """Return a handler that encodes and counts the answers of another one."""
         answered = self._stats.count_answer
 
-        def seal(answer: Any, accepted: int) -> bytes:
-            if limiter is not None and accepted:
-                limiter.finish(accepted)
+        def seal(answer: Any) -> bytes:
             kind = type(answer)
             if kind is Outcomes and answer.outcomes:
                 first = type(answer.outcomes[0])
@@ -167,20 +163,12 @@ class Handlers:
             answered(verb, kind)
             return ANSWERS.encode(answer)
 
-        def broke(failure: Failure, accepted: int) -> Failure:
+        def broke(failure: Failure) -> Failure:
             assert failure.type is not None
-            if limiter is not None:
-                limiter.finish(accepted)
             answered(verb, failure.type)
             return failure
 
         def handler(body: bytes) -> Deferred[bytes]:
-            accepted = len(body)
-            if limiter is not None:
-                retry_after = limiter.retry_after(accepted)
-                if retry_after is not None:
-                    return succeed(seal(Busy(self._node, retry_after, leads=True), 0))
-                limiter.start(accepted)
             try:
                 answer = answering(body)
             except Malformed as malformed:
@@ -188,7 +176,7 @@ class Handlers:
             except Exception as error:
                 answered(verb, type(error))
                 raise
-            return answer.addCallbacks(seal, broke, (accepted,), errbackArgs=(accepted,))
+            return answer.addCallbacks(seal, broke)
 
         return handler
 
@@ -201,15 +189,22 @@ class Handlers:
         """Return the answer to a request for another group; None if it is for this one."""
         return None if asked == self._gid else self._answer(WrongServer(self._node, self._gid, asked))
 
-    def _submit(self, command: bytes, make_answer: Callable[[Any], Any]) -> Deferred[Any]:
-        """Append a command to the log; ``make_answer`` makes the answer from the state machine's reply."""
+    def _submit(
+        self, command: bytes, make_answer: Callable[[Any], Any], hold: Hold | None = None, caller: Caller | None = None
+    ) -> Deferred[Any]:
+        """Append a command to the log; ``make_answer`` makes the answer from the state machine's reply.
+
+        ``caller`` is needed only in a callback, where CALLER is not that of the request any more.
+        """
         replica = self._replica()
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
         try:
-            done = replica.submit(command)
-        except (NotLeader, Overloaded) as error:
-            return self._answer(self._refusal(error, replica))
+            done = replica.submit(command, caller or CALLER.get(), hold)
+        except NotLeader:
+            return self._answer(NotLeading(self._node, replica.standing.leader))
+        except Overloaded:
+            return self._answer(self._on_overloaded(Failure()))
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
 
     def _submit_command(self, command: GroupCommand) -> Deferred[Any]:
@@ -223,21 +218,16 @@ class Handlers:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
         try:
             done = replica.read(query)
-        except NotLeader as error:
-            return self._answer(self._refusal(error, replica))
+        except NotLeader:
+            return self._answer(NotLeading(self._node, replica.standing.leader))
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
 
-    def _run(self, work: Work[Any]) -> Deferred[Any]:
+    def _run(self, work: Work[Any], conflicts: Conflicts = always) -> Deferred[Any]:
         """Answer with the result of some work on the local state."""
         replica = self._replica()
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
-        return replica.run(work).addErrback(self._on_failed, replica)
-
-    def _refusal(self, error: Exception, replica: IRequestReplica) -> Any:
-        if isinstance(error, Overloaded):
-            return Busy(self._node, error.retry_after, replica.is_leader)
-        return NotLeading(self._node, replica.standing.leader)
+        return replica.run(work, conflicts).addErrback(self._on_failed, replica)
 
     def _on_failed(self, failure: Failure, replica: IRequestReplica) -> Any:
         """Return the answer to a request that was accepted, and then failed."""
@@ -245,6 +235,12 @@ class Handlers:
             return Unsettled(self._node, replica.standing.leader)
         if failure.check(ReadAbandoned, Overwritten):
             return NotLeading(self._node, replica.standing.leader)
+        return self._on_overloaded(failure)
+
+    def _on_overloaded(self, failure: Failure) -> Any:
+        """Return the answer to a request that has waited in vain for its turn."""
+        if isinstance(failure.value, Overloaded):
+            return Busy(self._node, failure.value.retry_after, self._is_leader())
         return failure
 
     def _reject(self, text: str, error: str = "BadRequest") -> Deferred[Any]:

@@ -6,18 +6,18 @@ applied (state_machine/users), so that all members decide alike.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol
+from itertools import compress, takewhile
+from typing import Any, Final, NamedTuple, Protocol
 
-import msgspec
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.consensus.types import NotLeader
+from twisted_kv.callers import CALLER, Caller
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
-from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
@@ -27,12 +27,13 @@ from twisted_kv.replica.handlers.base import (
     unchanged,
 )
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
-from twisted_kv.replica.handlers.load_shedding import LoadLimiter
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
 from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.handlers.turns import Turns
-from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.fair_queue import FairQueue
+from twisted_kv.replica.log.pending import ReadAbandoned
+from twisted_kv.replica.log.proposals import Hold
+from twisted_kv.replica.log.work_queue import in_turns, never
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     GROUP_COMMANDS,
@@ -40,11 +41,14 @@ from twisted_kv.state_machine.commands import (
     OPENS,
     READS,
     SCANS,
+    Begin,
     Done,
+    KeepHistory,
     Open,
     Operation,
     Outcome,
     RangePage,
+    Read,
     ReadAt,
     ReadRange,
     ReadSteps,
@@ -55,10 +59,13 @@ from twisted_kv.state_machine.commands import (
     decode_write,
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
-from twisted_kv.state_machine.feature_level import lacks_transaction_rules
+from twisted_kv.state_machine.feature_level import PIECES_LEVEL, lacks_transaction_rules
+from twisted_kv.state_machine.group.extents import Extent, extent_of, extent_of_jobs, is_long, may_be_long
 from twisted_kv.state_machine.group.group_state import Controllers
-from twisted_kv.state_machine.group.range_preparation import NeededRange, range_of_jobs, ranges_of_transaction
+from twisted_kv.state_machine.group.used_shards import keys_of, used_shards
+from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import access_of_write
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
 from twisted_kv.state_machine.move_commands import (
     DROPS,
@@ -71,7 +78,7 @@ from twisted_kv.state_machine.move_commands import (
 )
 from twisted_kv.state_machine.operations import CHANGE_JOB, check_key
 from twisted_kv.state_machine.slices import SLICE_WORK, Work, finish, one_slice
-from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACT, TRANSACTION_VERBS, turn_of
+from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
     KV_CONTROLLERS,
@@ -94,6 +101,23 @@ _CHUNK_WORK: Final = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
 """The transactions of a longer request are checked in slices, and its keys are read in a job of the replica."""
+_COMPOSITE_VERBS: Final = TRANSACTION_VERBS | {CHANGE_JOB, CHANGE_LEASE}
+NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
+"""A command without an effect. A long read holds its shards from this place in the log on."""
+
+
+class CheckedWrite(NamedTuple):
+    """A valid batch of writes.
+
+    Attributes:
+        body: the encoded command.
+        extents: place of an operation → its extent, unless it changes just one key.
+    """
+
+    command: Write
+    body: bytes
+    extents: dict[int, Extent]
+    caller: Caller | None
 
 
 class IGroupMachine(Protocol):
@@ -117,7 +141,14 @@ class IGroupMachine(Protocol):
 
     def sort_some(self, shards: Iterable[int]) -> bool: ...
 
-    def prepare_some(self, ranges: set[NeededRange]) -> bool: ...
+    def prepare_some(self, extents: Iterable[Extent]) -> bool: ...
+
+    @property
+    def held(self) -> frozenset[int]: ...
+
+    def uses_held(self, value: Any) -> bool: ...
+
+    def count_leased(self, key: str, lease: int) -> int: ...
 
 
 class GroupHandlers(Handlers):
@@ -146,7 +177,7 @@ class GroupHandlers(Handlers):
         self._capacity = capacity
         self._machine = machine
         self._asked_at = asked_at
-        self._limiter = LoadLimiter(self._clock)
+        self._reads = FairQueue(self._clock)
         self._older_groups = OlderGroups()
 
     @property
@@ -162,16 +193,28 @@ class GroupHandlers(Handlers):
             SHARD_PULL: self.pull,
             SHARD_DROP: self.drop,
         }
-        limiters = {KV_WRITE: self._limiter, KV_READ: self._limiter}
-        handlers = {verb: self._handler(verb, answering, limiters.get(verb)) for verb, answering in answers.items()}
-        return handlers | {SHARD_PULL: self._measured(handlers[SHARD_PULL])}
+        handlers = {verb: self._handler(verb, answering) for verb, answering in answers.items()}
+        return handlers | {
+            verb: partial(self._measure, verb, handlers[verb]) for verb in (KV_READ, KV_SCAN, SHARD_PULL)
+        }
 
-    def _measured(self, pull: Handler) -> Handler:
-        def weigh(answer: bytes) -> bytes:
+    def _measure(self, verb: str, read: Handler, body: bytes) -> Deferred[bytes]:
+        """Handle a read, and note its size. That is known only afterwards, so the caller's next read pays for it."""
+        return read(body).addCallback(self._note_size, verb, CALLER.get(), len(body))
+
+    def _note_size(self, answer: bytes, verb: str, caller: Caller | None, request_bytes: int) -> bytes:
+        if caller is not None:
+            caller.read_bytes = request_bytes + len(answer)
+        if verb == SHARD_PULL:
             self._stats.shard_bytes_sent += len(answer)
-            return answer
+        return answer
 
-        return lambda body: pull(body).addCallback(weigh)
+    def _in_turn(self, read: Callable[[], Deferred[Any]]) -> Deferred[Any]:
+        """Execute a read when it is its caller's turn."""
+        caller = CALLER.get()
+        if caller is None:
+            return read()
+        return self._reads.run(caller.reads, caller.read_bytes, read).addErrback(self._on_overloaded)
 
     def controllers(self, body: bytes) -> Deferred[Any]:
         """Handle KV_CONTROLLERS: any member answers, since the client may not know the leader either."""
@@ -184,9 +227,9 @@ class GroupHandlers(Handlers):
         return self.check_write(command, body, self.submit_write)
 
     def check_write(
-        self, command: Write, body: bytes, proceed: Callable[[Write, bytes], Deferred[Any]]
+        self, command: Write, body: bytes, proceed: Callable[[CheckedWrite], Deferred[Any]]
     ) -> Deferred[Any]:
-        """Refuse a batch of writes that must not be logged. Otherwise order the keys of its ranges, and proceed."""
+        """Refuse a batch of writes that must not be logged; otherwise proceed."""
         if foreign := self._wrong_cluster(command.cluster):
             return foreign
         if not command.operations:
@@ -194,73 +237,113 @@ class GroupHandlers(Handlers):
         if referred := self._refer_to_leader():
             return referred
         (value_bytes_max, shards), level = self._limits(), self._machine.level
-        composite: list[Operation] = []
+        is_composite = False
         for operation in command.operations:
             refused = check_request(operation, value_bytes_max, shards, level)
             if refused is not None:
                 return self.refuse(refused)
-            if operation.verb != "p" and (operation.verb in TRANSACTION_VERBS or operation.verb == CHANGE_JOB):
-                composite.append(operation)
-        if not composite:
-            return proceed(command, body)
-        checking, then = self._check_composite(composite), partial(proceed, command, body)
+            if operation.verb != "p" and operation.verb in _COMPOSITE_VERBS:
+                is_composite = True
+        write = CheckedWrite(command, body, {}, CALLER.get())
+        if not is_composite:
+            return proceed(write)
+
+        def after_check(refused: Refused | None) -> Deferred[Any]:
+            return proceed(write) if refused is None else self.refuse(refused)
+
         if len(body) <= CHECKED_AT_ONCE_BYTES:
-            return self._after_check(finish(checking), then)
-        return ensureDeferred(in_turns(checking, self._clock)).addCallback(self._after_check, then)
+            return after_check(finish(self._check_composite(write)))
+        return ensureDeferred(in_turns(self._check_composite(write), self._clock)).addCallback(after_check)
 
-    def _check_composite(self, operations: Sequence[Operation]) -> Work[Refused | set[NeededRange]]:
-        """Check the steps of transactions. Return the ranges that they and the changes of jobs need."""
+    def _check_composite(self, write: CheckedWrite) -> Work[Refused | None]:
+        """Check the steps of transactions, and fill in the extents."""
         (value_bytes_max, shards), level = self._limits(), self._machine.level
-        ranges: set[NeededRange] = set()
-        for operation in operations:
+        for place, operation in enumerate(write.command.operations):
             if operation.verb == CHANGE_JOB:
-                ranges.add(range_of_jobs(operation.key))
-                continue
-            key = operation.key if operation.verb == TRANSACT else None
-            checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)
-            if isinstance(checked, Refused):
-                return checked
-            ranges |= ranges_of_transaction(checked)
-        return ranges
-
-    def _after_check(self, found: Refused | set[NeededRange], then: Callable[[], Deferred[Any]]) -> Deferred[Any]:
-        if isinstance(found, Refused):
-            return self.refuse(found)
-        if not found:
-            return then()
-        return ensureDeferred(self._prepare(found)).addCallback(lambda _: self._refer_to_leader() or then())
+                write.extents[place] = extent_of_jobs(operation.key)
+            elif operation.verb == CHANGE_LEASE:
+                if (change := LEASE_CHANGES.decode(operation.value)).action == "revoke":
+                    write.extents[place] = Extent(self._machine.count_leased(operation.key, change.lease), [])
+            elif operation.verb in TRANSACTION_VERBS:
+                key = operation.key if operation.verb == TRANSACT else None
+                checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)
+                if isinstance(checked, Refused):
+                    return checked
+                write.extents[place] = extent_of(checked, key)
+        return None
 
     def refuse(self, refused: Refused) -> Deferred[Any]:
         """Answer a request that has failed its check."""
         return self._reject_level() if refused.text == OLD_SERVERS else self._reject(refused.text, refused.error)
 
-    def submit_write(self, command: Write, body: bytes, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
-        """Log a checked batch, unless its shards have left meanwhile. ``calls``: its operations in the queue."""
+    def submit_write(self, write: CheckedWrite, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
+        """Order the keys of the ranges of a batch, and log it. ``calls``: its operations in the queue for locks."""
+        if write.extents and any(extent.ranges for extent in write.extents.values()):
+            prepared = ensureDeferred(self.prepare(write.extents.values()))
+            return prepared.addCallback(lambda _: self._refer_to_leader() or self._log_write(write, calls))
+        return self._log_write(write, calls)
+
+    def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
+        """Log the operations that can be executed now. The others get LOCKED, and come again in a held request."""
+        command, body, extents, caller = write
         turned_away = self._machine.wrong_group_outcomes(command)
         if turned_away is not None:
             return self._answer(self._outcomes(turned_away))
         turns = self._turns
-        if turns is None or not turns.reserved:
-            return self._submit(body, self._outcomes)
-        calls = calls or [turns.mark(call_of_write(operation)) for operation in command.operations]
-        passing = [place for place, call in enumerate(calls) if not call.is_behind_turn]
-        answer = partial(self._outcomes_beside_turns, turns, calls, passing)
+        if turns is not None and turns.reserved:
+            calls = calls or [turns.mark(call_of_write(operation)) for operation in command.operations]
+        elif not self._machine.held and not (extents and may_be_long(extents.values())):
+            return self._submit(body, self._outcomes, None, caller)
+        passing, long_place = self._find_passing(write, calls)
+        if not passing and long_place is not None:
+            return self._log_long(write, long_place, partial(self._merge_outcomes, write, calls, [long_place]))
+        answer = partial(self._merge_outcomes, write, calls, passing)
         if not passing:
             return self._answer(answer(()))
-        if len(passing) < len(calls):
+        if len(passing) < len(command.operations):
             operations = tuple([command.operations[place] for place in passing])
             body = GROUP_COMMANDS.encode(Write(operations, command.caller, command.cluster))
-        return self._submit(body, answer)
+        return self._submit(body, answer, None, caller)
 
-    def _outcomes_beside_turns(
-        self, turns: Turns, calls: Sequence[QueuedCall], passing: Sequence[int], executed: Sequence[Outcome]
+    def _find_passing(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> tuple[list[int], int | None]:
+        """Return the places of the operations that need not wait and are short together, and that of a long one."""
+        held, shards = self._machine.held, len(self._machine.configuration.shards)
+        passing: list[int] = []
+        long_place, total = None, 0
+        for place, operation in enumerate(write.command.operations):
+            keys = write.extents[place].keys if place in write.extents else 0
+            if calls and calls[place].is_behind_turn:
+                continue
+            if held and not held.isdisjoint(
+                shards_of([operation.key] if is_long(keys) else keys_of(operation), shards)
+            ):
+                continue
+            if not is_long(total + keys):
+                passing.append(place)
+                total += keys
+            elif is_long(keys) and long_place is None:
+                long_place = place
+        return passing, long_place
+
+    def _log_long(self, write: CheckedWrite, place: int, answer: Callable[[Any], Any]) -> Deferred[Any]:
+        """Log a long operation, and hold its shard. If it has several, it is only begun (long_parts)."""
+        operation, caller, cluster = write.command.operations[place], write.command.caller, write.command.cluster
+        command, hold = Write((operation,), caller, cluster), None
+        if operation.verb != TRANSACT_SPANNING:
+            hold = Hold(frozenset(used_shards(command, len(self._machine.configuration.shards))))
+        elif self._machine.level >= PIECES_LEVEL:
+            command = Begin((operation,), caller, cluster)
+        return self._submit(GROUP_COMMANDS.encode(command), answer, hold, write.caller)
+
+    def _merge_outcomes(
+        self, write: CheckedWrite, calls: Sequence[QueuedCall], passing: Sequence[int], executed: Sequence[Outcome]
     ) -> Outcomes:
         """Answer LOCKED for the operations that were left out, and end the turns of the commits."""
-        outcomes: list[Outcome] = [LOCKED] * len(calls)
+        outcomes: list[Outcome] = [LOCKED] * len(write.command.operations)
         for place, outcome in zip(passing, executed, strict=True):
             outcomes[place] = outcome
-            if isinstance(outcome, Done | Refused):
-                turns.end(calls[place].turn)
+            if calls and self._turns is not None and isinstance(outcome, Done | Refused):
+                self._turns.end(calls[place].turn)
         return self._outcomes(tuple(outcomes))
 
     def _limits(self) -> tuple[int, int]:
@@ -281,19 +364,29 @@ class GroupHandlers(Handlers):
                 return self._reject(refused.text, refused.error)
         replica = self._replica()
         outcomes = replica.read_at_once(query) if replica is not None and len(body) <= CHECKED_AT_ONCE_BYTES else None
-        return self._read(query, self._outcomes) if outcomes is None else self._answer(self._outcomes(outcomes))
+        if outcomes is not None:
+            return self._answer(self._outcomes(outcomes))
+        return self._in_turn(partial(self._read_keys, query))
+
+    def _read_keys(self, query: Read) -> Deferred[Any]:
+        """Read keys. Those in held shards get LOCKED, so that they do not delay the others."""
+        held = self._machine.held
+        if not held:
+            return self._read(query, self._outcomes)
+        is_free = [shard not in held for shard in shards_of(query.keys, len(self._machine.configuration.shards))]
+        free = replace(query, keys=tuple(compress(query.keys, is_free)))
+        return self._read(free, lambda found: self._outcomes(_with_locked(found, is_free)))
 
     def open(self, command: Open) -> Deferred[Any]:
         """Handle KV_OPEN."""
         if len(command.nonce) != 16:
             return self._reject("not a request for sessions")
-        return self._submit(GROUP_COMMANDS.encode(command), self._opened)
+        is_free = [shard not in self._machine.held for shard in command.shards]
+        free = GROUP_COMMANDS.encode(replace(command, shards=tuple(compress(command.shards, is_free))))
+        return self._submit(free, lambda opened: Outcomes(self._node, _with_locked(opened, is_free), OPENED_LEVEL))
 
     def _group_facts(self) -> tuple[int, int]:
         return self._machine.servers_num, self._machine.level
-
-    def _opened(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
-        return Outcomes(self._node, outcomes, OPENED_LEVEL)
 
     def scan(self, body: bytes) -> Deferred[Any]:
         """Handle KV_SCAN: keys and values in key order, a part at a time."""
@@ -309,14 +402,16 @@ class GroupHandlers(Handlers):
             checked = await in_turns(checking, self._clock)
             if isinstance(checked, Refused):
                 return Rejected(self._node, checked.error, checked.text)
-            if ranges := ranges_of_transaction(checked):
-                await self._prepare(ranges)
+            extent = extent_of(checked, key)
+            await self.prepare([extent])
+            if extent.is_long and shards and not self._machine.uses_held(query):
+                return await self._read_long(query)
         elif isinstance(query, ReadAt):
             await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
         elif isinstance(query, Scan):
             await self._sort((query.shard,))
         elif query.what == "usage":
-            return await self._read(query, self._with_capacity)
+            return await self._read_page(query, self._with_capacity)
         else:
             if query.by_follower and self._can_follow():
                 assert self._follower_reads is not None
@@ -327,7 +422,21 @@ class GroupHandlers(Handlers):
             for other in query.others:
                 if other.shards:
                     await self._sort(other.shards)
-        return await self._read(query, unchanged)
+        return await self._read_page(query, unchanged)
+
+    def _read_page(self, query: Scan | ReadRange | ReadSteps | ReadAt, answer: Callable[[Any], Any]) -> Deferred[Any]:
+        if not self._machine.uses_held(query):
+            return self._in_turn(partial(self._read, query, answer))
+        if isinstance(query, ReadRange):
+            return self._answer(RangePage((), (), 0, None, query.shards, () if query.others else None, is_locked=True))
+        return self._answer(LOCKED)
+
+    def _read_long(self, query: ReadSteps) -> Deferred[Any]:
+        replica = self._replica()
+        if replica is None:
+            return self._answer(Busy(self._node, NOT_READY_SECONDS))
+        shards = frozenset(used_shards(query, len(self._machine.configuration.shards)))
+        return self._submit(NOTHING, unchanged, Hold(shards, lambda _: replica.query_in_slices(query)))
 
     def _with_capacity(self, page: RangePage) -> RangePage:
         for usage in page.values:
@@ -343,15 +452,16 @@ class GroupHandlers(Handlers):
         """Sort the keys of these shards, as long as this member may read them; None: as the leader."""
         await self._between_entries(lambda: self._machine.sort_some(shards), may_read or self._is_leader)
 
-    async def _prepare(self, ranges: set[NeededRange]) -> None:
-        """Order the keys of the ranges that a request reads, as long as this member leads."""
-        await self._between_entries(lambda: self._machine.prepare_some(ranges), self._is_leader)
+    async def prepare(self, extents: Collection[Extent]) -> None:
+        """Order and count the keys of the ranges that a request uses, as long as this member leads."""
+        if any(extent.ranges for extent in extents):
+            await self._between_entries(lambda: self._machine.prepare_some(extents), self._is_leader)
 
     async def _between_entries(self, do_slice: Callable[[], bool], is_wanted: Callable[[], bool]) -> None:
         """Do slices of work until one returns True. Each is a job of its own, so entries are applied in between."""
         replica = self._replica()
         with suppress(ReadAbandoned):
-            while replica is not None and is_wanted() and not await replica.run(one_slice(do_slice)):
+            while replica is not None and is_wanted() and not await replica.run(one_slice(do_slice), never):
                 await deferLater(self._clock, 0)
 
     def pull(self, body: bytes) -> Deferred[Any]:
@@ -365,39 +475,49 @@ class GroupHandlers(Handlers):
     async def _pull(self, query: PullRows) -> Any:
         frozen = False
         while True:
-            replica = self._replica()
-            if replica is None or not await replica.between_jobs(
-                _CHUNK_WORK
-            ):  # a frozen shard may be loaded only in part
-                return Busy(self._node, NOT_READY_SECONDS)
-            if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
-                return NotLeading(self._node, replica.standing.leader)
-            answer: PullAnswer | Refused = replica.query(query)
-            if isinstance(answer, Refused):
+            conflicts = partial(self._machine.uses_held, query)
+            answer, replica = await self._in_turn(partial(self._run, self._export(query), conflicts)), self._replica()
+            if replica is None or not isinstance(answer, PullAnswer):
                 return answer
             if query.taker in self._asked_at:
                 self._asked_at[query.taker] = self._clock.seconds()
             if answer.state == "gone":
-                return msgspec.structs.replace(answer, identity=replica.members.identity)
+                return replace(answer, identity=replica.members.identity)
             if answer.state == "sorting":
                 await deferLater(self._clock, 0)
             elif answer.state == "handing" and not frozen:
                 frozen, level = True, self._machine.level
                 freeze = Freeze(query.shard, query.num, level > 0 and lacks_transaction_rules(query.level, level))
-                try:
-                    await replica.submit(GROUP_COMMANDS.encode(freeze))
-                except (NotLeader, Overloaded) as error:
-                    return self._refusal(error, replica)
-                except (LeadershipLost, Overwritten):
-                    return NotLeading(self._node, replica.standing.leader)
+                if (refusal := await self._submit(GROUP_COMMANDS.encode(freeze), lambda _: None)) is not None:
+                    return refusal
             else:
                 return answer
+
+    def _export(self, query: PullRows) -> Work[Any]:
+        yield _CHUNK_WORK
+        replica = self._replica()
+        if replica is None:
+            return Busy(self._node, NOT_READY_SECONDS)
+        if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
+            return NotLeading(self._node, replica.standing.leader)
+        return (yield from replica.query_in_slices(query))
 
     def drop(self, body: bytes) -> Deferred[Any]:
         """Handle SHARD_DROP."""
         command = DROPS.decode(body)
         wrong = self._wrong_server(command.gid or self._gid) or self._wrong_cluster(command.cluster)
         return wrong or self._submit(body, unchanged)
+
+
+def _with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tuple[Outcome, ...]:
+    """Return the outcomes of a request, with LOCKED for what was left out. They end where the given ones do.
+
+    >>> _with_locked([Done(1), Done(2)], [True, False, True, True, False]) == (Done(1), LOCKED, Done(2))
+    True
+    """
+    left = iter(outcomes)
+    merged: list[Any] = [next(left, None) if each else LOCKED for each in is_executed]
+    return tuple(takewhile(lambda outcome: outcome is not None, merged))
 
 
 def call_of_write(operation: Operation) -> QueuedCall:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -12,11 +13,12 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext, Handlers
-from twisted_kv.replica.handlers.group_handlers import GroupHandlers, call_of_write
+from twisted_kv.replica.handlers.group_handlers import CheckedWrite, GroupHandlers, call_of_write
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
+from twisted_kv.replica.handlers.long_parts import LongParts
 from twisted_kv.replica.handlers.turns import Turns
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import in_turns, never
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
@@ -30,7 +32,6 @@ from twisted_kv.state_machine.commands import (
     ReadSteps,
     Refused,
     Scan,
-    Write,
     decode_write,
 )
 from twisted_kv.state_machine.commit_commands import (
@@ -41,17 +42,19 @@ from twisted_kv.state_machine.commit_commands import (
     AskHome,
     CommitSteps,
     FinishPart,
+    Forget,
     LockPart,
     ReadDecisions,
     TakeTurn,
 )
 from twisted_kv.state_machine.feature_level import SHARING_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.group.extents import extent_of, may_be_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of, footprint_of
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
-from twisted_kv.state_machine.slices import KEY_WORK, Work
+from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, turn_of
 from twisted_kv.transport.protocol import KV_WAIT, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
@@ -81,6 +84,7 @@ class TransactionHandlers(Handlers):
         self._queue = queue
         self._ages = ages
         self._turns = turns
+        self._long_parts = LongParts(context, machine, keys)
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -117,9 +121,9 @@ class TransactionHandlers(Handlers):
         write = replace(decode_write(held.body), caller=held.caller)
         return self._keys.check_write(write, GROUP_COMMANDS.encode(write), partial(self._queue_write, seconds))
 
-    def _queue_write(self, seconds: float, write: Write, body: bytes) -> Deferred[Any]:
-        calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.operations]
-        return self._queue.run(calls, seconds, partial(self._keys.submit_write, write, body, calls))
+    def _queue_write(self, seconds: float, write: CheckedWrite) -> Deferred[Any]:
+        calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.command.operations]
+        return self._queue.run(calls, seconds, partial(self._keys.submit_write, write, calls))
 
     def _located(self, call: QueuedCall, *keys: str) -> QueuedCall:
         """Set the shards of a call to those of its keys and of further ones; return it."""
@@ -205,7 +209,11 @@ class TransactionHandlers(Handlers):
         if self._machine.level < SPANNING_LEVEL:
             return self._reject_level()
         if type(steps[0]) is LockPart:
-            return ensureDeferred(in_turns(self._check_parts(steps), self._clock)).addCallback(self._lock, command)
+            return ensureDeferred(self._lock(command))
+        if type(steps[0]) is not Forget:
+            work = self._long_parts.work_to_finish(steps)
+            if may_be_long([each.extent for each in work]):
+                return ensureDeferred(self._long_parts.finish(steps, work))
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
     def _check_parts(self, steps: Sequence[LockPart]) -> Work[Refused | list[tuple[Transaction, QueuedCall]]]:
@@ -219,21 +227,24 @@ class TransactionHandlers(Handlers):
             if isinstance(part, Refused):
                 return part
             parts = part.when + part.then + part.otherwise
-            yield len(parts) * KEY_WORK
+            yield len(parts) * PASS_WORK
             call = QueuedCall(access_of(parts), locks_for=step.id)
-            yield len(parts) * KEY_WORK
+            yield len(parts) * PASS_WORK
             checked.append((part, call))
         return checked
 
-    def _lock(self, checked: Refused | list[tuple[Transaction, QueuedCall]], command: CommitSteps) -> Deferred[Any]:
+    async def _lock(self, command: CommitSteps) -> Any:
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
+        steps: Sequence[Any] = command.steps
+        checked = await in_turns(self._check_parts(steps), self._clock)
         if isinstance(checked, Refused):
-            return self._keys.refuse(checked)
+            return await self._keys.refuse(checked)
         if command.is_probe:
             behind = [self._ages.is_behind_old_lock(call.access) for _, call in checked]
-            return self._answer(self._outcomes(tuple([LOCKED if each else Done(None) for each in behind])))
+            return self._outcomes(tuple([LOCKED if each else Done(None) for each in behind]))
+        extents = [extent_of(part) for part, _ in checked]
+        await self._keys.prepare(extents)
         spanning = self._machine.spanning
-        steps: Sequence[Any] = command.steps
         calls = [call for _, call in checked]
         for step, call in zip(steps, calls, strict=True):
             call.turn = turn_of(step.part)
@@ -242,7 +253,9 @@ class TransactionHandlers(Handlers):
         def vote() -> Work[Any]:
             votes: list[Outcome] = []
             for step, (part, call) in zip(steps, checked, strict=True):
-                outcome = yield from spanning.vote(step, part, sorted(call.shards))
+                outcome = None
+                if self._machine.held.isdisjoint(call.shards):
+                    outcome = yield from spanning.vote(step, part, sorted(call.shards))
                 votes.append(outcome or LOCKED)
             return self._outcomes(tuple(votes))
 
@@ -253,16 +266,18 @@ class TransactionHandlers(Handlers):
             return answer
 
         def log() -> Deferred[Any]:
-            needed = [
-                step
+            is_needed = [
+                call.is_admitted and spanning.needs_lock(step.id, call.shards)
                 for step, call in zip(steps, calls, strict=True)
-                if call.is_admitted and spanning.needs_lock(step.id, call.shards)
             ]
-            if needed:
-                return self._submit(GROUP_COMMANDS.encode(CommitSteps(tuple(needed))), lambda _: self._run(vote()))
-            return self._refer_to_leader() or self._run(vote())
+            if may_be_long(extents):
+                parts = [part if call.is_admitted else None for part, call in checked]
+                return ensureDeferred(self._long_parts.lock(steps, parts, is_needed))
+            if needed := tuple(compress(steps, is_needed)):
+                return self._submit(GROUP_COMMANDS.encode(CommitSteps(needed)), lambda _: self._run(vote(), never))
+            return self._refer_to_leader() or self._run(vote(), never)
 
-        return self._queue.run(calls, _limited(command.seconds), log).addCallback(end_turns)
+        return await self._queue.run(calls, _limited(command.seconds), log).addCallback(end_turns)
 
 
 def _limited(seconds: float) -> float:

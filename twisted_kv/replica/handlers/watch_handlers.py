@@ -20,6 +20,7 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
 from twisted_kv.replica.log.pending import ReadAbandoned
+from twisted_kv.replica.log.work_queue import never
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     WATCHES,
@@ -75,7 +76,7 @@ class WatchHandlers(Handlers):
 
     def _run_job(self, work: Work[Any]) -> Deferred[Any]:
         replica = self._replica()
-        return succeed(None) if replica is None else replica.run(work).addErrback(_ignore_abandoned)
+        return succeed(None) if replica is None else replica.run(work, never).addErrback(_ignore_abandoned)
 
     def _read_changes(self, query: ReadChanges) -> Work[ChangesPage | None]:
         replica = self._replica()

@@ -18,6 +18,9 @@ class IReplicaListener(Protocol):
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
         """These entries were applied."""
 
+    def on_released(self) -> None:
+        """The shards of a long command are no longer held, and its changes are complete."""
+
     def on_soft_state(self, standing: SoftState) -> None:
         """Role, term or leader changed."""
 

@@ -12,17 +12,12 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from twisted_kv.consensus.types import NOBODY, NodeID, Ticket
-from twisted_kv.errors import Overloaded
 from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.replica.stats import Stats
-from twisted_kv.request_memory import request_memory
-
-COMMANDS_WAITING_MAX = 20_000
-COMMAND_BYTES_WAITING_MAX = 64 << 20
 
 
 class Overwritten(Exception):
-    """Another leader's entry took the place of the command in the log: it was not executed."""
+    """The command was not executed: it has not reached the log, or another leader's entry took its place there."""
 
 
 class LeadershipLost(Exception):
@@ -42,12 +37,11 @@ class ReadAbandoned(Exception):
 
 
 class PendingCommands:
-    """Commands whose outcome a caller waits for, limited in number and bytes."""
+    """Commands whose outcome a caller waits for. The fair queue limits them (proposals)."""
 
     def __init__(self, counts: Stats | None = None) -> None:
         self._stats = counts or Stats()
-        self._pending: dict[tuple[int, int], tuple[int, int, Deferred[Any]]] = {}
-        self._bytes = 0
+        self._pending: dict[tuple[int, int], tuple[int, Deferred[Any]]] = {}
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -57,34 +51,26 @@ class PendingCommands:
         """The index of the newest of these commands; 0 if there is none."""
         return next(reversed(self._pending), (0, 0))[0]
 
-    def check_capacity(self, size: int) -> None:
-        """Raise Overloaded if a command of this many bytes must not be appended now."""
-        if len(self._pending) >= COMMANDS_WAITING_MAX or (
-            self._bytes and request_memory.exceeds(self._bytes + size, COMMAND_BYTES_WAITING_MAX)
-        ):
-            raise Overloaded("too many commands wait for this group's log")
-
-    def add(self, ticket: Ticket, size: int) -> Deferred[Any]:
+    def add(self, ticket: Ticket) -> Deferred[Any]:
         """Return a Deferred of the state machine's reply; it fails with Overwritten or LeadershipLost.
 
         Cancelling it does not cancel the command."""
         place = (ticket.index, ticket.position)
 
         def forget(_: Deferred[Any]) -> None:
-            self._forget(place)
+            self._pending.pop(place, None)
 
         done: Deferred[Any] = FastDeferred(forget)
-        self._pending[place] = (ticket.term, size, done)
-        self._bytes += size
+        self._pending[place] = (ticket.term, done)
         return done
 
     def settle(self, index: int, term: int, replies: list[Any]) -> None:
         """Answer the commands of an applied entry with these replies, one per command."""
         for position, reply in enumerate(replies):
-            waiting = self._forget((index, position))
+            waiting = self._pending.pop((index, position), None)
             if waiting is None:
                 continue
-            expected_term, _, done = waiting
+            expected_term, done = waiting
             if expected_term == term:
                 done.callback(reply)
             else:
@@ -93,17 +79,11 @@ class PendingCommands:
 
     def abandon(self, leader: NodeID) -> None:
         """The leadership is lost: fail all calls."""
-        released, self._pending, self._bytes = self._pending, {}, 0
+        released, self._pending = self._pending, {}
         self._stats.abandoned += len(released)
-        for _, _, done in released.values():
+        for _, done in released.values():
             if not done.called:  # the failure of another one may have cancelled it
                 done.errback(LeadershipLost(leader))
-
-    def _forget(self, place: tuple[int, int]) -> tuple[int, int, Deferred[Any]] | None:
-        waiting = self._pending.pop(place, None)
-        if waiting is not None:
-            self._bytes -= waiting[1]
-        return waiting
 
 
 class PendingReads:

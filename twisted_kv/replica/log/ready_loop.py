@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final, TypeVar, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -19,6 +20,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.callers import Caller
 from twisted_kv.consensus.types import (
     NOBODY,
     CoreStatus,
@@ -32,6 +34,7 @@ from twisted_kv.consensus.types import (
     SaveResumed,
     SaveStalled,
     SoftState,
+    Ticket,
     TransferLeadership,
 )
 from twisted_kv.constants import HEARTBEAT_TICKS, TICK_SECONDS
@@ -40,8 +43,9 @@ from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.log_writer import LogWriter
 from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener
-from twisted_kv.replica.log.pending import PendingCommands, PendingReads, ReadAbandoned
-from twisted_kv.replica.log.work_queue import WorkQueue
+from twisted_kv.replica.log.pending import LeadershipLost, PendingCommands, PendingReads, ReadAbandoned
+from twisted_kv.replica.log.proposals import Hold, Proposals
+from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
@@ -71,7 +75,7 @@ class Replica:
 
     Attributes:
         members: of its group; the listener keeps them up to date.
-        check_write: gets the size of each command before it is appended, and may raise Overloaded.
+        check_write: gets the size of each command of a caller, and may raise Overloaded.
     """
 
     def __init__(
@@ -87,6 +91,7 @@ class Replica:
         self._clock = parts.clock
         self._listener = listener
         self._commands = PendingCommands(parts.stats)
+        self._proposals: Proposals = Proposals(parts, self._propose, self._commands, listener.on_released)
         self._reads = PendingReads()
         self._standing = SoftState(Role.FOLLOWER, 0, NOBODY)
         self._applied = applied
@@ -146,6 +151,10 @@ class Replica:
         return self._phase is not Phase.RUNNING or self._writer.problem is not None
 
     @property
+    def _is_idle(self) -> bool:
+        return self._ready is None and not self._is_applying and not self._queue.has_long_job
+
+    @property
     def _takes_ready(self) -> bool:
         return self._phase is Phase.RUNNING and self._ready is None and not self._paused
 
@@ -195,6 +204,7 @@ class Replica:
         for call in (self._next_run, self._next_tick):
             if call is not None and call.active():
                 call.cancel()
+        self._proposals.stop()
         self._queue.stop()
         self._fail_waiting()
 
@@ -206,23 +216,31 @@ class Replica:
         self._commands.abandon(NOBODY)
         self._reads.fail_all()
 
-    def submit(self, command: bytes) -> Deferred[Any]:
-        """Append a command to the log.
+    def submit(self, command: bytes, caller: Caller | None = None, hold: Hold | None = None) -> Deferred[Any]:
+        """Append a command to the log, when it is its turn (proposals).
 
+        Args:
+            caller: whose share it uses; None: this member itself, whose commands wait only for a hold.
+            hold: given if the command takes long.
         Returns:
-            a Deferred with the machine's reply; fails with Overwritten or LeadershipLost (replica/log/pending).
+            a Deferred with the machine's reply; fails with Overwritten or LeadershipLost (replica/log/pending), or with
+            Overloaded if it has waited too long.
         Raises:
-            NotLeader: nothing was appended.
-            Overloaded: nothing was appended, because too many commands wait.
+            NotLeader, Overloaded: nothing was appended.
         """
+        if not self.is_leader:
+            raise NotLeader(self._standing.leader)
+        if caller is not None:
+            self.check_write(len(command))
+        return self._proposals.submit(command, caller, hold)
+
+    def _propose(self, command: bytes) -> Ticket:
         if self._is_passive:
             raise NotLeader
-        self._commands.check_capacity(len(command))
-        self.check_write(len(command))
         ticket = self._core.propose(command)
         self._stats.proposed += 1
         self.wake()
-        return self._commands.add(ticket, len(command))
+        return ticket
 
     def read(self, query: Any) -> Deferred[Any]:
         """Answer a query linearizably: with the state at some moment after this call.
@@ -272,9 +290,11 @@ class Replica:
         """Answer from the local state, as a part of the work for ``run``."""
         return self._machine.query_in_slices(query)
 
-    def run(self, work: Work[T]) -> Deferred[T]:
+    def run(self, work: Work[T], conflicts: Conflicts = always) -> Deferred[T]:
         """Do work on the local state, while no entry is applied.
 
+        Args:
+            conflicts: returns whether it uses a shard that is held, and so must wait for the long command.
         Returns:
             a Deferred with its result; fails with ReadAbandoned if the replica stops or its state is being replaced.
         """
@@ -282,7 +302,7 @@ class Replica:
         if self._paused:
             done.errback(ReadAbandoned())
         else:
-            self._queue.add(work, done)
+            self._queue.add(work, done, conflicts)
         return done
 
     def between_jobs(self, amount: int = 0) -> Deferred[bool]:
@@ -386,7 +406,7 @@ class Replica:
     def _wait_until_idle(self) -> Deferred[None]:
         """Return a Deferred that fires when no ``Ready`` is being processed, and before the next one is."""
         idle: Deferred[None] = Deferred()
-        if self._ready is not None or self._is_applying:
+        if not self._is_idle:
             self._waiting_until_idle.append(idle)
         else:
             idle.callback(None)
@@ -450,13 +470,14 @@ class Replica:
         if ready.committed:
             self._is_applying = True
             self._core.apply_later()
-            self._queue.add(self._apply(ready.committed), FastDeferred().addErrback(self._fail))
+            done: Deferred[Any] = FastDeferred().addErrback(self._fail)
+            self._queue.add(self._apply(ready.committed), done, partial(self._has_foreign, ready.committed))
         elif ready.reads:
             self._answer_reads()
 
     def _continue(self) -> None:
         """A ``Ready`` was saved, or its entries were applied."""
-        if self._ready is None and not self._is_applying:
+        if self._is_idle:
             if self.has_epoch_ended:
                 self._fail_waiting()
             waiting, self._waiting_until_idle = self._waiting_until_idle, []
@@ -467,7 +488,15 @@ class Replica:
     def _answer_reads(self) -> None:
         if self._phase is Phase.RUNNING:
             for query, done in self._reads.take_ready(self._applied):
-                self._queue.add(self._answer(query, done), done)
+                self._queue.add(self._answer(query, done), done, partial(self._uses_held, query))
+
+    def _uses_held(self, query: Any) -> bool:
+        return bool(cast(Any, self._machine).uses_held(query))  # only the state machine of a group has held shards
+
+    def _has_foreign(self, entries: tuple[Entry, ...]) -> bool:
+        """Return whether another leader has made one of these entries, so that it may use the held shards."""
+        hold = self._proposals.hold
+        return hold is None or hold.ticket is None or any(entry.term != hold.ticket.term for entry in entries)
 
     def _answer(self, query: Any, done: Deferred[Any]) -> Work[Any]:
         if done.called:  # it was cancelled
@@ -490,10 +519,15 @@ class Replica:
         settled = []
         for entry in entries:
             assert entry.index == self._applied + 1, "entries are applied without gaps"
-            replies = []
+            replies: list[Any] = []
             for command in entry.commands:
                 yield STEP_WORK + len(command)
-                reply = yield from self._machine.apply_in_slices(entry.index, command)
+                work, hold = self._machine.apply_in_slices(entry.index, command), self._proposals.hold
+                is_held = hold is not None and hold.ticket == Ticket(entry.term, entry.index, len(replies))
+                if hold is not None and is_held and not self._has_foreign(entries):
+                    self._begin_long(work, hold)
+                    work = returning(None)
+                reply = yield from work
                 replies.append(reply)
             self._applied = entry.index
             counts.applied += len(replies)
@@ -511,6 +545,22 @@ class Replica:
         self._answer_reads()
         self._is_applying = False
         self._continue()
+
+    def _begin_long(self, work: Work[Any], hold: Hold) -> None:
+        """Apply a command beside the later ones."""
+
+        def on_end(result: Any) -> None:
+            if isinstance(result, Failure):
+                self._fail(result)
+                result = Failure(LeadershipLost())
+            else:
+                self._proposals.release(hold)
+                self._continue()
+            if not hold.result.called:
+                hold.result.callback(result)
+
+        hold.has_begun = True
+        self._queue.add_long(hold.complete(work), Deferred().addBoth(on_end))
 
     def _change_members(self, proposed: Members, entry: Entry) -> Done:
         epoch = self.members.epoch
@@ -553,7 +603,8 @@ class Replica:
             leader=standing.leader,
         )
         counts, before = self._stats, self._standing
-        counts.elections += standing.role is Role.CANDIDATE is not before.role
+        if standing.role is Role.CANDIDATE and before.role is not Role.CANDIDATE:
+            counts.elections += 1
         counts.leader_changes += standing.leader not in (NOBODY, before.leader)
         self._standing = standing
         if standing.role is not Role.LEADER:

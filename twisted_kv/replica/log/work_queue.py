@@ -2,6 +2,9 @@
 
 One job runs at a time, and the next one begins when it has ended. So no job sees a part of an entry, and no entry
 changes what a long read has begun to read. Between two slices the reactor serves the consensus core.
+
+The exception is one *long* job, whose shards the leader holds (proposals). Its slices take turns with the jobs that do
+not use these shards. The other jobs wait for its end.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.large_dict import visit_new_objects
@@ -28,6 +32,18 @@ do_step: Callable[[Work[Any]], int] = next
 """Does work up to its next yield. No constant: in some simulated runs the work takes time."""
 
 T = TypeVar("T")
+Conflicts = Callable[[], bool]
+"""Returns whether a job must wait for the long job."""
+
+
+def always() -> bool:
+    """For a job that may use any shard."""
+    return True
+
+
+def never() -> bool:
+    """For a job that leaves held shards alone."""
+    return False
 
 
 async def in_turns(work: Work[T], clock: IReactorTime) -> T:
@@ -53,9 +69,11 @@ class WorkQueue:
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self._jobs: deque[tuple[Work[Any], Deferred[Any]]] = deque()
-        self._left: int = SLICE_WORK
-        self._is_busy = False
+        self._jobs: deque[tuple[Work[Any], Deferred[Any], Conflicts]] = deque()
+        # The jobs that wait for the long one; None: there is no long job.
+        self._after_long: list[tuple[Work[Any], Deferred[Any], Conflicts]] | None = None
+        self._used = 0
+        self._is_busy = self._has_begun = False
         self._is_stopped = False
         self._next: IDelayedCall | None = None
 
@@ -64,31 +82,59 @@ class WorkQueue:
         """Whether no job has begun or waits."""
         return not self._is_busy
 
-    def add(self, work: Work[Any], done: Deferred[Any]) -> None:
+    def add(self, work: Work[Any], done: Deferred[Any], conflicts: Conflicts = always) -> None:
         """Do some work after all earlier jobs, then fire ``done`` with its result, before the next job begins.
 
         ``done`` fails with ReadAbandoned if the queue stops. To cancel it does not cancel the work.
         """
-        self._jobs.append((work, done))
+        self._jobs.append((work, done, conflicts))
         if self._is_stopped:
             self.stop()
         elif not self._is_busy:
-            self._run(self._left, 0.0)
+            self._run(SLICE_WORK - self._used, 0.0)
+
+    @property
+    def has_long_job(self) -> bool:
+        """Whether a long job has begun and not ended."""
+        return self._after_long is not None
+
+    def add_long(self, work: Work[Any], done: Deferred[Any]) -> None:
+        """Begin the long job, from within another job. ``done`` fires before the jobs that have waited begin."""
+        assert self._after_long is None
+        self._after_long = []
+
+        def on_slice(end: StopIteration | None) -> None:
+            if end is None:
+                self.add(_next_slice(work), FastDeferred().addCallbacks(on_slice, done.errback), never)
+            else:
+                self._end_long()
+                done.callback(end.value)
+
+        on_slice(None)
+
+    def _end_long(self) -> None:
+        self._jobs.extendleft(reversed(self._after_long or ()))
+        self._after_long = None
 
     def stop(self) -> None:
         """Give up all work, also that which has begun: nobody may use the state machine any more."""
         self._is_stopped = True
         if self._next is not None and self._next.active():
             self._next.cancel()
+        self._end_long()
         while self._jobs:
-            _, done = self._jobs.popleft()
+            _, done, _ = self._jobs.popleft()
             if not done.called:
                 done.errback(ReadAbandoned())
 
     def _run(self, left: int, pause_seconds: float) -> None:
         self._is_busy, jobs = True, self._jobs
         while jobs:
-            work, done = jobs[0]
+            work, done, conflicts = jobs[0]
+            if self._after_long is not None and not self._has_begun and conflicts():
+                self._after_long.append(jobs.popleft())
+                continue
+            self._has_begun = True
             try:
                 while left > 0 and jobs:
                     left -= do_step(work)
@@ -102,8 +148,22 @@ class WorkQueue:
                 if jobs:
                     self._next = self._clock.callLater(pause_seconds, self._run, SLICE_WORK, PAUSE_SECONDS)
                 return
+            self._has_begun = False
             if jobs:  # else the job has stopped the queue
                 jobs.popleft()
             if not done.called:
                 done.callback(result)
-        self._is_busy, self._left = False, left
+        self._is_busy, self._used = False, SLICE_WORK - left
+
+
+def _next_slice(work: Work[Any]) -> Work[StopIteration | None]:
+    """Do one slice of some work. Return its end, which has its result, or None if it goes on."""
+    left = SLICE_WORK
+    try:
+        while left > 0:
+            amount = next(work)
+            left -= amount
+            yield amount
+    except StopIteration as end:
+        return end
+    return None

@@ -37,8 +37,9 @@ from twisted_kv.state_machine.commit_commands import (
 )
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
+from twisted_kv.state_machine.group.votes import join_results
 from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome
-from twisted_kv.state_machine.slices import KEY_WORK, Work
+from twisted_kv.state_machine.slices import PASS_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, encode_in_turn, turn_of
 from twisted_kv.waiting import gather
 
@@ -97,11 +98,11 @@ class _Voting:
         """Make the steps for these groups of shards."""
         places = {shard: number for number, shards in enumerate(groups) for shard in shards}
         turn = turn_of(row.transaction)
-        yield len(self.shards) * KEY_WORK
+        yield len(self.shards) * PASS_WORK
         parts = self.transaction.split({key: places[shard] for key, shard in self.shards.items() if shard in places})
         self.parts = {}
         for number, part in parts.items():
-            yield (len(part.when) + len(part.then) + len(part.otherwise)) * KEY_WORK
+            yield (len(part.when) + len(part.then) + len(part.otherwise)) * PASS_WORK
             self.parts[groups[number]] = LockPart(self.id, encode_in_turn(part, turn), row.caller)
 
     def is_slow_in_order(self, groups_left: int) -> bool:
@@ -381,17 +382,9 @@ def decision(
         votes: shard → the vote of its group.
     """
     holds = all(vote.holds for vote in votes.values())
-    results: list[Any] = []
-    taken: dict[int, int] = {}
-    for step in transaction.then if holds else transaction.otherwise:
-        vote = votes[shards[step.key]]
-        branch = vote.then if holds else vote.otherwise
-        place = taken[id(vote)] = taken.get(id(vote), -1) + 1
-        if place == len(branch.results):
-            return Decide(id_, tokens, "abort", refusal=branch.refusal)
-        results.append(branch.results[place])
-        yield KEY_WORK
-    outcome = spanning_outcome(holds, results, level)
+    branches = {shard: vote.then if holds else vote.otherwise for shard, vote in votes.items()}
+    joined = yield from join_results(transaction.then if holds else transaction.otherwise, shards, branches)
+    outcome = joined.refusal or spanning_outcome(holds, joined.results, level)
     if isinstance(outcome, Refused):
         return Decide(id_, tokens, "abort", refusal=outcome)
     return Decide(id_, tokens, "then" if holds else "otherwise", outcome.value)

@@ -3,6 +3,8 @@
 The leader logs how far the clock should be: its last time, and what has passed since that was logged, as far as this
 member knows. So a new leader counts the time before its election too, and between two entries the clock never advances
 by more than the time between them.
+
+If many keys are due, each entry advances only some of the shards, in turn. The others catch up at later entries.
 """
 
 from __future__ import annotations
@@ -12,10 +14,12 @@ from typing import Any, Final
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
+from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock
+from twisted_kv.state_machine.feature_level import PIECES_LEVEL
+from twisted_kv.state_machine.group.extents import in_pieces, is_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 CHECK_SECONDS: Final = 0.5
@@ -39,6 +43,7 @@ class ExpiryClock:
         self._next: IDelayedCall | None = None
         self._is_logging = False
         self._interval = LOGGED_MS_MIN
+        self._next_shard = 0
 
     def start(self) -> None:
         """Check regularly."""
@@ -59,29 +64,50 @@ class ExpiryClock:
         deadline = None if self._is_logging else self._machine.next_clock_time()
         if deadline is None:
             return
-        now = self._time + int(1000 * (self._clock.seconds() - self._reached))
+        now = self._now()
         interval = min(self._interval, max(LOGGED_MS_MIN, (deadline - self._time) // SHARE_LOGGED))
         if now >= min(deadline, self._time + interval):
             self._log(now)
 
+    def _now(self) -> int:
+        return self._time + int(1000 * (self._clock.seconds() - self._reached))
+
+    def _next_piece(self, now: int) -> list[int]:
+        """Return the shards that the next entry advances."""
+        machine = self._machine
+        shards = sorted(machine.serving - machine.held, key=lambda shard: (shard < self._next_shard, shard))
+        if machine.level >= PIECES_LEVEL and shards:
+            shards = next(in_pieces(shards, lambda shard: machine.count_due(shard, now)))
+            self._next_shard = shards[-1] + 1
+        return shards
+
     def _log(self, now: int) -> None:
-        began = self._clock.seconds()
+        machine, began = self._machine, self._clock.seconds()
+        piece, can_divide = self._next_piece(now), machine.level >= PIECES_LEVEL
+        must_hold = can_divide and len(piece) == 1 and is_long(machine.count_due(piece[0], now))
+        # The command must not wait for a hold: the times to live of puts that passed it would begin too early.
+        if machine.held and (must_hold or not can_divide or not piece):
+            return
+        has_more = len(piece) < len(machine.serving - machine.held)
+        command = AdvanceClock(self._time, now, tuple(piece) if has_more or must_hold or machine.held else ())
         try:
-            logged = self._replica.submit(GROUP_COMMANDS.encode(AdvanceClock(self._time, now)))
-        except (NotLeader, Overloaded):
+            logged = self._replica.submit(
+                GROUP_COMMANDS.encode(command), hold=Hold(frozenset(piece)) if must_hold else None
+            )
+        except NotLeader:
             return
         self._is_logging = True
         self._interval = min(2 * self._interval, LOGGED_MS_MAX)
-        logged.addCallbacks(self._advanced, self._failed, callbackArgs=(now, began))
+        logged.addCallbacks(self._advanced, self._failed, callbackArgs=(now, began, has_more))
 
-    def _advanced(self, _: object, now: int, began: float) -> None:
+    def _advanced(self, _: object, now: int, began: float, has_more: bool) -> None:
         self._is_logging = False
         if self._machine.clock == now:
             self._time, self._reached = now, began
-            deadline = self._machine.next_clock_time()
-            if deadline is not None and 0 < deadline <= now:
+            deadline = None if self._machine.held else self._machine.next_clock_time()
+            if has_more or (deadline is not None and 0 < deadline <= now):
                 # Only some of the keys that are due were deleted.
-                self._log(now)
+                self._log(self._now())
 
     def _failed(self, failure: Any) -> None:
         self._is_logging = False

@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succe
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from twisted_kv.callers import Caller
 from twisted_kv.consensus.types import Entry
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
 from twisted_kv.errors import StartRefused
@@ -108,6 +109,7 @@ class GroupTasks(Tasks):
         self._machine = machine
         self._asked_at = asked_at
         self._pauses = pauses
+        self._moves = Caller()  # all moving shards together get the share of one client
         self._memory_watch = MemoryWatch(parts, replica, machine)
         self._session_eviction = SessionEviction(parts, replica, machine)
         self._has_limit = parts.memory.is_limited
@@ -348,7 +350,7 @@ class GroupTasks(Tasks):
         """Append a chunk to the log; return whether it was the next one of the state."""
         facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
         install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts))
-        reply = await self._replica.submit(install)
+        reply = await self._replica.submit(install, self._moves)
         self._count_chunk((task.shard, task.num), len(install), answer.last)
         return bool(reply == Done(True))
 

@@ -272,6 +272,11 @@ class InvariantChecker:
             if serving != previous:
                 self._one_group_per_shard(gid, serving)
 
+    def on_overtaken(self, gid: int, position: LogPosition) -> None:
+        """A leader has applied a later command before this long one. It is checked when a member has applied it."""
+        self.migrations.on_overtaken(gid, position)
+        self.permissions.on_overtaken(gid, position)
+
     def _one_group_per_shard(self, gid: int, serving: frozenset[int]) -> None:
         for other, (_, other_shards) in self._served.items():
             if other != gid and serving & other_shards:

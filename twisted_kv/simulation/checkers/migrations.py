@@ -96,8 +96,22 @@ class MigrationChecker:
                     f"{name} logs a write for shards {sorted(shards_written)} and serves {sorted(serving)}",
                 )
 
-    def on_applied(self, gid: int, position: LogPosition, command: bytes, reply: Any, machine: Any, name: str) -> None:
-        """Check a group's state machine after a command."""
+    def on_overtaken(self, gid: int, position: LogPosition) -> None:
+        """Check this command later, unless another member has applied it already."""
+        if position > self._groups[gid].latest:
+            self._groups[gid].overtaken.add(position)
+
+    def on_applied(
+        self,
+        gid: int,
+        position: LogPosition,
+        command: bytes,
+        reply: Any,
+        machine: Any,
+        name: str,
+        is_in_order: bool = True,
+    ) -> None:
+        """Check a group's state machine after a command. ``is_in_order``: it has applied exactly those before it."""
         group = self._groups.get(gid)
         if group is None:
             group = self._groups[gid] = _GroupHistory()
@@ -105,11 +119,14 @@ class MigrationChecker:
             if position == group.beginning:
                 group.adopt(machine)
             group.latest = position
-            self._on_first_applied(gid, group, GROUP_COMMANDS.decode(command), reply, machine, name)
+            self._on_first_applied(gid, group, position[0], GROUP_COMMANDS.decode(command), reply, machine, name)
             group.set_tasks(position, machine.tasks())
             for shard in machine.serving:
                 self._on_served(gid, position[0], shard, machine, name)
-        elif position > group.beginning and group.tasks_at(position) != machine.tasks():
+        elif position in group.overtaken:
+            group.overtaken.remove(position)
+            self._on_first_applied(gid, group, position[0], GROUP_COMMANDS.decode(command), reply, machine, name)
+        elif is_in_order and position > group.beginning and group.tasks_at(position) != machine.tasks():
             self._report(
                 MIGRATION_ORDER,
                 f"{name} at {position} has the tasks {machine.tasks()}; others had {group.tasks_at(position)}",
@@ -151,7 +168,7 @@ class MigrationChecker:
         self.model.check_query(query, answer, machine, name, is_newest)
 
     def _on_first_applied(
-        self, gid: int, group: _GroupHistory, value: Any, reply: Any, machine: Any, name: str
+        self, gid: int, group: _GroupHistory, index: int, value: Any, reply: Any, machine: Any, name: str
     ) -> None:
         before, current = group.configuration, machine.configuration
         group.configuration = current
@@ -159,7 +176,7 @@ class MigrationChecker:
         match value:
             case Write():
                 self.model.check_write(value, reply, machine, name)
-                group.writes += [(group.latest[0], each.key, each.value) for each in value.operations]
+                group.writes += [(index, each.key, each.value) for each in value.operations]
             case CommitSteps():
                 self.model.check_steps(value, reply, machine, name)
             case Open():
@@ -169,7 +186,7 @@ class MigrationChecker:
             case EvictSessions():
                 self.model.check_eviction(value, reply, machine, name)
             case AdvanceClock() if reply == Done(True):
-                self.model.check_clock(value.now, machine, name)
+                self.model.check_clock(value.now, machine, name, value.shards)
             case KeepHistory():
                 self.model.check_history(value, machine, name)
             case RaiseRevisions():
@@ -195,7 +212,7 @@ class MigrationChecker:
                 self._on_install(group, value, name)
                 if value.last:
                     self._check_copy(value, machine, name)
-                    self._on_whole_copy(gid, group.latest[0], value.shard, value.num)
+                    self._on_whole_copy(gid, index, value.shard, value.num)
                 if value.last and not self._is_outdated(value.shard, value.num):
                     if group.identity:
                         self.model.skip_numbers(value.shard, recoveries)
@@ -285,11 +302,13 @@ class _GroupHistory:
         serves_as: the identity with which it has last begun to serve.
         chunks: copy → number of the next chunk; −1 if the copy is complete.
         writes: index, key and value of each write.
+        overtaken: the long commands before ``latest`` that no member has applied yet.
     """
 
     def __init__(self, beginning: LogPosition = (0, 0)) -> None:
         self.beginning = beginning
         self.latest: LogPosition = (beginning[0], -1)
+        self.overtaken: set[LogPosition] = set()
         self.writes: list[tuple[int, str, Any]] = []
         self.configuration = Configuration()
         self.identity = self.serves_as = ""

@@ -116,6 +116,11 @@ class PermissionChecker:
 
     # ── groups ─────────────────────────────────────────────────────────────────────────────────────
 
+    def on_overtaken(self, gid: int, position: LogPosition) -> None:
+        """Check this command later, unless another member has applied it already."""
+        if gid in self._groups and position > self._groups[gid].latest:
+            self._groups[gid].overtaken.add(position)
+
     def on_group_applied(
         self, gid: int, position: LogPosition, value: Any, reply: Any, machine: Any, name: str
     ) -> None:
@@ -123,8 +128,9 @@ class PermissionChecker:
         group = self._groups.get(gid)
         if group is None:
             group = self._groups[gid] = _GroupTables()
-        if position > group.latest:
-            group.latest = position
+        if position > group.latest or position in group.overtaken:
+            group.latest = max(group.latest, position)
+            group.overtaken.discard(position)
             self._on_first_applied(group, position, value, reply, name)
             if isinstance(value, Write):
                 self._check_write(value, reply, len(machine.configuration.shards), self._tables[group.version], name)
@@ -203,6 +209,7 @@ class _GroupTables:
     """
 
     def __init__(self) -> None:
+        self.overtaken: set[LogPosition] = set()
         self.latest: LogPosition = (0, 0)
         self.version = 0
         self._positions: list[LogPosition] = [(0, 0)]

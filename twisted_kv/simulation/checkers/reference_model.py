@@ -27,6 +27,7 @@ from twisted_kv.simulation.checkers.model_transactions import execute_together, 
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNDECIDED,
+    Begin,
     CloseSessions,
     Done,
     EvictSessions,
@@ -133,7 +134,7 @@ class ReferenceModel:
             if operation.verb == "x":
                 transaction = TRANSACTIONS.decode(operation.value)
                 keys += [part.key for part in transaction.parts()]
-                run = partial(self._execute_spanning, transaction, write.caller, machine)
+                run = partial(self._execute_spanning, transaction, write.caller, machine, isinstance(write, Begin))
             shards = {shard_of_key(key, len(configuration.shards)) for key in keys}
             if shards & self._forgotten:
                 self.forget(shards)  # it is unknown what the transaction writes to the others
@@ -150,10 +151,10 @@ class ReferenceModel:
             if shard not in self._forgotten:
                 self._compare_keys(shard, sorted(names), machine, name)
 
-    def _execute_spanning(self, transaction: Transaction, caller: str, machine: Any) -> Outcome:
+    def _execute_spanning(self, transaction: Transaction, caller: str, machine: Any, is_long: bool) -> Outcome:
         keys_of = partial(self._keys_of, machine)
         shards = {shard_of_key(part.key, len(machine.configuration.shards)) for part in transaction.parts()}
-        if not shards <= machine.serving:
+        if is_long or not shards <= machine.serving:
             return UNDECIDED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
@@ -167,7 +168,9 @@ class ReferenceModel:
                 self._check_lock(step, outcome, machine, name)
             elif isinstance(step, Decide) and step.id[0] in machine.serving:
                 self._check_decision(step, outcome, machine, name)
-            if isinstance(step, FinishPart) or (isinstance(step, Decide) and outcome == Done(True)):
+            if isinstance(step, FinishPart) or (
+                isinstance(step, Decide) and outcome == Done(True) and not step.finishes_later
+            ):
                 for shard, token in step.tokens:
                     if shard in machine.serving and shard not in self._forgotten:
                         self._shard(shard).keys.finish(
@@ -237,9 +240,9 @@ class ReferenceModel:
         is_right = outcome == Done(removed) or any(shard in self._forgotten for shard, _, _ in served)
         self._compare(is_right and machine.level >= 3, eviction, outcome, f"{removed} sessions evicted", name)
 
-    def check_clock(self, now: int, machine: Any, name: str) -> None:
-        """Check which keys and leases end when the clock of a group has advanced."""
-        for shard in sorted(machine.serving - self._forgotten):
+    def check_clock(self, now: int, machine: Any, name: str, shards: Sequence[int] = ()) -> None:
+        """Check which keys and leases end when the clock of a group has advanced in these shards; none: in all."""
+        for shard in sorted(machine.serving.intersection(shards or machine.serving) - self._forgotten):
             keys = self._shard(shard).keys
             ending = keys.ending
             keys.advance_clock(now)

@@ -30,12 +30,12 @@ from twisted_kv.interfaces import INetwork
 from twisted_kv.replica.handlers import controller_handlers
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.replica.log import space_reclaimer, work_queue
+from twisted_kv.replica.log import proposals, space_reclaimer, work_queue
 from twisted_kv.replica.tasks import reporter
 from twisted_kv.replica.tasks.consistency_check import NEVER
 from twisted_kv.simulation.world.world import between, one_of
 from twisted_kv.state_machine import large_dict, sessions, slices
-from twisted_kv.state_machine.group import group_state
+from twisted_kv.state_machine.group import extents, group_state
 from twisted_kv.state_machine.keys import history, key_table
 from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.sessions import RESULT_INLINE_BYTES
@@ -68,6 +68,8 @@ class Knobs(msgspec.Struct, frozen=True):
         history_seconds: they are kept for this time after the last watch.
         report_seconds: a group reports its last committed entry so often; None: as in production.
         slice_work: the work on a state machine after which its replica pauses.
+        long_keys: work on more keys is done in pieces, or beside other work.
+        fragment_bytes: a command that is more than twice as long is logged in fragments of this size.
     """
 
     settings: CoreSettings = CoreSettings()
@@ -83,6 +85,8 @@ class Knobs(msgspec.Struct, frozen=True):
     history_seconds: float = watch_polls.HISTORY_KEPT_SECONDS
     report_seconds: float | None = None
     slice_work: int = SLICE_WORK
+    long_keys: int = extents.LONG_KEYS
+    fragment_bytes: int = proposals.FRAGMENT_BYTES
 
     @property
     def history_limits(self) -> HistoryLimits:
@@ -117,6 +121,10 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.object(slices, "LARGER_STEP_WORK", self.slice_work // 32))
             if self.sessions_max != SESSIONS_PER_SHARD_MAX:
                 stack.enter_context(patch.object(group_state, "SESSION_PERIOD_MS", 1500))
+            stack.enter_context(patch.object(extents, "LONG_KEYS", self.long_keys))
+            if self.fragment_bytes != proposals.FRAGMENT_BYTES:
+                stack.enter_context(patch.object(proposals, "FRAGMENT_BYTES", self.fragment_bytes))
+                stack.enter_context(patch.object(proposals, "LARGE_BYTES", 2 * self.fragment_bytes))
             if self.report_seconds is not None:
                 stack.enter_context(patch.object(reporter, "REPORT_SECONDS", 0.0))
                 stack.enter_context(
@@ -166,6 +174,8 @@ def draw_knobs(
         history_bytes=one_of(random, (1_000, 10_000, history.HISTORY_BYTES_MAX, history.HISTORY_BYTES_MAX)),
         history_seconds=one_of(random, (0.5, watch_polls.HISTORY_KEPT_SECONDS, watch_polls.HISTORY_KEPT_SECONDS)),
         slice_work=one_of(random, (STEP_WORK, 8 * STEP_WORK, SLICE_WORK)),
+        long_keys=one_of(random, (1, 4, extents.LONG_KEYS)),
+        fragment_bytes=one_of(random, (100, proposals.FRAGMENT_BYTES, proposals.FRAGMENT_BYTES)),
     )
     if knobs.chunk_bytes < ROWS_CHUNK_BYTES:
         # Else a moving shard would need thousands of chunks for its history alone.

@@ -18,7 +18,7 @@ from unittest.mock import patch
 import msgspec
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, SHARDS_DEFAULT
 from twisted_kv.replica.log import work_queue
 from twisted_kv.simulation.checkers.checkers import LARGE_WORK_ENDS, LIGHT_CALLS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
@@ -44,6 +44,11 @@ GROUPS: Final = {100: MACHINES, 101: MACHINES}
 LIGHT_CLIENT: Final = "light-client"
 SCALED_LIMITS: Final = (
     "SLICE_WORK",
+    "LONG_KEYS",
+    "LOCKED_BYTES_PER_SECOND",
+    "_HASHED_AT_ONCE",
+    "RUN_KEYS",
+    "STEP_KEYS",
     "LARGER_STEP_WORK",
     "SORTED_AT_ONCE",
     "EXPIRED_AT_ONCE",
@@ -86,7 +91,9 @@ class NeighboursRun(ClusterRun):
         self._fault_name, self._work_name = one_of(random, plan.faults), one_of(random, plan.work)
         self._kind = LARGE_WORK.get(self._work_name, NoWork)
         cores = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *GROUPS))
-        options = ClusterOptions(MACHINES, GROUPS, log_bytes_max=self._kind.log_bytes_max, wire=True, consensus=cores)
+        options = ClusterOptions(
+            MACHINES, GROUPS, SHARDS_DEFAULT, log_bytes_max=self._kind.log_bytes_max, wire=True, consensus=cores
+        )
         super().__init__(world, path, options)
         self._light: LightClient | None = None
         self._work_seconds = 0.0

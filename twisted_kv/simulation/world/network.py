@@ -8,7 +8,7 @@ for everything else, also if the request was never delivered. Messages are not o
 from __future__ import annotations
 
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Final
@@ -18,6 +18,7 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from twisted_kv.callers import Caller
 from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.simulation.world.links import RELIABLE, Conditions, Links
@@ -200,6 +201,7 @@ class Listener:
         self._endpoint = endpoint
         self.host = host
         self._handlers = handlers
+        self._callers: defaultdict[str, Caller] = defaultdict(Caller)
         self.closed = False
         self.in_progress: dict[SimulatedRequest, None] = {}
 
@@ -220,7 +222,7 @@ class Listener:
         request.record("served")
         if request.after_election:
             hub.world.reach("withheld message delivered")
-        answer = maybeDeferred(self._handlers[request.verb], request.body)
+        answer = maybeDeferred(self._callers[request.source.name].call, self._handlers[request.verb], request.body)
         answer.addCallbacks(self._on_answer, self._on_error, callbackArgs=(request,), errbackArgs=(request, hub))
 
     def _on_answer(self, reply: bytes, request: SimulatedRequest) -> None:

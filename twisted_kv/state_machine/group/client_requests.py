@@ -15,6 +15,7 @@ from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     LOCKED,
+    Begin,
     ChangesPage,
     CloseSessions,
     Done,
@@ -37,8 +38,8 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import GroupState
-from twisted_kv.state_machine.group.range_preparation import NeededRange
 from twisted_kv.state_machine.group.range_reads import read_at, read_range
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
@@ -142,7 +143,7 @@ class ClientRequests:
             if caller:
                 refused = yield from self._check_rights(operation, caller)
             if operation.verb == TRANSACT_SPANNING:
-                outcome = yield from self.spanning.execute(operation, shard, refused, caller)
+                outcome = yield from self.spanning.execute(operation, shard, refused, caller, type(command) is Begin)
             else:
                 outcome = yield from copy.contents.execute(operation, value_bytes_max, refused, caller, full, level)
             denied += outcome is refused
@@ -306,20 +307,28 @@ class ClientRequests:
 
     def sort_some(self, shards: Iterable[int]) -> bool:
         """Sort some keys of these shards, so that a later scan need not do it; return whether all are sorted."""
-        served = self._shard_table.serving.keys() & set(shards)
+        served = self._shard_table.serving.keys() & (set(shards) - self._shard_table.held)
         count = len(self._group_state.applied.configuration.shards)
         return not served or self._shard_table.order_of(served, count).advance()
 
-    def prepare_some(self, ranges: set[NeededRange]) -> bool:
-        """Do one slice of the work that these ranges need, and remove those that are ready; return whether all are."""
+    def prepare_some(self, extents: Iterable[Extent]) -> bool:
+        """Order the keys of some ranges for one slice, and count those that are ready; return whether all are.
+
+        Held shards are left out, since nothing that uses them is logged.
+        """
         shards, left = len(self._group_state.applied.configuration.shards), SLICE_WORK
-        for needed in sorted(ranges):
-            copy = self._shard_table.serving.get(shard_of(needed.start, shards))
-            for amount in chain(() if copy is None else needed.prepare(copy.contents.keys), (STEP_WORK,)):
-                left -= amount
-                if left <= 0:
-                    return False
-            ranges.remove(needed)
+        for extent in extents:
+            while extent.ranges:
+                needed = extent.ranges[-1]
+                shard = shard_of(needed.key, shards)
+                copy = None if shard in self._shard_table.held else self._shard_table.serving.get(shard)
+                for amount in chain(() if copy is None else needed.prepare(copy.contents.keys), (STEP_WORK,)):
+                    left -= amount
+                    if left <= 0:
+                        return False
+                if copy is not None and needed.keys_max > 1:
+                    extent.keys += min(copy.contents.keys.order.count(needed.start, needed.end), needed.keys_max)
+                extent.ranges.pop()
         return True
 
     def _open_session(self, shard: int, command: Open) -> Outcome:
@@ -330,11 +339,11 @@ class ClientRequests:
 
     def _check_rights(self, operation: Operation, caller: str) -> Work[Refused | None]:
         users = self._group_state.users
-        for key in keys_written(operation):
+        for key in _doubtful(users.may_write, caller, keys_written, operation):
             if not users.may_write(caller, key):
                 return Refused("NotAuthorized", missing_right_text(caller, "write this key"))
             yield KEY_WORK
-        for key in keys_read(operation):
+        for key in _doubtful(users.may_read, caller, keys_read, operation):
             if not users.may_read(caller, key):
                 needs = _NEEDS_TO_READ.get(operation.verb, "read this key")
                 return Refused("NotAuthorized", missing_right_text(caller, needs))
@@ -353,6 +362,16 @@ class ClientRequests:
         # Other servers have the shard under the same gid: the client must ask the controllers. If they have the claim,
         # it must also try the next address, since this group may only have taken that of one of them.
         return WrongGroup(configuration.num if self._group_state.applied.mine else 0, 0)
+
+
+def _doubtful(
+    may: Callable[[str, str], bool], caller: str, keys_of: Callable[[Operation], Iterable[str]], operation: Operation
+) -> Iterable[str]:
+    """Return the keys of an operation, or none if one right covers them all. A right is a prefix."""
+    if operation.verb not in TRANSACTION_VERBS:
+        return keys_of(operation)
+    keys = [] if may(caller, "") else [*keys_of(operation)]
+    return () if not keys or may(caller, common_prefix(min(keys), max(keys) + "\0")) else keys
 
 
 def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] | None) -> bool:

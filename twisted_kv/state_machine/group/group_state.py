@@ -15,6 +15,7 @@ import msgspec
 from twisted_kv.state_machine.commands import SetFull
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
+from twisted_kv.state_machine.fragments import FRAGMENT_SPACE, Fragments
 from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, Value
@@ -88,6 +89,7 @@ class GroupState:
         claimed_num: the configuration by which it then began to serve; 0: unknown.
         clock: how long the group has had a leader, and sessions or keys that expire, in ms (state_machine/keys/expiry).
         full: None while the group has room in its memory.
+        fragments: of a large command.
     """
 
     applied: AppliedConfiguration
@@ -100,6 +102,7 @@ class GroupState:
     clock: int
     full: FullGroup | None
     session_ages: SessionAges
+    fragments: Fragments
     _pending_drops: dict[tuple[int, int], PendingDrop]
     _changed: dict[tuple[str, str], str | None]
 
@@ -193,6 +196,7 @@ class GroupState:
         self.clock = 0
         self.full = None
         self.session_ages = SessionAges()
+        self.fragments = Fragments()
         self._pending_drops = {}
         self._changed = {}
 
@@ -202,6 +206,8 @@ class GroupState:
         for (space, name), text in self._changed.items():
             spaces.setdefault((MACHINE_SHARD, 0, space), {})[name] = text
         self._changed = {}
+        if fragments := self.fragments.take_changes():
+            spaces[MACHINE_SHARD, 0, FRAGMENT_SPACE] = fragments
         return spaces
 
     def load(self, row: Row, value: Value) -> None:
@@ -225,6 +231,8 @@ class GroupState:
             self.clock = int(value)
         elif row.space == _SESSION_AGES_SPACE:
             self.session_ages = msgspec.json.decode(value, type=SessionAges)
+        elif row.space == FRAGMENT_SPACE:
+            self.fragments.load(row.name, value)
         elif row.space == _FULL_SPACE:
             self.full = FullGroup(msgspec.json.decode(value, type=SetFull))
         else:
@@ -252,7 +260,7 @@ class GroupState:
             total = zlib.crc32(_to_json(self.users).encode(), total)
         for name, drop in sorted(self._pending_drops.items()):
             total = zlib.crc32(f"{name}{_to_json(drop)}".encode(), total)
-        return total
+        return (total + self.fragments.digest()) & 0xFFFFFFFF
 
     def _store(self, space: str, name: str, value: str | None) -> None:
         self._changed[space, name] = value

@@ -14,6 +14,7 @@ from twisted_kv.state_machine.commands import (
     AdoptControllers,
     AdoptUsers,
     AdvanceClock,
+    Begin,
     ChangesPage,
     CloseSessions,
     Configure,
@@ -41,11 +42,14 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.feature_level import EVICTION_LEVEL
+from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.client_requests import ClientRequests
+from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState, SessionAges
 from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldGroupCommands
-from twisted_kv.state_machine.group.range_preparation import NeededRange
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
+from twisted_kv.state_machine.group.used_shards import used_shards
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
@@ -99,6 +103,8 @@ class GroupMachine:
         # Type of a command or a query → its handler: those that work in slices, and those that are always short.
         self._long_handlers: Mapping[type, Callable[[Any], Work[Any]]] = {
             Write: self._client_requests.write,
+            Begin: self._client_requests.write,
+            Fragment: self._add_fragment,
             Install: self._moves.install,
             AdvanceClock: self._advance_clock,
             KeepHistory: self._keep_history,
@@ -312,9 +318,31 @@ class GroupMachine:
         """Sort some keys of these shards, so that a later scan need not do it; return whether all are sorted."""
         return self._client_requests.sort_some(shards)
 
-    def prepare_some(self, ranges: set[NeededRange]) -> bool:
-        """Order some keys of these ranges, so that a request need not do it; return whether all are ready."""
-        return self._client_requests.prepare_some(ranges)
+    def prepare_some(self, extents: Iterable[Extent]) -> bool:
+        """Order and count some keys of their ranges, so that a request need not do it; return whether all are ready."""
+        return self._client_requests.prepare_some(extents)
+
+    @property
+    def held(self) -> frozenset[int]:
+        """The shards of a long command, which may be applied in part (replica/log/proposals)."""
+        return self._shard_table.held
+
+    def hold(self, shards: frozenset[int]) -> None:
+        """Set ``held``. That changes the result of no command."""
+        self._shard_table.held = shards
+
+    def uses_held(self, value: Any) -> bool:
+        """Return whether a command or a query must wait until no shard is held."""
+        return bool(self.held) and not self.held.isdisjoint(used_shards(value, len(self.configuration.shards)))
+
+    def count_leased(self, key: str, lease: int) -> int:
+        """Return the number of keys that a lease has in the shard of a key."""
+        copy = self._shard_table.serving.get(shard_of(key, len(self.configuration.shards) or 1))
+        return 0 if copy is None else len(copy.contents.keys.expiries.keys_of(lease))
+
+    def count_due(self, shard: int, now: int) -> int:
+        """Return for about how many keys of a served shard the clock would work, if it advanced to this time."""
+        return self._shard_table.serving[shard].contents.count_due(now)
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
         """Return the outcomes of a command if none of its shards is served here, else None: it must be logged."""
@@ -390,10 +418,18 @@ class GroupMachine:
         return {shard: history for shard, history in histories if history.is_kept}
 
     def observe_histories(self, on_growth: Callable[[History, int], Work[None] | None]) -> None:
-        """Call a function with each history that records a revision, and its size; in the middle of a command."""
-        self._shard_table.on_history_growth = on_growth
+        """Call a function with each history that records a revision, and its size; in the middle of a command.
+
+        Its work is left out while shards are held: it changes the histories of all shards, so it must not be paused.
+        """
+
+        def unless_held(history: History, size: int) -> Work[None] | None:
+            work = on_growth(history, size)
+            return None if work is None or self.held else work
+
+        self._shard_table.on_history_growth = unless_held
         for copy in self._shard_table:
-            copy.contents.keys.history.on_growth = on_growth
+            copy.contents.keys.history.on_growth = unless_held
 
     def is_frozen(self, shard: int, num: int) -> bool:
         """Return whether the group has this copy and it will never change again."""
@@ -436,11 +472,17 @@ class GroupMachine:
         if command.since != self._group_state.clock:
             return IGNORED
         self._group_state.advance_clock(command.now)
-        if self.level >= EVICTION_LEVEL and command.now >= self.session_ages.ends:
+        # A period concerns all shards, so a command for some of them leaves it to a later one.
+        if self.level >= EVICTION_LEVEL and not command.shards and command.now >= self.session_ages.ends:
             self._group_state.begin_session_period(self.session_uses())
-        for _, copy in sorted(self._shard_table.serving.items()):
-            yield from copy.contents.advance_clock(command.now)
+        serving = self._shard_table.serving
+        for shard in sorted(serving.keys() & (command.shards or serving)):
+            yield from serving[shard].contents.advance_clock(command.now)
         return APPLIED
+
+    def _add_fragment(self, fragment: Fragment) -> Work[Any]:
+        command = self._group_state.fragments.add(fragment)
+        return returning(INCOMPLETE) if command is None else self._handle(GROUP_COMMANDS.decode(command))
 
     def _keep_history(self, command: KeepHistory) -> Work[Done]:
         for shard in command.shards:

@@ -33,6 +33,7 @@ from twisted_kv.state_machine.commit_commands import (
     Vote,
 )
 from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SHARING_LEVEL
+from twisted_kv.state_machine.group.extents import Extent, extent_of
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of
@@ -45,7 +46,7 @@ from twisted_kv.state_machine.sessions import request_digest
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard import TOO_MANY_RESULTS, Shard
 from twisted_kv.state_machine.shards.shard_table import ShardTable
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, returning
+from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work, returning
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 OPEN_MAX = 256
@@ -53,6 +54,7 @@ OPEN_MAX = 256
 OPEN_BYTES_MAX = 64 * MIB
 """A large transaction does not begin while the open ones of the group have so many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
+_HASHED_AT_ONCE: Final = 2000
 
 _DONE: Final = Done()
 _TOO_MANY_OPEN: Final = Refused("Overloaded", f"{OPEN_MAX} transactions of this shard wait for other groups")
@@ -87,8 +89,10 @@ class SpanningTransactions:
 
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
-    def execute(self, operation: Operation, shard: int, refused: Refused | None, caller: str) -> Work[Outcome]:
-        """Execute or begin a transaction whose home is served here. Arguments as for ``Shard.execute``.
+    def execute(
+        self, operation: Operation, shard: int, refused: Refused | None, caller: str, is_long: bool
+    ) -> Work[Outcome]:
+        """Execute or begin a transaction whose home is served here. A long one is always begun.
 
         The session and the row are checked before the grouping of the shards, which may have changed since the first
         attempt.
@@ -105,17 +109,12 @@ class SpanningTransactions:
             home.sessions.record(operation.session, operation.sequence, digest, refused)
             return refused
         assert isinstance(operation.value, bytes)
+        if is_long:
+            return self._begin(home, id_, Begun(operation.value, caller, digest))
         transaction = TRANSACTIONS.decode(operation.value)
         tables = yield from self._tables_of(transaction)
         if isinstance(tables, WrongGroup):
-            if len(rows) >= OPEN_MAX and sum(type(row) is Begun for row in rows.values()) >= OPEN_MAX:
-                return _TOO_MANY_OPEN
-            if len(operation.value) > _LARGE_BYTES and self._level >= LARGE_LEVEL and self._is_full_of_open():
-                return _TOO_LARGE_OPEN
-            home.keys.homed.set(id_, Begun(operation.value, caller, digest))
-            self.begun += 1
-            self.changed.append(id_)
-            return UNDECIDED
+            return self._begin(home, id_, Begun(operation.value, caller, digest))
         if (yield from _is_blocked(transaction, tables, self._level)):
             return LOCKED
         effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller, self._level)
@@ -126,6 +125,17 @@ class SpanningTransactions:
         yield from self._store(effect)
         home.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
         return effect.outcome
+
+    def _begin(self, home: Shard, id_: TransactionId, begun: Begun) -> Outcome:
+        rows = home.keys.homed.rows
+        if len(rows) >= OPEN_MAX and sum(type(row) is Begun for row in rows.values()) >= OPEN_MAX:
+            return _TOO_MANY_OPEN
+        if len(begun.transaction) > _LARGE_BYTES and self._level >= LARGE_LEVEL and self._is_full_of_open():
+            return _TOO_LARGE_OPEN
+        home.keys.homed.set(id_, begun)
+        self.begun += 1
+        self.changed.append(id_)
+        return UNDECIDED
 
     def _is_full_of_open(self) -> bool:
         return sum([len(row.transaction) for _, row in self.homed() if type(row) is Begun]) >= OPEN_BYTES_MAX
@@ -175,7 +185,7 @@ class SpanningTransactions:
             keys, steps = contents.keys, part.when + part.then + part.otherwise
             if step.id in keys.locks.rows:
                 continue
-            yield len(steps) * STEP_WORK
+            yield 2 * len(steps) * PASS_WORK
             access = access_of(steps)
             if keys.locks.blocks(access, self._level):
                 return LOCKED
@@ -188,7 +198,7 @@ class SpanningTransactions:
             encoded = step.part if len(parts) == 1 else TRANSACTIONS.encode(part)
             locks.append((keys, LockedPart(keys.revision, encoded, step.caller, leases), len(steps)))
         for keys, lock, count in locks:
-            yield count * STEP_WORK
+            yield 3 * count * PASS_WORK
             keys.locks.set(step.id, lock)
         self.locked += len(locks)
         return _DONE
@@ -232,7 +242,9 @@ class SpanningTransactions:
         if type(row) is not Begun:
             return Done(False)
         home.sessions.record_if_awaited(step.id[1], step.id[2], row.digest, step.refusal or Done(step.result))
-        left = yield from self._finish_served(step.id, step.tokens, step.branch)
+        left = step.tokens
+        if not step.finishes_later:
+            left = yield from self._finish_served(step.id, step.tokens, step.branch)
         home.keys.homed.set(step.id, Decided(left, step.branch) if left else None)
         self.changed.append(step.id)
         self.aborted += step.refusal is not None and step.refusal.error == ABORTED
@@ -278,8 +290,10 @@ class SpanningTransactions:
     # ── for the leader ─────────────────────────────────────────────────────────────────────────────
 
     def is_locked(self, access: Access, shards: Collection[int], own: TransactionId | None = None) -> bool:
-        """Return whether a call in these shards must wait for a lock. ``own``: the transaction that the call locks."""
+        """Return whether a call in these shards must wait for a lock or a hold. ``own``: its transaction."""
         serving = self._shard_table.serving
+        if not self._shard_table.held.isdisjoint(shards):
+            return True
         for shard in shards:
             locks = serving[shard].contents.keys.locks if shard in serving else None
             if locks is not None and locks.rows and own not in locks.rows and locks.blocks(access, SHARING_LEVEL):
@@ -294,6 +308,13 @@ class SpanningTransactions:
                 return False
             is_missing = is_missing or id_ not in serving[shard].contents.keys.locks.rows
         return is_missing
+
+    def extent_of_lock(self, id_: TransactionId, shard: int) -> Extent:
+        """Return the extent of finishing the lock of a transaction in a shard; it is empty if there is no such lock."""
+        contents = self._served(shard)
+        if contents is None or id_ not in contents.keys.locks.rows:
+            return Extent(0, [])
+        return extent_of(contents.keys.locks.part_of(id_)[0])
 
     def access_of(self, lock: AskHome) -> Access:
         """Return what one of ``locks`` covers."""
@@ -335,11 +356,13 @@ class SpanningTransactions:
 
     def shards_of(self, transaction: Transaction) -> Work[dict[str, int]]:
         """Return the shard of each key of a spanning transaction."""
-        keys = [part.key for part in transaction.when + transaction.then + transaction.otherwise]
-        yield len(keys) * KEY_WORK
-        shards = shards_of(keys, len(self._group_state.applied.configuration.shards))
-        yield len(keys) * KEY_WORK
-        return dict(zip(keys, shards, strict=True))
+        parts = transaction.when + transaction.then + transaction.otherwise
+        shards: dict[str, int] = {}
+        for first in range(0, len(parts), _HASHED_AT_ONCE):
+            keys = [part.key for part in parts[first : first + _HASHED_AT_ONCE]]
+            shards.update(zip(keys, shards_of(keys, len(self._group_state.applied.configuration.shards)), strict=True))
+            yield len(keys) * PASS_WORK
+        return shards
 
     def _wrong_group(self, shard: int) -> WrongGroup:
         return replace(self._not_served(shard), shard=shard)
@@ -381,7 +404,7 @@ def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level:
     if locks := {key: keys.locks for key, keys in tables.items() if keys.locks.rows}:
         for table, part in transaction.split(locks).items():
             steps = part.when + part.then + part.otherwise
-            yield len(steps) * KEY_WORK
+            yield 2 * len(steps) * PASS_WORK
             if table.blocks(access_of(steps), level):
                 return True
     return False

@@ -182,6 +182,16 @@ class ExpiryTable:
             return 0
         return (self._clock.group or 0) + self._deadlines[0].deadline - self._clock.now if self._deadlines else None
 
+    def count_due(self, group: int, count_keys: Callable[[str], int] = lambda _: 1) -> int:
+        """Return for about how many keys ``advance`` would work."""
+        now = self._clock.now + (0 if self._clock.group is None else group - self._clock.group)
+        keys = 0
+        for expiry in self._deadlines:
+            if keys >= EXPIRED_AT_ONCE or expiry.deadline > now:
+                break
+            keys += count_keys(expiry.name)
+        return keys + len(self._waiting)
+
     def is_overdue(self, name: str) -> bool:
         """Return whether the deadline of something has passed."""
         expiry = self.entries.get(name)

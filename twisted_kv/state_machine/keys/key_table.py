@@ -227,7 +227,6 @@ class KeyTable:
 
         ``ends``: of the keys whose end changes.
         """
-        self.revision += 1
         self._changed_records = with_room(self._changed_records, len(changed))
         changes: list[ChangedKey] = []
         unstored: Iterable[tuple[str, Value | None]] = changed.items()
@@ -242,7 +241,8 @@ class KeyTable:
             self._replace(records, key, old, record)
             yield STEP_WORK + len(old or "")
         if self.history.is_kept:
-            yield from self.history.add_all(self.revision, changes)
+            yield from self.history.add_all(self.revision + 1, changes)
+        self.revision += 1  # only now, since watches are read during a long command
         unset: Iterable[tuple[str, End]] = ends.items()
         if len(ends) > DELETED_AT_ONCE:
             unset = yield from self._remove_first_ends(iter(unset))

@@ -143,7 +143,7 @@ def try_part(
         results, refusal = yield from _Execution(keys, value_bytes_max, caller).execute_in(tables, steps, level)
         size = len(_pack(results)) if results else 0
         if size > min(bytes_left, spanning_bytes_max(level)):
-            results, refusal, size = [], _spanning_too_large(level), 0
+            results, refusal, size = [], spanning_too_large(level), 0
         bytes_left -= size
         branches.append(BranchResults(tuple(results), refusal))
     return holds, branches
@@ -152,10 +152,11 @@ def try_part(
 def spanning_outcome(succeeded: bool, results: Sequence[Any], level: int) -> Done | Refused:
     """Return the outcome of a spanning transaction whose steps have these results."""
     encoded = TRANSACTION_RESULTS.encode(TransactionResult(succeeded, tuple(results), 0))
-    return Done(encoded) if len(encoded) <= spanning_bytes_max(level) else _spanning_too_large(level)
+    return Done(encoded) if len(encoded) <= spanning_bytes_max(level) else spanning_too_large(level)
 
 
-def _spanning_too_large(level: int) -> Refused:
+def spanning_too_large(level: int) -> Refused:
+    """Return the refusal of results that are too large."""
     text = f"the results have more than {spanning_bytes_max(level)} bytes, the limit for keys of several shards"
     return Refused("ValueTooLarge", text)
 
@@ -222,7 +223,7 @@ class _Execution:
                 result = yield from self._execute_step(step)
                 results.append(result)
         except _StepRefused as refused:
-            return results, _spanning_too_large(level) if refused.refusal.text == RESULTS_TOO_LARGE else refused.refusal
+            return results, spanning_too_large(level) if refused.refusal.text == RESULTS_TOO_LARGE else refused.refusal
         return results, None
 
     def _execute_step(self, step: Step) -> Work[Any]:

@@ -294,12 +294,17 @@ class Shard:
 
     def advance_clock(self, group: int) -> Work[None]:
         """Advance the clock to a time of the group's clock, and delete the keys that are due, all in one revision."""
-        keys_of, locked = self.keys.expiries.keys_of, self.keys.locks.locked
+        locked = self.keys.locks.locked
         due = yield from self.keys.expiries.advance(group, is_locked=lambda key: key in locked)
-        leases = yield from self.keys.leases.advance(
-            group, lambda name: 1 + len(keys_of(int(name))), lambda name: int(name) in locked
-        )
+        leases = yield from self.keys.leases.advance(group, self._size_of_lease, lambda name: int(name) in locked)
         yield from self._expire(due, leases)
+
+    def count_due(self, group: int) -> int:
+        """Return for about how many keys ``advance_clock`` would work."""
+        return self.keys.expiries.count_due(group) + self.keys.leases.count_due(group, self._size_of_lease)
+
+    def _size_of_lease(self, name: str) -> int:
+        return 1 + len(self.keys.expiries.keys_of(int(name)))
 
     def _expire(self, due: list[str], leases: Iterable[str]) -> Work[None]:
         """Delete these keys, and these leases with their keys."""

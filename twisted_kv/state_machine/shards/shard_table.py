@@ -45,11 +45,13 @@ class ShardTable:
 
     Attributes:
         serving: shard → the copy that is served; updated by ``set_state``.
+        held: the shards of a long command, which may be applied in part (replica/log/proposals); not replicated.
         on_history_growth: becomes ``on_growth`` of each new history.
     """
 
     def __init__(self) -> None:
         self.serving: dict[int, HeldShard] = {}
+        self.held: frozenset[int] = frozenset()
         self.on_history_growth: Callable[[History, int], Work[None] | None] | None = None
         self._first_change = 0
         self._by_shard: dict[int, list[HeldShard]] = {}
@@ -320,7 +322,12 @@ class ContentHashes:
         return True
 
     def current(self) -> tuple[ContentHash, ...] | None:
-        """Return the present hashes in ascending order of shard, or None if not all keys are hashed."""
+        """Return the present hashes in ascending order of shard, or None if not all keys are hashed.
+
+        While shards are held, the state belongs to no index, so there are none either.
+        """
+        if self._shard_table.held:
+            return None
         found: list[ContentHash] = []
         for copy in self._shard_table:
             content = copy.contents.content

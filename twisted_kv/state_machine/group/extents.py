@@ -1,0 +1,114 @@
+"""How many keys a request visits. The leader finds that out before it logs the request, and divides long work by it.
+
+To count the keys of a range, the leader first orders them. After a restart or a move, that takes seconds in a large
+shard. A request that did it itself would delay all later ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from sys import maxsize
+from typing import NamedTuple, TypeVar
+
+from twisted_kv.state_machine.keys.jobs import range_of_kind
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.slices import Work
+from twisted_kv.state_machine.transactions import Condition, Step, Transaction
+
+LONG_KEYS = 2000
+"""Work on more keys is *long*. No constant: in some simulated runs it is small."""
+
+T = TypeVar("T")
+
+
+class NeededRange(NamedTuple):
+    """A range of keys in one shard.
+
+    Attributes:
+        key: any key of that shard.
+        keys_max: at most so many keys of the range are visited.
+        is_by_age: whether they are needed in the order of their creation.
+    """
+
+    key: str
+    start: str
+    end: str
+    keys_max: int
+    is_by_age: bool = False
+
+    def prepare(self, keys: KeyTable) -> Work[None]:
+        """Order the keys. If this is abandoned at a pause, a later call continues it."""
+        yield from keys.order.sort()
+        if self.is_by_age:
+            yield from keys.creation_orders.prepare(keys, self.start, self.end)
+
+
+class Extent:
+    """The size of the work of one operation, or of one part of a transaction.
+
+    Attributes:
+        keys: the number of keys, without those of ``ranges``.
+        ranges: those that are not counted yet (``GroupMachine.prepare_some``).
+    """
+
+    def __init__(self, keys: int, ranges: list[NeededRange]) -> None:
+        self.keys = keys
+        self.ranges = ranges
+
+    @property
+    def is_long(self) -> bool:
+        """Whether the work would delay other calls."""
+        return is_long(self.keys)
+
+
+def is_long(keys: int) -> bool:
+    """Return whether work on so many keys would delay other calls."""
+    return keys > LONG_KEYS
+
+
+def may_be_long(extents: Collection[Extent]) -> bool:
+    """Return whether some work is long in all, or has ranges that are not counted yet."""
+    return is_long(sum([extent.keys for extent in extents])) or any(extent.ranges for extent in extents)
+
+
+def extent_of(transaction: Transaction, key: str | None = None) -> Extent:
+    """Return the extent of a valid transaction. ``key``: any key of its shard; None: it is spanning."""
+    parts = [*transaction.parts()]
+    return Extent(len(parts), [_range_of(part, key or part.key, part.end) for part in parts if part.end is not None])
+
+
+def extent_of_jobs(queue: str) -> Extent:
+    """Return the extent of taking a job from a queue."""
+    return Extent(1, [NeededRange(queue, *range_of_kind(queue, "waiting"), keys_max=1, is_by_age=True)])
+
+
+def piece_keys() -> int:
+    """Return the number of keys in a piece of long work."""
+    return max(1, LONG_KEYS // 4)
+
+
+def in_pieces(items: Iterable[T], count_keys: Callable[[T], int]) -> Iterator[list[T]]:
+    """Divide some work into pieces, between which other calls pass. An item that is long has a piece of its own.
+
+    >>> [*in_pieces([100, 300, 300, 5000, 1], int)]
+    [[100, 300], [300], [5000], [1]]
+    """
+    piece: list[T] = []
+    total = 0
+    for item in items:
+        keys = count_keys(item)
+        if piece and total + keys > piece_keys():
+            yield piece
+            piece, total = [], 0
+        piece.append(item)
+        total += keys
+    if piece:
+        yield piece
+
+
+def _range_of(part: Condition | Step, key: str, end: str) -> NeededRange:
+    if isinstance(part, Condition):
+        return NeededRange(key, part.key, end, 0 if part.fact == "count" else maxsize)
+    if part.by_age is not None:
+        return NeededRange(key, part.key, end, part.by_age.keys_max, is_by_age=True)
+    return NeededRange(key, part.key, end, maxsize if part.keys_max is None else part.keys_max)

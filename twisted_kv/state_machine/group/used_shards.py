@@ -1,0 +1,76 @@
+"""Which shards a command or a query uses. Two commands that use different shards can be applied in any order."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from twisted_kv.state_machine.commands import (
+    AdvanceClock,
+    Begin,
+    CloseSessions,
+    KeepHistory,
+    Open,
+    Operation,
+    Read,
+    ReadAt,
+    ReadChanges,
+    ReadRange,
+    ReadSteps,
+    Scan,
+    Write,
+)
+from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps, Decide, FinishPart, LockPart
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullRows
+from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS
+
+
+def used_shards(value: Any, count: int) -> Collection[int]:
+    """Return the shards that a valid command or query may read or change; all, if it concerns the group itself.
+
+    Args:
+        count: the number of shards of the cluster.
+    """
+    match value:
+        case Begin():  # it also reads the open transactions of other shards, but no long command changes those
+            return shards_of([operation.key for operation in value.operations], count)
+        case Write():
+            return shards_of([key for operation in value.operations for key in keys_of(operation)], count)
+        case Read():
+            return shards_of(value.keys, count)
+        case ReadSteps():
+            return shards_of([value.key, *(_named_keys(value.transaction) if value.is_spanning else ())], count)
+        case ReadAt():
+            return shards_of([value.start], count)
+        case ReadRange():
+            return [*value.shards, *[shard for other in value.others for shard in other.shards]]
+        case ReadChanges():
+            return ()  # a history gets each revision at once, when its keys are stored
+        case CommitSteps():
+            return [shard for step in value.steps for shard in _shards_of_step(step, count)]
+        case Open() | KeepHistory():
+            return value.shards
+        case AdvanceClock() if value.shards:
+            return value.shards
+        case CloseSessions():
+            return [shard for shard, _ in value.sessions]
+        case Scan() | PullRows() | Install() | Freeze() | Drop() | Dropped():
+            return (value.shard,)
+    return range(count)
+
+
+def keys_of(operation: Operation) -> list[str]:
+    """Return a key of each shard that a valid operation uses."""
+    return [operation.key, *(_named_keys(operation.value) if operation.verb == TRANSACT_SPANNING else ())]
+
+
+def _named_keys(transaction: Any) -> list[str]:
+    return [part.key for part in TRANSACTIONS.decode(transaction).parts()]
+
+
+def _shards_of_step(step: CommitStep, count: int) -> Collection[int]:
+    if isinstance(step, LockPart):
+        return shards_of(_named_keys(step.part), count)
+    finished = [shard for shard, _ in step.tokens] if isinstance(step, FinishPart | Decide) else []
+    return finished if isinstance(step, FinishPart) else [step.id[0], *finished]

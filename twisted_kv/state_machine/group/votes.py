@@ -1,0 +1,65 @@
+"""Joins the votes on the parts of a transaction into what one group with all their shards would have computed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.state_machine.commit_commands import BranchResults, Vote
+from twisted_kv.state_machine.keys.transaction_execution import spanning_too_large
+from twisted_kv.state_machine.slices import KEY_WORK, Work
+from twisted_kv.state_machine.transactions import Step, Transaction
+
+
+def join_results(
+    steps: Sequence[Step], shards: Mapping[str, int], branches: Mapping[int, BranchResults]
+) -> Work[BranchResults]:
+    """Return the results of the steps of one branch in their order, up to the first one that was refused.
+
+    Args:
+        shards: key → shard.
+        branches: shard → the results of the part that contains it. The shards of one part have the same object.
+    """
+    results: list[Any] = []
+    taken: dict[int, int] = {}
+    for step in steps:
+        branch = branches[shards[step.key]]
+        place = taken[id(branch)] = taken.get(id(branch), -1) + 1
+        if place == len(branch.results):
+            return BranchResults(tuple(results), branch.refusal)
+        results.append(branch.results[place])
+        yield KEY_WORK
+    return BranchResults(tuple(results))
+
+
+class ShardVotes:
+    """The votes of the single shards of one part. Together they keep no more results than one answer can carry."""
+
+    def __init__(self, level: int) -> None:
+        self._too_large = BranchResults((), spanning_too_large(level))
+        self._votes: dict[int, Vote] = {}
+        self._then_bytes = self._otherwise_bytes = 0
+
+    def add(self, shard: int, vote: Vote) -> None:
+        """Add the vote of a shard."""
+        self._then_bytes += len(msgspec.msgpack.encode(vote.then.results))
+        self._otherwise_bytes += len(msgspec.msgpack.encode(vote.otherwise.results))
+        then = vote.then if self._then_bytes <= VALUE_BYTES_CEILING else self._too_large
+        otherwise = vote.otherwise if self._otherwise_bytes <= VALUE_BYTES_CEILING else self._too_large
+        self._votes[shard] = Vote(vote.tokens, vote.holds, then, otherwise)
+
+    def join(self, part: Transaction, shards: Mapping[str, int]) -> Work[Vote]:
+        """Return the vote on the whole part. ``shards``: key → shard."""
+        votes = self._votes
+        holds = all(vote.holds for vote in votes.values())
+        then = yield from join_results(part.then if holds else (), shards, {n: each.then for n, each in votes.items()})
+        otherwise = yield from join_results(part.otherwise, shards, {n: each.otherwise for n, each in votes.items()})
+        then_bytes = self._then_bytes if holds and self._then_bytes <= VALUE_BYTES_CEILING else 0
+        if holds and not then_bytes:
+            then = self._too_large
+        if then_bytes + self._otherwise_bytes > VALUE_BYTES_CEILING and part.otherwise:
+            otherwise = self._too_large
+        return Vote(tuple(sorted([token for vote in votes.values() for token in vote.tokens])), holds, then, otherwise)
