@@ -23,29 +23,49 @@ class Hosts:
     Args:
         places: of each host.
         settings: options of ``host init``.
+        redis_port: of the first host; 0: it has none.
 
     Attributes:
         names: of the processes.
-        data: the directory of the first host.
+        data, address: of the first host.
 
     Raises:
         Failed: a host or a command has failed.
     """
 
     def __init__(
-        self, workspace: Workspace, count: int, places: int, settings: Sequence[str] = (), tree: Tree = OWN
+        self,
+        workspace: Workspace,
+        count: int,
+        places: int,
+        settings: Sequence[str] = (),
+        tree: Tree = OWN,
+        redis_port: int = 0,
     ) -> None:
-        self.names = tuple(f"{tree.prefix}host-{number + 1}" for number in range(count))
-        self.data = str(workspace.servers / self.names[0])
-        self._tree = tree
+        self.names: tuple[str, ...] = ()
+        self.data = str(workspace.servers / f"{tree.prefix}host-1")
+        self._workspace, self._places, self._tree = workspace, places, tree
         # Hosts use their default ports, so each cluster needs other addresses. A reserved port makes them unique.
-        network = "127.{}.{}".format(*divmod(free_ports(1)[0], 256))
-        joining: list[str] = []
-        for number, name in enumerate(self.names, 1):
-            own = [f"--data={workspace.servers / name}", f"--address={network}.{number}", f"--servers={places}"]
-            workspace.children.start(name, tree.command(*twistd(), "-n", "--pidfile=", "kv-host", *own, *joining))
-            joining = joining or [f"--join={self.run('host', 'init', *settings)['token']}"]
-        self.run("host", "list", f"--hosts={count}")
+        self._network = "127.{}.{}".format(*divmod(free_ports(1)[0], 256))
+        self.address = f"{self._network}.1"
+        self._options = [f"--redis=tcp:{redis_port}:interface={self.address}"] if redis_port else []
+        self.add(1)
+        self._options = [f"--join={self.run('host', 'init', *settings)['token']}"]
+        self.add(count - 1)
+        self.wait()
+
+    def add(self, count: int) -> None:
+        """Start further hosts."""
+        for number in range(len(self.names) + 1, len(self.names) + count + 1):
+            name = f"{self._tree.prefix}host-{number}"
+            own = [f"--data={self._workspace.servers / name}", f"--address={self._network}.{number}"]
+            words = [*twistd(), "-n", "--pidfile=", "kv-host", *own, f"--servers={self._places}", *self._options]
+            self._workspace.children.start(name, self._tree.command(*words))
+            self.names += (name,)
+
+    def wait(self) -> None:
+        """Wait until the servers and shards of all hosts are in place."""
+        self.run("host", "list", f"--hosts={len(self.names)}")
 
     def run(self, *words: str) -> Any:
         """Run ``twisted-kv`` as an administrator, and return its output. Raises Failed."""

@@ -1,0 +1,180 @@
+"""Measures what the large work of one client costs a light client of other keys, on three hosts with TLS."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Final, NamedTuple
+
+import click
+
+from benchmarks.peers.etcd import Etcd, find_server
+from benchmarks.peers.measured_system import Missing, python
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.command_line import list_of
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_hosts import Hosts
+from benchmarks.shared.report import Table
+from benchmarks.shared.trees import Tree, against_option, trees_of
+
+ROWS: Final = {
+    "nothing": "nothing happens",
+    "load": "one client loads the keys",
+    "scan": "a scan of half the keys",
+    "values": "values of 2 MB (etcd: 1.4 MB)",
+    "transactions": "transactions of 50,000 puts",
+    "deletion": "half of the keys are deleted by prefix",
+    "move": "half of the shards move",
+}
+REDIS_PORT: Final = 6379
+
+
+class Sample(NamedTuple):
+    """One row of one system in one round: the seconds of the large work, and the calls of the light client."""
+
+    seconds: float
+    median_ms: float
+    p99_ms: float
+    longest_ms: float
+    failed: int
+
+
+Work = Mapping[str, Callable[[], object]]
+"""Row → its large work."""
+
+
+def _ask(children: Children, name: str, line: str) -> str:
+    children.write_line(name, line)
+    return children.read_line(name)
+
+
+def _start_clients(
+    children: Children, command: Callable[[str], Sequence[str]], sizes: Mapping[str, int]
+) -> dict[str, Callable[[], object]]:
+    for role in ("light", "large"):
+        children.start_dialogue(role, command(role))
+    return {row: partial(_ask, children, "large", f"{row} {size}") for row, size in sizes.items()}
+
+
+def start_ours(workspace: Workspace, sizes: Mapping[str, int], tree: Tree) -> tuple[Work, Work]:
+    """Start hosts and both clients. Return the large work, and what precedes it without being measured."""
+    hosts = Hosts(workspace, count=3, places=1, tree=tree, redis_port=REDIS_PORT)
+    words = ["env", hosts.add_user(), *python("benchmarks.loads.neighbours")]
+    redis = (hosts.address, str(REDIS_PORT), f"{hosts.data}/tls/ca.pem")
+    work = _start_clients(workspace.children, lambda role: tree.command(*words, role, "ours", *redis), sizes)
+
+    def add_hosts() -> None:
+        hosts.add(3)
+        while len({*hosts.run("query")["shards"]}) == 1:
+            workspace.children.check()
+
+    return work | {"move": hosts.wait}, {"move": add_hosts}
+
+
+def start_etcd(workspace: Workspace, sizes: Mapping[str, int]) -> tuple[Work, Work]:
+    """As ``start_ours``. The clients are connected to the leader."""
+    try:
+        etcd, deadline = Etcd(find_server()), time.monotonic() + TIMEOUT_SECONDS
+    except Missing as missing:
+        raise Failed(str(missing)) from None
+    etcd.start(workspace.children, workspace.servers / "etcd")
+    while time.monotonic() < deadline:
+        with suppress(Failed):
+            etcd.leader()
+            break
+        time.sleep(0.1)
+    port = etcd.endpoints()[int(etcd.leader().removeprefix("etcd-")) - 1].rpartition(":")[2]
+    sizes = {row: size for row, size in sizes.items() if row != "transactions"}
+    return _start_clients(
+        workspace.children, lambda role: python("benchmarks.loads.neighbours", role, "etcd", port), sizes
+    ), {}
+
+
+def measure_row(children: Children, work: Callable[[], object]) -> Sample:
+    """Do some work, and return what the light client has seen of the calls that began meanwhile."""
+    _ask(children, "light", "")
+    began = time.monotonic()
+    work()
+    seconds = time.monotonic() - began
+    calls = sorted(json.loads(_ask(children, "light", ""))) or [(0.0, False)]
+    times = [1000 * calls[percent * (len(calls) - 1) // 100][0] for percent in (50, 99, 100)]
+    return Sample(seconds, times[0], times[1], times[2], sum(has_failed for _, has_failed in calls))
+
+
+def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]]) -> list[Table]:
+    """Return the tables of system → row → samples. Each figure is the median of the rounds; failures are added up."""
+
+    def latency(rounds: Sequence[Sample]) -> str:
+        typical, failed = Sample(*map(median, zip(*rounds, strict=True))), sum(sample.failed for sample in rounds)
+        return f"{typical.median_ms:,.0f}, {typical.p99_ms:,.0f}" + (f"; {failed} failed" if failed else "")
+
+    def table(head: str, cell: Callable[[Sequence[Sample]], str], rows: Sequence[str]) -> Table:
+        lines = [(ROWS[row], *[cell(own[row]) if row in own else "" for own in samples.values()]) for row in rows]
+        return Table((head, *samples), lines)
+
+    rows = [row for row in ROWS if any(row in own for own in samples.values())]
+    return [
+        table("the light client's median and 99th percentile in ms, while", latency, rows),
+        table("seconds of the large work", lambda rounds: f"{median([each.seconds for each in rounds]):.1f}", rows[1:]),
+    ]
+
+
+@click.command()
+@click.option("--keys", default=1_000_000, type=click.IntRange(2), help="Number of keys, with values of 256 bytes.")
+@click.option("--values", default=40, type=click.IntRange(1), help="Number of large values.")
+@click.option("--transactions", default=3, type=click.IntRange(1), help="Number of large transactions.")
+@click.option(
+    "--quiet", default=8.0, type=click.FloatRange(0), help="Seconds in which nothing happens, before each row."
+)
+@click.option(
+    "--rows", default=",".join(ROWS), callback=list_of([*ROWS]), help="The scan and the deletion need the load."
+)
+@click.option("--rounds", default=1, type=click.IntRange(1), help="How often the systems take turns.")
+@click.option("--etcd/--no-etcd", default=True, help="Whether etcd takes part, without TLS.")
+@against_option
+@out_option
+def command(
+    keys: int,
+    values: int,
+    transactions: int,
+    quiet: float,
+    rows: Sequence[str],
+    rounds: int,
+    etcd: bool,
+    against: Sequence[str],
+    out: Path | None,
+) -> int:
+    """Measure a light client beside large work; it needs Linux and the extras tls, redis and bench.
+
+    Each system gets a new cluster in each round. Results go to a directory: neighbours.txt, neighbours.md,
+    neighbours.json, and the logs of all processes.
+    """
+    sizes = {"load": keys, "scan": keys, "values": values, "transactions": transactions, "deletion": keys}
+    samples: dict[str, dict[str, list[Sample]]] = defaultdict(partial(defaultdict, list))
+
+    def measure(workspace: Workspace) -> None:
+        systems: dict[str, Callable[..., tuple[Work, Work]]] = {
+            tree.name or "twisted-kv": partial(start_ours, tree=tree) for tree in trees_of(against, workspace.servers)
+        }
+        for number in range(rounds):
+            own = Workspace(workspace.servers / f"round-{number}", workspace.children)
+            own.servers.mkdir()
+            for name, start in (systems | ({"etcd": start_etcd} if etcd else {})).items():
+                large, preparations = start(own, sizes)
+                work: Work = {"nothing": partial(time.sleep, quiet), **large}
+                for row in [row for row in ROWS if row in rows and row in work]:
+                    time.sleep(quiet / 2)  # the checkpoints of the last row end meanwhile
+                    preparations.get(row, lambda: None)()
+                    samples[name][row].append(sample := measure_row(workspace.children, work[row]))
+                    workspace.log(f"{name}, {row}: {' '.join([f'{figure:.1f}' for figure in sample])}")
+                workspace.children.stop()
+
+    about = [f"three hosts with TLS and {keys:,} keys; a light client begins 100 calls a second, half of them puts"]
+    return run_measurement("neighbours", out, measure, lambda: Results(about, tables_of(samples), samples))
