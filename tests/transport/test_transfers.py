@@ -88,11 +88,12 @@ def test_the_size_of_parts_follows_the_delay_and_is_measured_again_after_a_pause
         while root.waiting:
             root.clock.advance(seconds_per_part)
             root.waiting.pop(0).callback(None)
-        return root.window.part_bytes(root.clock.seconds())
+        return root.window.part_bytes()
 
     root = Root()
     assert [part_bytes_after(seconds) for seconds in (0.001, 0.1, 0.001)] == [PART, WINDOW_BYTES_MIN, PART]
-    assert root.window.part_bytes(root.clock.seconds() + MEASURED_SECONDS + 1) == FIRST
+    root.clock.advance(MEASURED_SECONDS + 1)
+    assert root.window.part_bytes() == FIRST
 
 
 @pytest.mark.parametrize("error", [BadRequest("no"), LostAnswer("lost"), NotSent("down"), OutcomeUnknown("odd")])

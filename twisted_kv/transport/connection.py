@@ -178,7 +178,7 @@ class Connection:
         self._used_at = now = self._clock.seconds()
         exchange = CallOutcome(self._name, self._connection_error, now, timeout, seconds_max)
         answer: Deferred[Any]
-        if self._root is not None and len(body) <= self._upload_window.part_bytes(now):
+        if self._root is not None and self._upload_window.takes_whole(len(body)):
             exchange.request_sent = True
             answer = self._root.callRemote(verb, body, late=self._on_late_answer)
         else:
@@ -187,7 +187,7 @@ class Connection:
                 self._large_calls.add(exchange)
         exchange.answer = answer
         if not answer.called:
-            self._answers_due.add(exchange, now + min(timeout, seconds_max))
+            self._answers_due.add(exchange, now + (timeout if timeout < seconds_max else seconds_max))
         return answer.addBoth(self._on_result, exchange)
 
     def ask(self, name: str, arguments: tuple[Any, ...], timeout: float) -> Deferred[Any]:
@@ -222,8 +222,7 @@ class Connection:
         self._held_bytes += len(body)
         try:
             root = await self._connected()
-            part_bytes = self._upload_window.part_bytes(self._clock.seconds())
-            upload = await self._upload(body, part_bytes) if len(body) > part_bytes else 0
+            upload = 0 if self._upload_window.takes_whole(len(body)) else await self._upload(body)
         finally:
             self._held_bytes -= len(body)
         exchange.request_sent = True
@@ -231,10 +230,10 @@ class Connection:
             return await root.callRemote(WHOLE, verb, upload, late=self._on_late_answer)
         return await root.callRemote(verb, body, late=self._on_late_answer)
 
-    async def _upload(self, body: bytes, part_bytes: int) -> int:
+    async def _upload(self, body: bytes) -> int:
         """Upload a body in parts, and return its number."""
         self._uploads = upload = self._uploads + 1
-        await upload_parts(self._upload_window, upload, body, part_bytes)
+        await upload_parts(self._upload_window, upload, body, self._upload_window.part_bytes())
         return upload
 
     def _on_overdue(self, exchange: CallOutcome) -> None:
@@ -277,7 +276,7 @@ class Connection:
         return await fetch_parts(self._fetch_window, *answer)
 
     def _send_now(self, root: pb.RemoteReference, verb: str, body: bytes) -> Deferred[None] | None:
-        if len(body) <= self._upload_window.part_bytes(self._used_at):
+        if self._upload_window.takes_whole(len(body)):
             root.callRemote(verb, body, pbanswer=False)
         elif len(body) <= WIRE_BODY_BYTES_MAX:
             return Deferred.fromCoroutine(self._send_large(root, verb, body))
@@ -286,7 +285,7 @@ class Connection:
     async def _send_large(self, root: pb.RemoteReference, verb: str, body: bytes) -> None:
         self._held_bytes += len(body)
         try:
-            upload = await self._upload(body, self._upload_window.part_bytes(self._used_at))
+            upload = await self._upload(body)
         except NotSent:
             return
         finally:

@@ -55,9 +55,13 @@ class Window:
         self._waiting: deque[_Transfer] = deque()
         self._is_filling = False
 
-    def part_bytes(self, now: float) -> int:
-        """Return the size of the parts of a new upload. A body of at most this size is sent whole."""
-        if now > self.progressed_at + MEASURED_SECONDS:
+    def takes_whole(self, size: int) -> bool:
+        """Return whether a body of this size is sent without parts."""
+        return size <= WINDOW_BYTES_MIN <= chunks.PART_BYTES or size <= self.part_bytes()
+
+    def part_bytes(self) -> int:
+        """Return the size of the parts of a new upload."""
+        if self._clock.seconds() > self.progressed_at + MEASURED_SECONDS:
             self._bytes_max = min(self._bytes_max, WINDOW_BYTES_FIRST)
         return min(chunks.PART_BYTES, max(WINDOW_BYTES_MIN, self._bytes_max // 2))
 
