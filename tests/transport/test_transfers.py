@@ -12,7 +12,7 @@ from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_network import TcpHub
 from twisted_kv.simulation.world.world import World
-from twisted_kv.transport import chunks
+from twisted_kv.transport import chunks, dispatcher
 from twisted_kv.transport.transfers import (
     MEASURED_SECONDS,
     WINDOW_BYTES_FIRST,
@@ -235,3 +235,12 @@ def test_a_large_request_waits_for_a_busy_server_but_not_for_ever_or_for_a_froze
     link.world.clock.callLater(2.0, link.server.clock.pause)
     call = link.call("slow", LARGE, 1.0)
     assert type(call.result) is LostAnswer and call.seconds <= 3.0
+
+
+def test_a_caller_whose_answer_finds_no_room_waits_until_its_repetition_would(monkeypatch):
+    monkeypatch.setattr(dispatcher, "MemoryBudget", lambda: chunks.MemoryBudget(len(LARGE)))
+    link = Link(20_000_000)
+    first, second = [link.begin(link.network, "get", b"2000000", 1.0) for _ in range(2)]
+    assert type(link.wait(second).result) is LostAnswer and "no room" in str(second.result)
+    assert link.call("get", b"2000000", 1.0).result == first.result == LARGE
+    assert link.call("get", b"2000001", 1.0).seconds < 0.1, "it would never fit"

@@ -12,9 +12,10 @@ late. It refuses the first part of a further one, whose caller then waits with `
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 
 from twisted_kv.constants import MIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Overloaded
@@ -50,6 +51,7 @@ class MemoryBudget:
     def __init__(self, bytes_max: int = TRANSFER_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self.free = bytes_max
+        self._waiting: deque[tuple[int, Deferred[None]]] = deque()
 
     @property
     def used(self) -> int:
@@ -69,6 +71,17 @@ class MemoryBudget:
     def release(self, size: int) -> None:
         """Free some bytes."""
         self.free += size
+        while self._waiting and (size > 0 or not self.used):
+            wanted, released = self._waiting.popleft()
+            size -= wanted
+            released.callback(None)
+
+    def wait_for_release(self, size: int) -> Deferred[None]:
+        """Fire when about so many bytes were freed after those for earlier callers, or when all are free."""
+        released: Deferred[None] = Deferred()
+        self._waiting.append((size, released))
+        self.release(0)
+        return released
 
 
 class _Upload:
@@ -242,6 +255,14 @@ class Answers:
         self._last += 1
         self._kept[self._last] = (answer, self._clock.seconds())
         return self._last, len(answer)
+
+    def refuse_later(self, size: int, error: OutcomeUnknown) -> Deferred[Any]:
+        """Fail with the error of ``keep`` when others have freed the memory.
+
+        The caller repeats its request then. If hundreds did so at once, the server would have no time to send the
+        answers that it has kept.
+        """
+        return self._reserve.wait_for_release(size).addCallback(lambda _: fail(error))
 
     def fetch(self, number: int, index: int) -> bytes:
         """Return a part of an answer; with the last part, the answer is discarded.

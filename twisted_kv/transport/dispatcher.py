@@ -16,7 +16,7 @@ from twisted.spread import pb
 
 from twisted_kv.callers import Caller
 from twisted_kv.constants import UNKNOWN_NAME
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, OutcomeUnknown, WrongType
 from twisted_kv.interfaces import Handler
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import Answers, MemoryBudget, Uploads, UploadTurns
@@ -175,9 +175,13 @@ class ConnectionRoot(pb.Referenceable):
         self._uploads.clear()
         self._answers.clear()
 
-    def _encode_answer(self, answer: bytes) -> Jelly:
+    def _encode_answer(self, answer: bytes) -> Any:
         assert type(answer) is bytes, "a handler returns bytes"
-        return answer if len(answer) <= chunks.PART_BYTES else to_jelly(self._answers.keep(answer))
+        try:
+            return answer if len(answer) <= chunks.PART_BYTES else to_jelly(self._answers.keep(answer))
+        except OutcomeUnknown as error:
+            # A new error, since the traceback would keep the answer in memory.
+            return self._answers.refuse_later(len(answer), OutcomeUnknown(error.text))
 
     def _transfer(self, name: str, args: Jelly) -> Any:
         types, act = self._transfers[name]
@@ -206,11 +210,11 @@ class ConnectionRoot(pb.Referenceable):
             return result
 
         try:
-            entered: Deferred[Jelly] = self._caller.call(handler, body).addCallback(self._encode_answer)
+            entered: Deferred[Any] = self._caller.call(handler, body)
         except BaseException:
             self._uploads.release(body)
             raise
-        return entered.addBoth(released)
+        return entered.addBoth(released).addCallback(self._encode_answer)
 
 
 def _call_plain(name: str, function: PlainFunction, args: Jelly, kw: Jelly) -> Any:
