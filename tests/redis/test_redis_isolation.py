@@ -48,6 +48,20 @@ def test_commands_on_several_groups_do_not_wait_for_each_other(server: Simulated
     assert client.received() == ["OK"] and stuck.received() == []
 
 
+@pytest.mark.parametrize("is_multi", [False, True])
+def test_a_small_write_does_not_wait_for_the_large_values_of_other_clients(
+    server: SimulatedRedis, is_multi: bool
+) -> None:
+    """They share the queue of commands, the Clerk and its connection to the leader."""
+    large, client = [server.connect(1) for _ in range(8)], server.connect(1)
+    client.ask("SET small 0")
+    for number, each in enumerate(large):
+        command = ["SET", number, bytes(700_000)]
+        each.send(*(["MULTI", command, "EXEC"] if is_multi else [command]))
+    assert client.ask("SET small 1") == "OK"
+    assert sum(len(each.received(0)) == 1 + 2 * is_multi for each in large) < len(large) / 2
+
+
 def test_reads_of_one_turn_do_not_wait_for_each_other(server: SimulatedRedis) -> None:
     keys, stuck, client = Keys(server), server.connect(), server.connect()
     server.cluster.pause(*server.cluster.groups[keys._gid])

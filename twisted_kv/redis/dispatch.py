@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from twisted.internet.defer import CancelledError
@@ -30,7 +30,7 @@ from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated, wrong_arity
 from twisted_kv.redis.requests import LIMITS, Request
 from twisted_kv.redis.state import Multi, RedisClient
-from twisted_kv.redis.store import RedisStore
+from twisted_kv.redis.store import SHARED_BYTES_MAX, RedisStore
 
 COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **scripts.COMMANDS}
 """Those that run on a view."""
@@ -65,14 +65,15 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
                 return await _execute_blocking(client, store, make_job(command, requests.popleft(), client))
             if keys := _take_gets(client, requests):
                 return await store.get_all(keys)
+            is_shared = sum(map(len, chain.from_iterable(islice(requests, TOGETHER_MAX)))) <= SHARED_BYTES_MAX
             if (sets := _merge_sets(client, requests)) is not None:
-                (reply,) = await store.execute([sets])
+                (reply,) = await store.execute([sets], is_shared)
                 # After a refusal nothing was written, and it may concern only one of them.
                 if type(reply) is not RedisError or str(reply).startswith("TRYAGAIN"):
                     for _ in sets.keys:
                         requests.popleft()
                     return [reply] * len(sets.keys)
-            return await store.execute(_take_jobs(client, requests))
+            return await store.execute(_take_jobs(client, requests), is_shared)
     except Exception as error:
         if len(requests) == count:
             _take_jobs(client, requests)

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
 from twisted_kv.redis.commands import key_commands, string_commands
 from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, QueueName, Replies
@@ -30,6 +30,8 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, OLD_SERVERS
 
 CONTENDED_SECONDS: Final = 5.0
+SHARED_BYTES_MAX: Final = 64 * KIB
+"""Larger commands of a client get a batch of their own, so that those of other clients do not wait for them."""
 OLD_SERVERS_SECONDS: Final = 10.0
 """For so long after a refusal by older servers, commands are divided as these need it."""
 MSET_BYTES_MAX: Final = 14 * MIB

@@ -8,37 +8,50 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.batching.batcher import Router
+from twisted_kv.client.batching.batcher import Batcher, Router
 from twisted_kv.client.batching.load_shedding import QueueEstimator
 from twisted_kv.client.batching.pending_calls import READ_VERBS, Call, Session
 from twisted_kv.client.batching.read_batcher import ReadBatcher
 from twisted_kv.client.batching.write_batcher import WriteBatcher
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import KIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.transport.protocol import KV_CLOSE
 
+SMALL_WRITE_BYTES_MAX: Final = 64 * KIB
 END_SECONDS: Final = 0.5
 """How long a group that does not answer delays the end of a program."""
 
 
 class GroupClient:
-    """Separate queues for reads and writes to one group: reads need no disk and should not wait for one."""
+    """Separate queues for reads and writes to one group: reads need no disk and should not wait for one.
+
+    Large writes have a third queue. A listener's Clerk serves many clients, whose small writes must not wait.
+    """
 
     def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         self.gid = gid
         self.leader = leader
         self.reads = ReadBatcher(router, gid, leader, clock)
         self.writes = WriteBatcher(router, gid, leader, clock)
+        self.large_writes = WriteBatcher(router, gid, leader, clock)
         self._read_estimator, self._write_estimator = QueueEstimator(clock), QueueEstimator(clock)
+        self._large_estimator = QueueEstimator(clock)
 
     def submit(self, call: Call) -> None:
         """Queue a call. A new call that could not be answered in time fails with Overloaded.
 
         Changes of leases need not wait for the others, so that a busy program keeps its locks.
         """
-        estimator = self._read_estimator if call.verb in READ_VERBS else self._write_estimator
+        batcher: Batcher
+        if call.verb in READ_VERBS:
+            batcher, estimator = self.reads, self._read_estimator
+        elif call.size <= SMALL_WRITE_BYTES_MAX:
+            batcher, estimator = self.writes, self._write_estimator
+        else:
+            batcher, estimator = self.large_writes, self._large_estimator
         if call.estimator is not estimator and not call.is_held:
             if call.estimator is not None:
                 call.estimator.waiting -= 1
@@ -47,25 +60,29 @@ class GroupClient:
                 return
             call.estimator = estimator
             estimator.waiting += 1
-        (self.reads if call.verb in READ_VERBS else self.writes).submit(call)
+        batcher.submit(call)
 
     def take_queued(self) -> list[Call]:
         """Remove and return the queued calls."""
-        return self.reads.take_queued() + self.writes.take_queued()
+        return self.reads.take_queued() + self.writes.take_queued() + self.large_writes.take_queued()
 
     def stop(self) -> list[Call]:
         """Send nothing more; return the queued calls."""
-        return self.reads.stop() + self.writes.stop()
+        return self.reads.stop() + self.writes.stop() + self.large_writes.stop()
+
+    @property
+    def _can_close(self) -> bool:
+        """Whether sessions can be closed. Older servers do not know the command, and would stop at it in their logs."""
+        return max(self.writes.level, self.large_writes.level) >= 1
 
     def close_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> None:
         """Tell the leader that these sessions are no longer needed. Does not wait for an answer."""
-        # Older servers do not know the command and would stop at it in their logs.
-        if sessions and self.writes.level >= 1:
+        if sessions and self._can_close:
             self.leader.send(KV_CLOSE, _encode_close(sessions, caller, cluster))
 
     def end_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> Deferred[Any]:
         """As ``close_sessions``, but fires with the answer: a process that ends may not have sent its last message."""
-        if self.writes.level < 1:
+        if not self._can_close:
             return succeed(None)
         return self.leader.attempt(KV_CLOSE, _encode_close(sessions, caller, cluster), END_SECONDS)
 

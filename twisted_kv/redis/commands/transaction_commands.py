@@ -14,6 +14,7 @@ from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, try_all, wit
 from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
 from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
 from twisted_kv.redis.state import Multi, RedisClient
+from twisted_kv.redis.store import SHARED_BYTES_MAX
 from twisted_kv.redis_values.tree import NotRead
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 
@@ -45,7 +46,8 @@ async def exec_(client: RedisClient) -> Reply:
     keys = {*watched, *[key for job in queued.jobs for key in job.keys]}
     with client.using_store() as store:
         (reply,) = await store.execute(
-            [QueuedCommand(_begin, (watched, queued.jobs, keys), [*keys] or [client.prefix])]
+            [QueuedCommand(_begin, (watched, queued.jobs, keys), [*keys] or [client.prefix])],
+            queued.size <= SHARED_BYTES_MAX,
         )
         # Divided, as one DEL of too many keys is: django-redis deletes all keys of a pattern so.
         is_refused = type(reply) is RedisError and (str(reply).startswith("ERR") or OLD_SERVERS in str(reply))

@@ -88,16 +88,15 @@ class Proposals:
         self._queue = FairQueue(parts.clock)
         # The state machine collects the fragments of one command at a time.
         self._large_queue = FairQueue(parts.clock, window_bytes_max=1)
-        self._own = Caller()
+        self._own = Caller()  # the fragments use its share, so that their caller's small commands pass them
         self._after_hold: list[Deferred[None]] = []
         self.hold: Hold | None = None
 
     def submit(self, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
         """As ``Replica.submit``."""
         if len(command) > LARGE_BYTES and self._is_group and self._machine.level >= PIECES_LEVEL:
-            owner = caller or self._own
-            start = partial(self._start_fragments, command, owner, hold)
-            return self._large_queue.run(owner.large_writes, SMALL_BYTES + len(command), start, caller is not None)
+            share, start = (caller or self._own).large_writes, partial(self._start_fragments, command, hold)
+            return self._large_queue.run(share, SMALL_BYTES + len(command), start, caller is not None)
         return self._submit(command, command, caller, hold)
 
     def release(self, hold: Hold) -> None:
@@ -114,10 +113,10 @@ class Proposals:
         self.hold = None
         _wake(self._after_hold)
 
-    def _start_fragments(self, command: bytes, caller: Caller, hold: Hold | None) -> Deferred[Any]:
-        return ensureDeferred(self._submit_fragments(command, caller, hold))
+    def _start_fragments(self, command: bytes, hold: Hold | None) -> Deferred[Any]:
+        return ensureDeferred(self._submit_fragments(command, hold))
 
-    async def _submit_fragments(self, command: bytes, caller: Caller, hold: Hold | None) -> Any:
+    async def _submit_fragments(self, command: bytes, hold: Hold | None) -> Any:
         """Log all fragments. The last one executes the command, so the rules for the command apply to that one."""
         id_, starts = self._random.getrandbits(63), range(0, len(command), FRAGMENT_BYTES)
 
@@ -130,7 +129,7 @@ class Proposals:
 
         last = len(starts) - 1
         try:
-            run = partial(self._queue.run, caller.writes, FRAGMENT_BYTES, may_refuse=False)
+            run = partial(self._queue.run, self._own.writes, FRAGMENT_BYTES, may_refuse=False)
             await wait_for_all([run(partial(log, number)) for number in range(last)])
         except (LeadershipLost, Overwritten):
             raise Overwritten from None  # without its last fragment the command has no effect
