@@ -20,8 +20,9 @@ IS_REQUIRED = os.environ.get("TWISTED_KV_COMPILED") == "required"
 IS_REQUESTED = IS_REQUIRED or os.environ.get("TWISTED_KV_COMPILED") == "1"
 COMPILED = {
     "twisted_kv": "callers codec deadlines fast_deferred",
-    "twisted_kv/client": "clerk",
-    "twisted_kv/client/batching": "batcher group_client load_shedding pending_calls read_batcher write_batcher",
+    "twisted_kv/client/batching": (
+        "batcher group_client key_router load_shedding pending_calls read_batcher write_batcher"
+    ),
     "twisted_kv/client/routing": "controller_list failed_attempts leader_client",
     "twisted_kv/consensus": "core leadership progress quorum read_index roles state",
     "twisted_kv/consensus/paxos": (

@@ -21,15 +21,19 @@ def test_endpoints_without_tls_are_refused_with_credentials(kind, tmp_path):
         kind(["tls:a:1", "tcp:b:2"], Clock(), credentials=credentials)
 
 
+def controllers_of(client):
+    return getattr(client, "router", client)._controllers.endpoints
+
+
 @pytest.mark.parametrize("kind", [twisted_kv.Clerk, twisted_kv.ControllerClerk])
 def test_controllers_are_endpoints(kind, monkeypatch):
     for wrong in ([7001], 7001, b"tcp:127.0.0.1:7001"):
         with pytest.raises(twisted_kv.WrongType):
             kind(wrong, None)
     for given in ("tcp:a:1, tcp:b:2,", ["tcp:a:1 ", "tcp:b:2"]):
-        assert kind(given, Clock())._controllers.endpoints == ("tcp:a:1", "tcp:b:2")
+        assert controllers_of(kind(given, Clock())) == ("tcp:a:1", "tcp:b:2")
     monkeypatch.setenv("TWISTED_KV_CONTROLLERS", "tcp:c:3")
-    assert kind(reactor=Clock())._controllers.endpoints == ("tcp:c:3",)
+    assert controllers_of(kind(reactor=Clock())) == ("tcp:c:3",)
     with pytest.raises(twisted_kv.BadRequest):
         kind([], None)
     with pytest.raises(twisted_kv.BadRequest, match=r"bad endpoint '127\.0\.0\.1:7001'"):
@@ -120,4 +124,4 @@ async def test_invalid_endpoints_cannot_join():
 def test_two_clerks_have_different_session_ids():
     """Hazard 42."""
     first, second = (twisted_kv.Clerk(["tcp:127.0.0.1:1"], Clock()) for _ in range(2))
-    assert first._nonce != second._nonce
+    assert first.router._nonce != second.router._nonce

@@ -20,7 +20,6 @@ import twisted_kv.asyncio
 from twisted_kv import testing
 from twisted_kv.client.calls.transactions import Put
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.coordination.coordination_calls import CoordinationCalls
 from twisted_kv.errors import KVError, Unavailable, WrongType
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.testing import Misused, SimulatedCluster, Stuck
@@ -109,12 +108,15 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
     return {each.name: by_type[each.annotation] for each in needed}
 
 
+COORDINATION = {"watch", "lease", "lock", "semaphore", "election", "once", "queue", "live_dict", "leader"}
+
+
 def test_every_call_that_writes_is_recorded_or_its_key_left_out() -> None:
     """Else the check would report the next read as wrong."""
     writing = set()
     with SimulatedCluster(groups=1, controllers=1) as cluster:
         clerk, run, history = cluster.clerk(), cluster.run, cluster.history
-        for name in sorted(vars(twisted_kv.asyncio.Clerk).keys() - vars(CoordinationCalls).keys()):
+        for name in sorted(vars(twisted_kv.asyncio.Clerk).keys() - COORDINATION):
             if name.startswith("_"):
                 continue
             key = f"{{written}}/{name}"

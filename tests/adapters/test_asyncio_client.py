@@ -188,7 +188,7 @@ def test_a_dropped_clerk_is_not_closed_while_it_revokes_a_lease(silent: str, mon
     async def main() -> None:
         clerk = Clerk([silent])
         wrapped = clerk._open_client().wrapped
-        revoked = wrapped._change_lease("k", LeaseChange("revoke", 1), 60).addErrback(lambda _: None)
+        revoked = wrapped.router.change_lease("k", LeaseChange("revoke", 1), 60).addErrback(lambda _: None)
         del clerk
         gc.collect()
         for _ in range(3):

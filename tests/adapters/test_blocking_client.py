@@ -411,7 +411,7 @@ def test_a_forked_child_has_its_own_connections_and_sessions(node: str, run_in_f
     with Clerk([node]) as clerk:
         clerk.put("k", "of the parent")
         assert clerk._client is not None
-        nonce = clerk._client.wrapped._nonce
+        nonce = clerk._client.wrapped.router._nonce
         links: Any = clerk._client.wrapped._own_network._connections.values()
         sockets = [link._broker.transport.socket for link in links]
 
@@ -419,7 +419,7 @@ def test_a_forked_child_has_its_own_connections_and_sessions(node: str, run_in_f
             result = f"{[connection.fileno() for connection in sockets]} {clerk.get('k')}"
             clerk.put("k", "of the child")
             assert clerk._client is not None
-            result += f" {clerk._client.wrapped._nonce == nonce}"
+            result += f" {clerk._client.wrapped.router._nonce == nonce}"
             clerk.close()
             return f"{result} {background_loop._shared}"
 

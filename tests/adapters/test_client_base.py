@@ -25,7 +25,7 @@ def test_controllers_come_from_the_environment(node: str, monkeypatch: pytest.Mo
         with clerk:
             assert clerk.get("absent", None) is None
     monkeypatch.delenv("TWISTED_KV_CONTROLLERS")
-    assert Clerk()._validator._controllers.endpoints == ("tcp:127.0.0.1:7000",)
+    assert Clerk()._validator.router._controllers.endpoints == ("tcp:127.0.0.1:7000",)
 
 
 def test_a_client_for_asyncio_can_be_given_to_another_process(node: str) -> None:

@@ -12,6 +12,6 @@ from unittest.mock import patch
 def requests_of(clerk: Any) -> Iterator[list[str]]:
     """Yield a list, which has the verbs of the requests when the block has ended."""
     verbs: list[str] = []
-    with patch.object(clerk._network, "call", wraps=clerk._network.call) as call:
+    with patch.object(clerk.router.network, "call", wraps=clerk.router.network.call) as call:
         yield verbs
     verbs += [each.args[1] for each in call.call_args_list if each.args[1].startswith("kv")]

@@ -90,7 +90,7 @@ def test_the_renewal_of_a_lease_does_not_wait_for_a_large_batch(cluster: FakeClu
         puts += [clerk.put("k", "v") for _ in range(count)]
         cluster.run(0.00001)
     assert len(cluster.network.calls) == 1
-    clerk._change_lease("k", LeaseChange("renew", 1))
+    clerk.router.change_lease("k", LeaseChange("renew", 1))
     cluster.run(0.00001)
     assert len(cluster.network.calls) == 2
     cluster.run(1)
@@ -211,7 +211,7 @@ def test_overload_keeps_throughput_and_refuses_the_other_calls_at_once(cluster: 
             put = clerk.put(f"{{k{len(done) % 50}}}", "v", timeout=TIMEOUT)
             put.addCallback(done.append)
             put.addErrback(failures.append)
-        most = max(most, len(clerk._calls.pending.waiting))
+        most = max(most, len(clerk.router.calls.pending.waiting))
         cluster.run(TURN)
     cluster.run(TIMEOUT)
     assert {failure.type for failure in failures} <= {Overloaded}
@@ -232,7 +232,7 @@ def test_under_overload_leases_are_renewed_before_other_calls(cluster: FakeClust
                 lambda failure: failure.trap(Overloaded)
             )
         if turn % 50 == 0:
-            renewal = clerk._change_lease("{k0}", LeaseChange("renew", 1), timeout=1.5)
+            renewal = clerk.router.change_lease("{k0}", LeaseChange("renew", 1), timeout=1.5)
             renewal.addCallback(lambda _, begun: cluster.clock.seconds() - begun, cluster.clock.seconds())
             renewals.append(renewal)
         cluster.run(TURN)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from twisted_kv import BadRequest, KeyTooLong, OutcomeUnknown, WrongType
-from twisted_kv.client.calls import bulk_calls
+from twisted_kv.client.calls import key_calls
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -19,7 +19,7 @@ def cluster() -> Iterator[SimulatedCluster]:
 
 
 def test_many_keys(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk_calls, "TOGETHER_MAX", 7)
+    monkeypatch.setattr(key_calls, "TOGETHER_MAX", 7)
 
     async def work() -> None:
         clerk = cluster.clerk()
@@ -35,17 +35,17 @@ def test_many_keys(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -
 def test_a_group_gets_all_its_keys_in_one_request(cluster: SimulatedCluster) -> None:
     clerk, sent = cluster.clerk(), list[str]()
     cluster.run(clerk.put_many({f"{number}": "x" for number in range(100)}))
-    call = clerk._network.call
+    call = clerk.router.network.call
 
     def count(endpoint: str, verb: str, *arguments: Any) -> Any:
         sent.append(verb)
         return call(endpoint, verb, *arguments)
 
-    clerk._network.call = count  # type: ignore[method-assign]
+    clerk.router.network.call = count  # type: ignore[method-assign]
     try:
         assert len(cluster.run(clerk.get_many([f"{number}" for number in range(100)]))) == 100
     finally:
-        clerk._network.call = call  # type: ignore[method-assign]
+        clerk.router.network.call = call  # type: ignore[method-assign]
     assert len(sent) == 2, "one for each group"
 
 

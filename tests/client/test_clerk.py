@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.internet.defer import CancelledError, ensureDeferred, succeed
 
+from twisted_kv.client.calls.router import Router
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import (
@@ -56,24 +57,43 @@ def failed(deferred):
 
 
 def test_a_subclass_may_override_each_step_of_a_call(cluster: FakeCluster):
-    """Also if the Clerk is compiled, which would otherwise call its own functions directly."""
+    """Also if the router is compiled, which would otherwise call its own functions directly."""
     used = []
 
-    def overridden(name):
-        def method(clerk, *args, **options):
+    def overridden(base, name):
+        def method(self, *args, **options):
             used.append(name)
-            return getattr(Clerk, name)(clerk, *args, **options)
+            return getattr(base, name)(self, *args, **options)
 
         return method
 
-    steps = ("put", "_begin", "_check", "route", "session_of", "retry_later")
-    subclass = type("Subclass", (Clerk,), {name: overridden(name) for name in steps})
+    steps = ("begin", "_check", "route", "session_of", "retry_later")
+    router = type("OwnRouter", (Router,), {name: overridden(Router, name) for name in steps})
+    methods = {name: overridden(Clerk, name) for name in ("put", "get", "entry", "lease", "transact")}
+    subclass = type("Subclass", (Clerk,), {**methods, "_make_router": lambda _, *arguments: router(*arguments)})
     clerk = subclass(fake.CONTROLLERS, cluster.clock, cluster.random, cluster.network)
     cluster.result(clerk.put("k", "v"))
-    assert set(used) == set(steps)
+    assert set(used) == {"put", *steps}
     used.clear()
     cluster.result(clerk.get_many(["k"]))
-    assert set(used) == {"_begin", "_check", "route"}
+    assert set(used) == {"get", "begin", "_check", "route"}
+    for name, call in (
+        ("entry", lambda: clerk.update("k", str)),
+        ("lease", clerk.lock("name").acquire),
+        ("transact", lambda: clerk.queue("name").put("job")),
+    ):
+        call().addErrback(lambda _: None).cancel()
+        assert name in used
+
+
+def test_a_subclass_may_set_the_timeout(cluster: FakeCluster):
+    clerk = type("Subclass", (Clerk,), {"timeout": 0.5})(
+        fake.CONTROLLERS, cluster.clock, cluster.random, cluster.network
+    )
+    cluster.network.cut = dict.fromkeys(fake.CONTROLLERS)
+    with pytest.raises(Unavailable):
+        cluster.result(clerk.get("k"))
+    assert cluster.clock.seconds() < 1
 
 
 # ── results of the calls ───────────────────────────────────────────────────────────────────────────
@@ -786,7 +806,7 @@ def test_a_clerk_switches_to_a_cluster_that_replaced_its_own(cluster: FakeCluste
     assert clerk.cluster == "cluster"
     replace_cluster(cluster)
     assert cluster.result(clerk.put("k", "v")) is None
-    assert (clerk.cluster, clerk._configuration.num) == ("restored", 1)
+    assert (clerk.cluster, clerk.router._configuration.num) == ("restored", 1)
     assert cluster.result(clerk.get("k")) == "v"
 
 
@@ -797,7 +817,7 @@ def test_a_clerk_refuses_an_unrelated_cluster_unless_it_may_follow_any(cluster: 
     for call in (lambda: clerk.put("k", "v"), lambda: clerk.get("k"), lambda: clerk.count("k"), clerk.configuration):
         with pytest.raises(Unavailable, match=r"cluster unrelated, (and this Clerk uses cluster|not to) cluster"):
             cluster.result(call())
-    clerk._follows_any_cluster = True
+    clerk.router.follows_any_cluster = True
     assert cluster.result(clerk.get("k")) == "" and clerk.cluster == "unrelated"
 
 

@@ -128,7 +128,7 @@ class ScriptedRoutes:
     async def count_shards(self, deadline: float) -> int:
         return self.shards
 
-    def _change_lease(self, key: str, change: LeaseChange, timeout: float = 10.0) -> Deferred[Any]:
+    def change_lease(self, key: str, change: LeaseChange, timeout: float = 10.0) -> Deferred[Any]:
         self.actions.append(change.action)
         self.timeouts.append(timeout)
         answer = self.answers.pop(0)

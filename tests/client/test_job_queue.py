@@ -28,7 +28,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster]:
 
         def make_older_clerk(name: str = "") -> Any:
             clerk = make_clerk(name)
-            clerk._has_old_group_until = inf
+            clerk.router._has_old_group_until = inf
             return clerk
 
         if request.param == "transactions":
@@ -145,8 +145,8 @@ def requests_per_job(cluster: SimulatedCluster, workers: int, batches: int, jobs
 
         return call
 
-    clerk._begin = count(clerk._begin)  # type: ignore[method-assign]
-    clerk._read = count(clerk._read)  # type: ignore[method-assign]
+    clerk.router.begin = count(clerk.router.begin)  # type: ignore[method-assign]
+    clerk.router.read_encoded = count(clerk.router.read_encoded)  # type: ignore[method-assign]
 
     async def work() -> None:
         async for job in clerk.queue("costs", ttl=1000):

@@ -72,8 +72,8 @@ def test_those_who_wait_for_a_semaphore_read_its_queue_only_when_it_is_their_tur
         reads.append(key)
         return original(key, *arguments)
 
-    original = clerk._reader.read_steps
-    clerk._reader.read_steps = read_steps  # type: ignore[method-assign]
+    original = clerk.router.reader.read_steps
+    clerk.router.reader.read_steps = read_steps  # type: ignore[method-assign]
     cluster.run(gatherResults([cluster.start(hold()) for _ in range(10)]))
     assert len(reads) <= 2 * 10
 
@@ -254,12 +254,12 @@ def test_the_waiting_goes_on_if_the_queue_cannot_be_read(cluster: SimulatedClust
     cluster.run(first.acquire())
     waiting = cluster.start(second.acquire())
     cluster.pass_time(1)
-    original = clerk._reader.read_steps
+    original = clerk.router.reader.read_steps
 
     def read_steps(*arguments: Any) -> Any:
         return fail(failures.pop()) if failures else original(*arguments)
 
-    clerk._reader.read_steps = read_steps  # type: ignore[method-assign]
+    clerk.router.reader.read_steps = read_steps  # type: ignore[method-assign]
     cluster.run(first.release())
     cluster.run(waiting)
     assert second.token and not failures
@@ -269,13 +269,13 @@ def test_the_waiting_goes_on_if_the_queue_cannot_be_read(cluster: SimulatedClust
 def test_a_lock_whose_request_was_not_answered_is_certainly_not_held(cluster: SimulatedCluster) -> None:
     """The key of the request is deleted, so there is nothing to read before the program decides."""
     clerk = cluster.clerk()
-    original, answers = clerk._execute, list[Any]()
+    original, answers = clerk.router.execute, list[Any]()
 
     def execute(*arguments: Any) -> Any:
         """The answer is lost."""
         return original(*arguments).addCallback(answers.append).addCallback(lambda _: fail(OutcomeUnknown("lost")))
 
-    clerk._execute = execute  # type: ignore[method-assign,assignment]
+    clerk.router.execute = execute  # type: ignore[method-assign,assignment]
     with pytest.raises(Unavailable, match="no answer"):
         cluster.run(clerk.lock("unanswered").acquire())
     assert answers and cluster.run(cluster.clerk().count("lock/{unanswered}/")) == 0
@@ -314,7 +314,7 @@ def test_who_was_removed_from_the_queue_queues_again(cluster: SimulatedCluster) 
     following = waiting.lock("queue", ttl=4)
     cluster.run(work())
     cluster.run(cluster.sleep(1))  # it is revoked in the background
-    reading = other._read_steps("lock/{queue}/", Transaction((), (Step(READ_LEASE, "lock/{queue}/"),)))
+    reading = other.router.read_steps("lock/{queue}/", Transaction((), (Step(READ_LEASE, "lock/{queue}/"),)))
     assert cluster.run(reading).results == ([],)
 
 
@@ -380,8 +380,8 @@ def test_a_time_to_live_below_a_round_trip_does_not_keep_the_servers_busy(cluste
         requests += 1
         return original(*arguments)
 
-    original = clerk._change_lease
-    clerk._change_lease = count  # type: ignore[method-assign]
+    original = clerk.router.change_lease
+    clerk.router.change_lease = count  # type: ignore[method-assign]
     with pytest.raises(Unavailable, match="waited for 2 s"):
         cluster.run(clerk.lock("short", ttl=1e-6, wait=2).acquire())
     assert 2 < requests < 100
@@ -400,8 +400,8 @@ def test_a_client_in_the_queue_asks_only_for_its_own_place(cluster: SimulatedClu
         sizes.append(len(TRANSACTION_RESULTS.encode(result)))
         return result
 
-    original = clerk._read
-    clerk._read = read  # type: ignore[method-assign]
+    original = clerk.router.read_encoded
+    clerk.router.read_encoded = read  # type: ignore[method-assign]
     cluster.run(gatherResults([cluster.start(hold()) for _ in range(50)]))
     assert len(sizes) <= 2 * 50 and max(sizes) < 300
 

@@ -319,8 +319,8 @@ def test_many_first_watches_share_their_requests(cluster: SimulatedCluster) -> N
         requests.append(verb)
         return original(endpoint, verb, body, timeout)
 
-    original = clerk._network.call
-    clerk._network.call = call  # type: ignore[method-assign]
+    original = clerk.router.network.call
+    clerk.router.network.call = call  # type: ignore[method-assign]
     watches = [clerk.watch(f"many/{number}") for number in range(100)]
     cluster.run(gatherResults([watch.started for watch in watches]))
     assert len(requests) < 20
@@ -362,7 +362,7 @@ class ScriptedRoutes:
         self._watch_requests = WatchRequests(self, self.clock)
 
     def watch(self, after: str | None = None) -> KeyWatch:
-        watch = KeyWatch(self, self.clock, "", after=after)
+        watch = KeyWatch(self._watch_requests, "", after=after)
         self.clock.advance(0)
         return watch
 
@@ -375,7 +375,7 @@ class ScriptedRoutes:
     async def find_again(self, shards: Any, deadline: float) -> None:
         raise AssertionError("every group answers")
 
-    def _read_page(self, request: Any, *, timeout: float = 10.0) -> Deferred[RangePage]:
+    def read_page(self, request: Any, *, timeout: float = 10.0) -> Deferred[RangePage]:
         self.pages.append(Deferred())
         return self.pages[-1]
 

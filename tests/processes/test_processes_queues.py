@@ -71,4 +71,4 @@ async def test_old_and_new_workers_do_each_job_once(commit, tmp_path, monkeypatc
 
 
 async def knows_jobs(harness: ProcessHarness) -> bool:
-    return await harness.clerk._change_job("queue/{other}/", TakeJob(1, 1000)) is not None
+    return await harness.clerk.router.change_job("queue/{other}/", TakeJob(1, 1000)) is not None

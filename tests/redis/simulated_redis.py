@@ -98,7 +98,7 @@ class SimulatedRedis:
         self._host = cluster.clerk(name)
         access = fake_access(cluster.clock, lambda: self.users, has_tls)
         self.shared = SharedParts(
-            ListenerTasks(self._host._clock, lambda: self.now, lambda: self._make_clerk("", "own"), self._run_in_thread)
+            ListenerTasks(self._host.router.clock, lambda: self.now, lambda: self._make_clerk("", "own"), self._run_in_thread)
         )
         self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock, self.shared))
 
@@ -142,7 +142,7 @@ class SimulatedRedis:
 
     def _make_clerk(self, caller: str, name: str) -> Clerk:
         host, endpoints = self._host, self.cluster._open_cluster.endpoints(0)
-        return Clerk(endpoints, host._clock, Random(f"{self.name}/{name}"), host._network, caller)
+        return Clerk(endpoints, host.clock, Random(f"{self.name}/{name}"), host.network, caller)
 
     def _run_in_thread(self, work: Any) -> Any:
         self.thread_count += 1

@@ -19,7 +19,7 @@ def make_guessed(client: Connection, *requests: str) -> None:
 
 def record_verbs(server: SimulatedRedis) -> list[str]:
     """Return a list that gets the verb of each later call to a server."""
-    network, verbs = server.store_of("")._clerk._network, []
+    network, verbs = server.store_of("")._clerk.router.network, []
     call = network.call
     network.call = lambda endpoint, verb, *rest: verbs.append(verb) or call(endpoint, verb, *rest)
     return verbs

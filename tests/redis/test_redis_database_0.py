@@ -71,8 +71,8 @@ def test_a_busy_key_does_not_starve_a_transaction_over_groups(server: SimulatedR
 
 def test_a_large_transaction_takes_a_turn_after_its_first_conflict(server: SimulatedRedis) -> None:
     (a, _), client, clerk, turns = keys_of_groups(server), server.connect(), server.store_of("")._clerk, []
-    new_turn = clerk._new_turn
-    clerk._new_turn = lambda *arguments: turns.append(arguments) or new_turn(*arguments)
+    new_turn = clerk.router.new_turn
+    clerk.router.new_turn = lambda *arguments: turns.append(arguments) or new_turn(*arguments)
     busy = ensureDeferred(repeat(server.connect(), [[f"INCR {a}"]] * 30))
     server.cluster.pass_time(0.05)
     replies = client.ask_all("MULTI", f"INCR {a}", *[f"INCR job{number}" for number in range(310)], "EXEC")
@@ -132,8 +132,8 @@ def test_an_unknown_outcome_during_an_upgrade_closes_the_connection(
 def test_a_poll_of_empty_keys_needs_no_transaction(server: SimulatedRedis) -> None:
     (a, b), client = keys_of_groups(server), server.connect()
     clerk, verbs = server.store_of("")._clerk, []
-    call = clerk._network.call
-    clerk._network.call = lambda endpoint, verb, *rest: verbs.append(verb) or call(endpoint, verb, *rest)
+    call = clerk.router.network.call
+    clerk.router.network.call = lambda endpoint, verb, *rest: verbs.append(verb) or call(endpoint, verb, *rest)
     assert client.ask(f"BRPOP {a} {b} 0.001") == "no array" and "kv_read" in verbs and "kv_write" not in verbs
 
 

@@ -71,7 +71,7 @@ def test_while_the_group_of_the_register_is_down_listeners_name_themselves(
     cluster: SimulatedCluster, listeners: list[SimulatedRedis]
 ) -> None:
     first, second = [listener.connect() for listener in listeners]
-    cluster.kill(*cluster.groups[listeners[0].shared.background.clerk()._gid_of(PREFIX)])
+    cluster.kill(*cluster.groups[listeners[0].shared.background.clerk().router.gid_of(PREFIX)])
     assert first.ask(MASTER) == second.ask(MASTER) == "no array"
     cluster.pass_time(3)
     assert (first.ask(MASTER), second.ask(MASTER)) == ([b"first", b"6379"], [b"second", b"6379"])

@@ -71,7 +71,9 @@ def loaded(server: SimulatedRedis, lines: list[str]) -> list[str]:
 def backed_up(server: SimulatedRedis, path: Path) -> Archive:
     cluster, clerk = server.cluster, server.cluster.clerk()
     endpoints = cluster._open_cluster.endpoints(0)
-    backup = Backup(clerk._network, clerk._clock, Random(1), endpoints, ArchiveWriter(path), 10, lambda _: None)
+    backup = Backup(
+        clerk.router.network, clerk.router.clock, Random(1), endpoints, ArchiveWriter(path), 10, lambda _: None
+    )
     cluster.run(backup.take(lambda: "2026-01-01T00:00:00Z"))
     return open_archive(path)
 

@@ -20,8 +20,8 @@ def record_writes(server: SimulatedRedis) -> list[tuple[str, int]]:
     """Return a list that gets the verb and the size of each later write, at the final feature level."""
     server.cluster.pass_time(1)
     clerk, writes = server.store_of("")._clerk, []
-    begin = clerk._begin
-    clerk._begin = lambda verb, key, value, *rest: (
+    begin = clerk.router.begin
+    clerk.router.begin = lambda verb, key, value, *rest: (
         writes.append((verb, len(value or ""))) or begin(verb, key, value, *rest)
     )
     return writes
@@ -69,7 +69,7 @@ def test_an_older_group_gets_whole_values(monkeypatch: pytest.MonkeyPatch, reque
         began = cluster.now
         assert all(client.ask(request_.format(a=a, b=b)) for _ in range(4)) and cluster.now < began + 1
         for shard in range(SHARDS):
-            server.store_of("")._clerk.leader_of(shard).feature_level = 2
+            server.store_of("")._clerk.router.leader_of(shard).feature_level = 2
         client.ask(request_.format(a=a, b=b))
         assert client.ask_all(f"LLEN {a}", f"LLEN {b}") in ([11, 1], [1, 6]) and 1 < cluster.now - began < 3
         server.close()

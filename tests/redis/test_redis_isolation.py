@@ -119,7 +119,7 @@ def test_a_collection_gets_pages_while_the_group_of_the_register_is_down(server:
 def test_a_key_that_another_has_reserved_delays_no_other_key(server: SimulatedRedis, client: Connection) -> None:
     cluster, writer = server.cluster, server.connect(1)
     client.ask("SET free 0")
-    turn = cluster.clerk()._new_turn(5, True, cluster.now)
+    turn = cluster.clerk().router.new_turn(5, True, cluster.now)
     cluster.run(turn.take(Wanted(written=["{redis:1}reserved"]), cluster.now + 5))
     writer.send("INCR reserved", "INCR reserved")
     client.send("INCR free")

@@ -35,7 +35,7 @@ def server(cluster: SimulatedCluster) -> Iterator[SimulatedRedis]:
 
 def requests_for(server: SimulatedRedis, command: str, reply: object) -> int:
     """Return how many requests to read the listener sends for a command."""
-    network = server.store_of("")._clerk._network
+    network = server.store_of("")._clerk.router.network
     with mock.patch.object(network, "call", wraps=network.call) as call:
         server.connect(1).check((command, reply))
     return [each.args[1] for each in call.call_args_list].count(KV_READ)

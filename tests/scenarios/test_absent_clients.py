@@ -9,7 +9,7 @@ import pytest
 from limited_cluster import CAPACITY, limited_cluster
 
 from twisted_kv import OutcomeUnknown
-from twisted_kv.client import clerk as clerk_module
+from twisted_kv.client.batching import key_router
 from twisted_kv.replica.tasks import session_eviction
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, EvictSessions
 from twisted_kv.state_machine.group import group_state
@@ -21,7 +21,7 @@ PERIOD = 10
 def short_period(monkeypatch):
     monkeypatch.setattr(group_state, "SESSION_PERIOD_MS", 1000 * PERIOD)
     # As a Clerk of 0.2.0, which uses its sessions for ever.
-    monkeypatch.setattr(clerk_module, "SESSION_IDLE_SECONDS", inf)
+    monkeypatch.setattr(key_router, "SESSION_IDLE_SECONDS", inf)
 
 
 def sessions(cluster, gid=100):
@@ -73,7 +73,7 @@ def test_a_session_that_was_used_after_the_leader_chose_it_stays():
 def test_a_lost_answer_after_a_long_pause(short_period, monkeypatch, knows_the_age):
     """In an evicted session its outcome would be unknown, so the Clerk opens a new one first."""
     if knows_the_age:
-        monkeypatch.setattr(clerk_module, "SESSION_IDLE_SECONDS", PERIOD / 2)
+        monkeypatch.setattr(key_router, "SESSION_IDLE_SECONDS", PERIOD / 2)
     with limited_cluster(groups=1) as cluster:
         clerk = cluster.clerk("idle")
         cluster.run(clerk.append("k", "a"))
@@ -94,13 +94,13 @@ def test_killed_programs_do_not_fill_a_group(monkeypatch):
         cluster.limit()
         values, busy = dict.fromkeys(islice(cluster.keys_in(100), 100), "v"), cluster.clerk()
         cluster.run(busy.put("k", "v"))
-        first = dict(busy._sessions)
+        first = dict(busy.router._sessions)
         for _ in range(3 * CAPACITY // (280 * len(values))):
             cluster.run(cluster.clerk().put_many(values))
             cluster.run(busy.put("k", "v"))
             cluster.pass_time(0.5)
             assert "full" not in cluster.status("g100-1")
-        assert busy._sessions == first
+        assert busy.router._sessions == first
         assert sessions(cluster) > 16, "while there is room, sessions stay"
 
 

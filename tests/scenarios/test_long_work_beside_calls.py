@@ -53,7 +53,7 @@ class Store:
 
     def begin_deletion(self):
         """Return the Deferred of the deletion of NAMES, when the leader has deleted some of them."""
-        deletion = self.cluster.start(self.large._execute(NAMES[0], DELETION, 30.0))
+        deletion = self.cluster.start(self.large.router.execute(NAMES[0], DELETION, 30.0))
         self.wait_until(lambda: self.keys_left() < len(NAMES))
         return deletion
 

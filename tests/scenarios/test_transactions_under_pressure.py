@@ -124,7 +124,7 @@ def test_a_backup_that_cannot_succeed_stops_no_transactions(bank, tmp_path, seco
     leave_a_lock(bank, bank.key_in(101, "stuck"))
     bank.cluster.pass_time(seconds_before)
     controllers, archive = bank.cluster._open_cluster.endpoints(0), ArchiveWriter(tmp_path / "backup")
-    backup = Backup(bank.clerk._network, bank.cluster.clock, Random(1), controllers, archive, 0.3, lambda _: None)
+    backup = Backup(bank.clerk.router.network, bank.cluster.clock, Random(1), controllers, archive, 0.3, lambda _: None)
     taking = bank.cluster.start(backup.take(lambda: "now")).addErrback(lambda failure: failure.trap(Unavailable))
     assert longest_of(bank, lambda: bank.transfer(bank.ann, bank.bob), 2.0) < (0.2 if seconds_before else 1.2)
     assert bank.cluster.run(taking) is Unavailable
@@ -318,7 +318,7 @@ def test_a_turn_behind_a_write_that_is_never_committed_does_not_stay_at_a_former
         cluster.run(clerk.put("key", "1"))
         leader = cluster.leader(gid)
         cluster.kill(*[server for server in servers if server != leader])
-        turn = clerk._new_turn(1.0, True, cluster.now)
+        turn = clerk.router.new_turn(1.0, True, cluster.now)
         writing = clerk.put("other", "1", timeout=1).addErrback(lambda _: None)
         cluster.pass_time(0.05)
         cluster.start(turn.take(Wanted(read=["key"], written=["key"]), cluster.now + 1)).addErrback(lambda _: None)

@@ -77,8 +77,8 @@ def send(clerk: Clerk, verb: str, key: str, is_step: bool) -> Any:
 
     def call(wrapped: Any) -> Deferred[Any]:
         if not is_step:
-            return wrapped._begin(verb, key, argument, None, SECONDS)
-        done = wrapped._execute(key, Transaction((), (Step(verb, key, argument),)), SECONDS)
+            return wrapped.router.begin(verb, key, argument, None, SECONDS)
+        done = wrapped.router.execute(key, Transaction((), (Step(verb, key, argument),)), SECONDS)
         return done.addCallback(lambda result: result.results[0])
 
     return outcome_of(lambda: clerk._call(call))

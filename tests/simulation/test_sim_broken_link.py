@@ -143,7 +143,7 @@ def test_a_client_names_the_leader_that_it_does_not_reach(setup: Setup) -> None:
 def test_a_clerk_that_uses_a_follower_survives_a_failure(setup: Setup, victim: str) -> None:
     setup.hub.partition(["clerk"], [setup.leader])
     setup.result(setup.clerk.append(setup.key, "x"))
-    client = setup.clerk.leader_of(shard_of(setup.key, 10))
+    client = setup.clerk.router.leader_of(shard_of(setup.key, 10))
     assert client is not None
     setup.cluster.kill(setup.leader if victim == "leader" else setup.hub.host_of(client.server))
     assert setup.result(setup.clerk.append(setup.key, "y").addCallback(lambda _: setup.clerk.get(setup.key)), 4) == "xy"

@@ -14,6 +14,7 @@ from small_runs import SHORT
 from twisted.internet.defer import fail
 
 from twisted_kv.admin.member_admin import MemberAdmin
+from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.attempts import Attempt
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.clerk import Clerk
@@ -295,14 +296,14 @@ def log_writes_of_other_groups(monkeypatch):
 
 
 def reuse_a_session_id(monkeypatch):
-    lost = Clerk.on_session_lost
+    lost = KeyRouter.on_session_lost
 
     def session_lost(self, session):
         nonce = self._nonce
         lost(self, session)
         self._nonce = nonce
 
-    monkeypatch.setattr(Clerk, "on_session_lost", session_lost)
+    monkeypatch.setattr(KeyRouter, "on_session_lost", session_lost)
     return run(monkeypatch, "sessions", random_clients=4, keys=1, knobs=Knobs(sessions_max=2))
 
 

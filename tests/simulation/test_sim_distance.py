@@ -49,7 +49,7 @@ def test_puts_and_transactions_over_groups_succeed_if_the_round_trip_is_set(tmp_
     )
     cluster, clerk, keys = harness.cluster, harness.clerk, [f"key{number}" for number in range(10)]
     harness.wait(clerk.put_many(dict.fromkeys(keys, "old")))
-    assert {*map(clerk._gid_of, keys)} == {*groups}
+    assert {*map(clerk.router.gid_of, keys)} == {*groups}
     if slow == "network":
         cluster.hub.conditions = Conditions(request_seconds=(0.7, 0.7), reply_seconds=(0.7, 0.7))
     else:

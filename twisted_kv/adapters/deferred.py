@@ -69,7 +69,7 @@ class Clerk(clerk.Clerk):
     ) -> None:
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
-        self._own_network, self.timeout, self._follows_any_cluster = parts[-1], timeout, follow_any_cluster
+        self._own_network, self.timeout, self.router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
         _close_sessions_at_shutdown(parts[1], self)
         if controllers is None:
             clients_without_controllers[self] = None

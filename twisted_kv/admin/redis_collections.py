@@ -83,12 +83,12 @@ async def _read_pages(
     while wanted := [*islice((key for key in value.missing if key not in gone), PAGES_PER_READ)]:
         known |= await clerk.get_many(wanted, timeout=timeout)
         value.take(wanted, known)
-        deadline = clerk._clock.seconds() + timeout
+        deadline = clerk.router.clock.seconds() + timeout
         while watch is not None and any(key in value.missing and key not in was_gone for key in wanted):
             changes = await watch.page(QUIET_SECONDS, PAGES_PER_READ)
             known |= {change.key: change.previous for change in changes if change.previous is not None}
             value.take(wanted, known)
-            if not changes or any(change.resync for change in changes) or clerk._clock.seconds() > deadline:
+            if not changes or any(change.resync for change in changes) or clerk.router.clock.seconds() > deadline:
                 watch = None
         gone.update(value.missing.intersection(wanted))
     return gone

@@ -1,66 +1,54 @@
-"""Client of one cluster: sends each call to the group that serves its key, until the call is settled.
+"""The Clerk: the calls on one key (calls/key_calls), those on many keys, and those with which programs coordinate.
 
-The shard table comes from a cached configuration, which is fetched again when a group answers that it does not serve a
-shard. If no group serves a shard at the moment, its calls wait until their timeouts. Sessions and batches are in
-client/batching/pending_calls.py and client/batching/batcher.py, timeouts in client/batching/pending_calls.py.
+The calls on many keys begin together, so each group gets them in one request. With ``atomic`` they are one transaction.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from math import inf
-from typing import Any, ClassVar, Final
-from weakref import WeakKeyDictionary
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Final, TypeVar
 
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
+from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
-from twisted.logger import Logger
-from twisted.python.failure import Failure
 
-from twisted_kv.client.batching.group_client import GroupClient
-from twisted_kv.client.batching.pending_calls import (
-    CONFIGURATION,
-    READ_VERBS,
-    Call,
-    PendingCalls,
-    Session,
-    check_timeout,
-    deadline_after,
-    draw_nonce,
-    unsettled,
+from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
+from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, AnyLease
+from twisted_kv.client.calls.optimistic import Tx, TxFunction, check_function, listed_keys, run_attempts, store_update
+from twisted_kv.client.calls.router import Router
+from twisted_kv.client.calls.transactions import (
+    AnyStep,
+    Delete,
+    Get,
+    Put,
+    encode_transaction,
+    queue_prefix,
 )
-from twisted_kv.client.calls.follower_pages import FollowerPages
-from twisted_kv.client.calls.leases import RELEASE_SECONDS
-from twisted_kv.client.calls.range_reader import RangeReader
-from twisted_kv.client.calls.turns import HotKeys
-from twisted_kv.client.coordination.coordination_calls import CoordinationCalls
+from twisted_kv.client.coordination.job_queue import JobQueue
+from twisted_kv.client.coordination.live_dict import LiveDict
+from twisted_kv.client.coordination.locks import Lock, read_first
+from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
+from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.occurrence import Occurrence
-from twisted_kv.client.routing.controller_list import ControllerList
-from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, controller_failure_text, outcome_unknown
-from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
-from twisted_kv.errors import Unavailable, by_name
+from twisted_kv.entry import Entry
+from twisted_kv.errors import BadRequest, KVError, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.state_machine.commands import Refused, WrongGroup
-from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
-from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
-from twisted_kv.state_machine.operations import CHANGE_JOB, check_key, check_write
-from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.subclassable import mypyc_attr
-from twisted_kv.transport.protocol import Rejected
+from twisted_kv.state_machine.operations import check_key
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import (
+    READ_STEP,
+    Step,
+    Transaction,
+)
 
-RETRY_SECONDS: Final = 0.1
-REFRESH_SECONDS_MIN: Final = 1.0
-SESSION_IDLE_SECONDS: Final = 20 * 60.0
-"""A session is not used again after so long. The servers soon evict it, and a write in it whose answer is lost would
-have an unknown outcome."""
-_LIMIT_UNKNOWN: Final = f" in any cluster, and {VALUE_BYTES_DEFAULT} by default"
+T = TypeVar("T")
+
+_ABSENT: Final[Any] = object()
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
-class Clerk(CoordinationCalls):
+class Clerk(KeyCalls):
     """Client of one cluster; any number of calls can be in flight.
 
     Args:
@@ -71,7 +59,7 @@ class Clerk(CoordinationCalls):
         caller: user on whose behalf a server calls (state_machine/users); servers replace it in requests of clients.
         own_cluster: returns the cluster of the server that calls, if it knows it; then no other one is used.
 
-    A subclass may override every method, also if this module is compiled: the methods call each other through ``self``.
+    A subclass may override every method, also in the compiled build: the methods call each other through ``self``.
 
     Every call returns a Deferred. If it is cancelled, the call is not sent again, but an attempt that was already sent
     may still take effect, once. Every call can fail with
@@ -94,54 +82,35 @@ class Clerk(CoordinationCalls):
         caller: str = "",
         own_cluster: Callable[[], str] = str,
     ) -> None:
-        self.caller = caller
-        self.cluster = ""
-        self._own_cluster = own_cluster
-        self._follows_any_cluster = False
-        self._clock = clock
-        self._random = random
-        self._network = network
-        self._search = ControllerList(
-            controllers, clock, random, network, self._servers, lambda: self.cluster, self._apply_configuration
-        )
-        self._controllers = self._search.controllers
-        self._calls = PendingCalls(clock, self._describe_other_cluster)
-        self._followers = FollowerPages(network, clock)
-        self._reader = RangeReader(self, clock, self._followers)
-        self._hot_keys = HotKeys(clock)
-        self._watch_requests = WatchRequests(self, clock)
-        self._configuration: Configuration | None = None
-        self._value_bytes_max = VALUE_BYTES_CEILING
-        self._groups: dict[tuple[int, tuple[str, ...]], GroupClient] = {}
-        self._stopped_groups: list[GroupClient] = []
-        self._group_of_shard: list[GroupClient | None] = []
-        self._all_leaders: tuple[list[GroupClient | None], Mapping[LeaderClient, tuple[int, ...]]] = ([], {})
-        self._sessions: dict[int, Session] = {}
-        self._nonce = draw_nonce(self._random)
-        self._waiting: list[Call] = []
-        self._newest_num_seen = 0
-        self._queried_num = 0
-        self._refresh_requested = False
-        self._refreshing = False
-        self._leases = WeakKeyDictionary()
-        self._closed = False
+        arguments = controllers, clock, random, network, caller, own_cluster, lambda: self.timeout, self._log_system
+        super().__init__(self._make_router(*arguments))
+        self._watch_requests = WatchRequests(self.router, clock)
         self._is_connected = True
         self._disconnected = Occurrence()
 
+    def _make_router(self, *arguments: Any) -> Router:
+        return Router(*arguments)
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster; "" until it is known."""
+        return self.router.cluster
+
     @property
     def is_closed(self) -> bool:
-        return self._closed
+        """Whether the Clerk was closed."""
+        return self.router.is_closed
 
     @property
     def _is_busy(self) -> bool:
         """Whether there are pending writes, gets or watches."""
-        return bool(self._calls.pending.waiting) or self._watch_requests.is_waiting
+        return bool(self.router.calls.pending.waiting) or self._watch_requests.is_waiting
 
     @property
     def _has_leases(self) -> bool:
         """Whether it renews leases, or still revokes some. A revocation can go on after the program has its result."""
         return any(not lease.is_ended for lease in self._leases) or any(
-            call.verb == CHANGE_LEASE for call in self._calls.pending.waiting
+            call.verb == CHANGE_LEASE for call in self.router.calls.pending.waiting
         )
 
     def close(self) -> Deferred[None]:
@@ -149,405 +118,282 @@ class Clerk(CoordinationCalls):
 
         If the servers do not answer, that takes 2 s; then the keys of the leases end with their times to live.
         """
-        if not self._closed:
+        if not self.router.is_closed:
             given_back = [lease.give_back() for lease in [*self._leases]]
-            self._closed = True
-            self._calls.end_all(but=CHANGE_LEASE)
+            self.router.end_calls()
             self._watch_requests.close()
-            self._reader.close()
+            self.router.reader.close()
             all_given_back: Deferred[Any] = DeferredList(given_back, consumeErrors=True)
             if not all_given_back.called:
-                all_given_back.addTimeout(RELEASE_SECONDS, self._clock)
+                all_given_back.addTimeout(RELEASE_SECONDS, self.router.clock)
             all_given_back.addBoth(self._close_connections)
         return self._disconnected.wait() if self._is_connected else succeed(None)
 
     def _close_connections(self, _: Any) -> None:
-        for group, sessions in self._by_group(self._sessions.values()).items():
-            group.close_sessions(sessions, self.caller, self.cluster)
-        self._calls.close()
-        self._followers.close()
-        for group in [*self._groups.values(), *self._stopped_groups]:
-            group.close()
-        self._search.close()
+        self.router.close()
         self._is_connected = False
         self._disconnected.happen()
 
+    def _finish_revocations(self) -> Deferred[Any]:
+        """Fire when the keys of all ended leases are deleted, or after 2 s if the servers do not answer."""
+        revoked = DeferredList([lease.revoke() for lease in [*self._leases] if lease.is_ended], consumeErrors=True)
+        return revoked.addTimeout(RELEASE_SECONDS, self.router.clock).addErrback(
+            lambda failure: failure.trap(TimeoutError)
+        )
+
     def _close_idle_sessions(self) -> Deferred[Any]:
-        """Close the sessions without calls, at the end of a program. The Clerk can still be used."""
-        by_group = self._by_group([] if self._closed else self._drop_idle_sessions(inf))
-        return DeferredList([group.end_sessions(some, self.caller, self.cluster) for group, some in by_group.items()])
-
-    def _by_group(self, sessions: Iterable[Session]) -> dict[GroupClient, list[Session]]:
-        """Return those of the sessions that are open, by their groups."""
-        by_group: dict[GroupClient, list[Session]] = {}
-        for session in sessions:
-            group = self._group_of_shard[session.shard] if session.shard < len(self._group_of_shard) else None
-            if group is not None and session.number:
-                by_group.setdefault(group, []).append(session)
-        return by_group
-
-    # ``Any`` stands for what the program gives: compiled code would raise a TypeError if it had another type.
-    def _begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any) -> Deferred[Any]:
-        if timeout is None:
-            timeout = self.timeout
-        refused = self._check(verb, key, value)
-        if refused is not None:
-            limit_known = self._configuration is not None or refused.error != "ValueTooLarge"
-            return fail(by_name(refused.error, refused.text + ("" if limit_known else _LIMIT_UNKNOWN)))
-        invalid = check_timeout(timeout)
-        if invalid is not None:
-            return fail(invalid)
-        if self._closed:
-            return fail(closed_error())
-        # Reduce subclasses of str and bytes, such as enumerations, to their content: only that can be sent.
-        key = str.__str__(key)
-        if isinstance(value, str):
-            value = str.__str__(value)
-        elif value is not None:
-            value = bytes(memoryview(value))
-        call = self._calls.begin(verb, key, value, default, float(timeout))
-        self.route(call)
-        return call.deferred
-
-    # Called by the reader of ranges.
-
-    def leader_of(self, shard: int) -> LeaderClient | None:
-        self._search.query_regularly()
-        group = self._group_of_shard[shard] if shard < len(self._group_of_shard) else None
-        return None if group is None else group.leader
-
-    def _gid_of(self, key: str) -> int:
-        """Return the group to which a call on a key would go; 0 if there is none."""
-        group = self._group_of_shard[shard_of(key, len(self._group_of_shard))] if self._group_of_shard else None
-        return 0 if group is None else group.gid
-
-    def leaders_of(self, shards: Collection[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
-        if len(shards) < len(self._group_of_shard):
-            return self._group_by_leader(shards)
-        # Most scans read all shards. To compare the lists takes much less time than to group the shards.
-        if self._all_leaders[0] != self._group_of_shard:
-            self._all_leaders = ([*self._group_of_shard], self._group_by_leader(shards))
-        return self._all_leaders[1]
-
-    def _group_by_leader(self, shards: Iterable[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
-        leaders: dict[LeaderClient, list[int]] = {}
-        for shard in sorted(shards):
-            leader = self.leader_of(shard)
-            if leader is not None:
-                leaders.setdefault(leader, []).append(shard)
-        return {leader: tuple(some) for leader, some in leaders.items()}
-
-    @property
-    def known_shards(self) -> int:
-        return len(self._group_of_shard)
-
-    async def count_shards(self, deadline: float) -> int:
-        configuration = self._configuration
-        if configuration is None:
-            if self._closed:
-                raise closed_error()
-            # All that need the first configuration share one query. So their requests to the groups are sent together.
-            call = self._calls.begin(CONFIGURATION, "", None, None, deadline - self._clock.seconds())
-            self.retry_later(call)
-            configuration = await call.deferred
-        return len(configuration.shards)
-
-    async def find_again(self, shards: Iterable[int], deadline: float) -> None:
-        if self._closed:
-            raise closed_error()
-        await self._controllers.sleep(RETRY_SECONDS)
-        cluster = self.cluster
-        newest = await self._fetch_configuration(deadline)
-        if cluster not in ("", self.cluster):
-            return  # It can have fewer shards.
-        for shard in shards:
-            self._group_of_shard[shard] = self._client_of(newest.shards[shard])
-
-    async def _pause(self, seconds: float) -> None:
-        await self._controllers.sleep(0 if self._closed else seconds)
-        if self._closed:
-            raise closed_error()
-
-    def _pause_up_to(self, seconds: float) -> Deferred[None]:
-        return ensureDeferred(self._controllers.sleep(seconds * self._random.random()))
-
-    def _check(self, verb: str, key: Any, value: Any) -> Refused | None:
-        if verb in TRANSACTION_VERBS or verb in (CHANGE_LEASE, CHANGE_JOB):  # checked when it was encoded
-            return None
-        return check_key(key) if verb in READ_VERBS else check_write(verb, key, value, self._value_bytes_max)
-
-    async def _query_configuration(self, timeout: Any) -> Configuration:
-        return await self._fetch_configuration(deadline_after(self._clock, timeout, self.timeout))
-
-    async def _fetch_configuration(self, deadline: float) -> Configuration:
-        while True:
-            seconds_left = deadline - self._clock.seconds()
-            answer = await self._ask_for_newest(seconds_left)
-            if isinstance(answer, ConfigurationAnswer):
-                self._apply_configuration(answer)
-                return answer.configuration
-            if isinstance(answer, Rejected):
-                raise by_name(answer.error, answer.text)
-            self._follow_cluster()
-            pause = self._controllers.retry_delay()
-            if self._closed or self._clock.seconds() + pause >= deadline:
-                other = self._describe_other_cluster()
-                raise self._controllers.last_error(NotReached(other) if other else answer, maybe_executed=False)
-            await self._controllers.sleep(pause)
-
-    # Called by the batchers (Router in batcher.py).
-
-    def route(self, call: Call) -> None:
-        """Queue the call for the group that serves its key, or keep it until there is one."""
-        if call.is_withdrawn and not call.is_outcome_unknown:
-            call.withdraw()
-            return
-        if self._configuration is None:
-            self.retry_later(call)
-            return
-        self._search.query_regularly()
-        call.shard = shard_of(call.key, len(self._group_of_shard))
-        group = self._group_of_shard[call.shard]
-        if group is not None:
-            group.submit(call)
-            return
-        call.last_failure = f"no group serves shard {call.shard} in configuration {self._configuration.num}"
-        self.retry_later(call)
-
-    def on_wrong_group(self, call: Call, gid: int, answer: WrongGroup) -> None:
-        """Follow the hint of group ``gid``, which does not serve the call's shard, once; then ask the controllers."""
-        assert self._configuration is not None
-        call.last_failure, call.retry_after = f"group {gid} does not serve shard {call.shard}", None
-        self._newest_num_seen = max(self._newest_num_seen, answer.num)
-        hinted = self._client_of(answer.gid) if answer.gid != gid else None
-        if hinted is None or call.redirected or self._is_outdated:
-            self._group_of_shard[call.shard] = self._client_of(self._configuration.shards[call.shard])
-            self.retry_later(call)
-        else:
-            call.redirected = True
-            self._group_of_shard[call.shard] = hinted
-            self.route(call)
-
-    def retry_later(self, call: Call) -> None:
-        """Retry the call after the next answer of the controllers."""
-        call.redirected = False
-        self._waiting.append(call)
-        self._refresh()
-
-    def retry_after_pause(self, call: Call) -> None:
-        self._pause_up_to(2 * RETRY_SECONDS).addCallback(lambda _: None if call.settled else self.route(call))
-
-    def session_of(self, shard: int) -> Session:
-        session, now = self._sessions.get(shard), self._clock.seconds()
-        if session is not None and now - session.used_at > SESSION_IDLE_SECONDS and session.is_idle:
-            self._drop_idle_sessions(now - SESSION_IDLE_SECONDS / 2)
-            session = None
-        if session is not None and session.is_held_up:
-            # The calls in it keep it until they end. With the same nonce, the servers would return its number again.
-            self._nonce = draw_nonce(self._random)
-            session.retire(self._close_retired)
-            session = None
-        if session is None:
-            session = self._sessions[shard] = Session(shard, self._nonce, self.route)
-        session.used_at = now
-        return session
-
-    def _drop_idle_sessions(self, used_before: float) -> list[Session]:
-        """Forget and return sessions without calls. The next write to such a shard opens another one."""
-        idle = [session for session in self._sessions.values() if session.is_idle and session.used_at < used_before]
-        for session in idle:
-            del self._sessions[session.shard]
-        self._nonce = draw_nonce(self._random)
-        return idle
-
-    def _close_retired(self, session: Session) -> None:
-        for group in self._by_group([session]):
-            group.close_sessions([session], self.caller, self.cluster)
-
-    def unopened_sessions(self, gid: int, count: int) -> list[Session]:
-        group = self._client_of(gid)
-        unopened: list[Session] = []
-        for shard, owner in enumerate(self._group_of_shard):
-            if len(unopened) >= count:
-                break
-            if owner is not None and owner is group:
-                session = self._sessions.get(shard) or self.session_of(shard)
-                if not (session.number or session.opening):
-                    unopened.append(session)
-        return unopened
-
-    def on_session_lost(self, session: Session) -> None:
-        """Forget the session; the next write to its shard opens another one.
-
-        The nonce must change, or the servers would return the number of the old session.
-        """
-        if self._sessions.get(session.shard) is session:
-            Logger(self._log_system).info(
-                "The servers no longer know the session of shard {shard}",
-                event="session_forgotten",
-                shard=session.shard,
-            )
-            del self._sessions[session.shard]
-            self._nonce = draw_nonce(self._random)
-            for call in unsettled(session.take_waiting()):
-                self.route(call)
-
-    def refresh_configuration(self) -> None:
-        """Query the newest configuration, at most once per ``REFRESH_SECONDS_MIN``."""
-        if self._clock.seconds() - self._search.queried_at >= REFRESH_SECONDS_MIN:
-            self._refresh_requested = True
-            self._refresh()
-
-    # Configuration.
-
-    def on_servers_changed(self) -> None:
-        self._search.on_servers_changed()
-
-    def _servers(self) -> Iterator[str]:
-        """Yield the endpoints of all servers of the groups."""
-        for group in self._groups.values():
-            yield from group.leader.endpoints
-
-    def _describe_other_cluster(self) -> str:
-        """Return the reason for failed calls if all controllers belong to another cluster now; else ""."""
-        other = self._controllers.foreign_cluster
-        if not is_other_cluster(self.cluster, other) or self.cluster == self._own_cluster():
-            return ""
-        return (
-            f"the controllers now belong to cluster {other}, and this Clerk uses cluster {self.cluster}: start them "
-            "with their own directories, or restore a backup. To use the other cluster, restart this program, or make "
-            "its Clerk with follow_any_cluster=True"
-        )
-
-    @property
-    def _is_outdated(self) -> bool:
-        """Whether a group has named a newer configuration, except one that the controllers did not know."""
-        return self._configuration is None or max(self._configuration.num, self._queried_num) < self._newest_num_seen
-
-    def _refresh(self) -> None:
-        if not self._refreshing and not self._closed:
-            self._refreshing = True
-            ensureDeferred(self._refresh_while_waiting()).addErrback(self._on_refresh_failed)
-
-    def _on_refresh_failed(self, failure: Failure) -> None:
-        self._refreshing = False
-        Logger(self._log_system).failure(
-            "Bug: the search for a configuration failed", failure, event="configuration_search_failed"
-        )
-
-    async def _refresh_while_waiting(self) -> None:
-        """Query the controllers while calls wait, and retry those calls after each answer."""
-        while not self._closed and (self._refresh_requested or any(not call.settled for call in self._waiting)):
-            if not self._is_outdated and not self._refresh_requested:
-                await self._controllers.sleep(RETRY_SECONDS * (0.5 + 0.5 * self._random.random()))
-            refresh, self._refresh_requested = self._refresh_requested, False
-            self._search.queried_at, newest_seen = self._clock.seconds(), self._newest_num_seen
-            answer = await self._ask_for_newest(inf)
-            if isinstance(answer, ConfigurationAnswer):
-                self._queried_num = newest_seen
-                self._apply_configuration(answer)
-                if refresh:
-                    self._reset_routes()
-            elif not self._follow_cluster():
-                await self._controllers.sleep(self._controllers.retry_delay())
-            self._retry_waiting(answer)
-        self._waiting.clear()
-        self._refreshing = False
-
-    def _retry_waiting(self, answer: Any) -> None:
-        """Route the waiting calls. Without any configuration they wait until their timeouts."""
-        waiting, self._waiting = self._waiting, []
-        for call in unsettled(waiting):
-            if call.verb == CONFIGURATION and self._configuration is not None:
-                call.succeed(self._configuration)
-            elif self._configuration is not None:
-                self.route(call)
-            elif isinstance(answer, Rejected):
-                call.fail(by_name(answer.error, answer.text))
-            else:
-                call.last_failure = controller_failure_text(answer)
-                self._waiting.append(call)
-
-    async def _ask_for_newest(self, seconds_max: float) -> Any:
-        try:
-            self.cluster = self.cluster or self._own_cluster() or await self._controllers.find_cluster()
-        except Unavailable as undecided:
-            reason = undecided.text
-        else:
-            return await self._search.ask_for_newest(seconds_max)
-        await self._controllers.sleep(min(RETRY_SECONDS, seconds_max))
-        return NotReached(reason)
-
-    def _follow_cluster(self) -> bool:
-        """Switch to a cluster that has replaced this one at all controllers, if that is allowed; return whether so."""
-        other = self._controllers.foreign_cluster
-        if not self._describe_other_cluster() or not (
-            self._follows_any_cluster or other == self._controllers.successor
-        ):
-            return False
-        text = "The controllers now belong to cluster {now}, not to {before}: continuing with the other cluster"
-        Logger(self._log_system).warn(text, event="cluster_changed", now=other, before=self.cluster)
-        self._forget_cluster()
-        return True
+        return self.router.close_idle_sessions()
 
     def _redirect(self, controllers: Sequence[str]) -> None:
-        """Use other controllers from now on, and their cluster. For tests."""
-        if not self._closed:
-            self._controllers.replace_endpoints(controllers)
-            self._forget_cluster()
+        self.router.redirect(controllers)
 
-    def _forget_cluster(self) -> None:
-        """Forget the configuration and all sessions: in another cluster they could be those of another client."""
-        self.cluster, self._configuration = "", None
-        self._newest_num_seen = self._queried_num = 0
-        queued = [call for group in self._groups.values() for call in group.stop()]
-        self._stopped_groups += self._groups.values()
-        self._groups, self._group_of_shard = {}, []
-        queued += [call for session in self._sessions.values() for call in session.take_waiting()]
-        self._sessions, self._nonce = {}, draw_nonce(self._random)
-        for call in unsettled([*self._calls.pending.waiting]):
-            if call.sequence and (call.in_flight or call.maybe_executed):
-                call.fail(outcome_unknown("another cluster has replaced this one"))
-            elif call.sequence:
-                call.clear_ids()
-        for call in unsettled(queued):
-            self.retry_later(call)
+    # Transactions, and calls on many keys.
 
-    def _apply_configuration(self, answer: ConfigurationAnswer) -> None:
-        """Apply a configuration if it is newer, and route the calls queued for groups that it no longer contains."""
-        configuration, current = answer.configuration, self._configuration
-        self.cluster = self.cluster or answer.cluster
-        if self._closed or (current is not None and configuration.num <= current.num):
-            return
-        Logger(self._log_system).info("Configuration {num}", event="configuration_known", num=configuration.num)
-        self._configuration = configuration
-        self._value_bytes_max = configuration.value_bytes_max
-        listed = {(member.gid, member.endpoints) for member in configuration.members + configuration.former}
-        queued: list[Call] = []
-        for address in [address for address in self._groups if address not in listed]:
-            group = self._groups.pop(address)
-            queued += group.stop()
-            self._stopped_groups.append(group)
-        self._stopped_groups = [group for group in self._stopped_groups if not group.leader.idle]
-        self._group_of_shard = [self._client_of(gid) for gid in configuration.shards]
-        for call in unsettled(queued):
-            self.route(call)
+    def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> Deferred[T]:
+        """Run a function that reads and writes any keys, as if no other client ran meanwhile.
 
-    def _reset_routes(self) -> None:
-        """Route all queued calls by the configuration again: a group that another group had named may be gone."""
-        assert self._configuration is not None
-        self._group_of_shard = [self._client_of(gid) for gid in self._configuration.shards]
-        for call in unsettled([call for group in self._groups.values() for call in group.take_queued()]):
-            self.route(call)
+        Args:
+            function: gets a Tx, and reads and writes with it. If a key that it has read was changed meanwhile, it is
+                called again, so it should have no other effects. Other writers of its keys then wait for it.
+            timeout: for all attempts together.
 
-    def _client_of(self, gid: int) -> GroupClient | None:
-        """Return the client of a group in the configuration, or of one that left; None if the group is unknown."""
-        assert self._configuration is not None
-        for member in self._configuration.members + self._configuration.former:
-            if member.gid == gid and member.endpoints:
-                address = (gid, member.endpoints)
-                if address not in self._groups:
-                    seeker = LeaderClient(member.endpoints, self._clock, self._random, self._network, gid=gid)
-                    self._groups[address] = GroupClient(self, gid, seeker, self._clock)
-                return self._groups[address]
-        return None
+        Fires with the result of the function when its writes are committed. If the function raises an exception,
+        nothing is written. Fails with Conflict if no attempt succeeded in time. The limits are those of ``transact``.
+        """
+        return ensureDeferred(self._transaction(function, timeout))
+
+    def update(
+        self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None
+    ) -> Deferred[Any]:
+        """Read a value, compute a new one, and store it if nobody changed it meanwhile; repeat until that is so.
+
+        The key keeps its time to live or lease.
+
+        Args:
+            function: gets the value, None if the key is absent, and returns the new one; None deletes the key. It may
+                be called several times.
+
+        Fires with the new value.
+        """
+
+        async def change(tx: Tx) -> Any:
+            return store_update(tx, key, await tx.get(key, None), function)
+
+        return ensureDeferred(self._transaction(change, timeout, key))
+
+    async def _transaction(self, function: Callable[[Tx], Any], timeout: float | None, key: str | None = None) -> Any:
+        attempts = self._begin_attempts(function, timeout, key)
+        return await run_attempts(lambda: Tx(attempts), function)
+
+    def _begin_attempts(self, function: object, timeout: float | None, key: str | None = None) -> Attempts:
+        """``key``: the call is an update of this key, and then does not fail with Conflict."""
+        check_function(function)
+
+        def give_up(attempts: int) -> KVError:
+            if key is None:
+                return too_many_conflicts(attempts)
+            return Unavailable(
+                f"other clients changed {key!r} during every attempt, until the call timed out; try again"
+            )
+
+        code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # also that of a partial
+        return Attempts(self, self.router.deadline_after(timeout), code, give_up)
+
+    def get_many(
+        self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None
+    ) -> Deferred[dict[str, Any]]:
+        """Read many keys. Fires with a dict of those that exist.
+
+        Each value is linearizable. With ``atomic`` all are of one moment, within the limits of ``transact``.
+        ``timeout``: for each thousand keys.
+        """
+        if atomic:
+            return ensureDeferred(self._get_together(keys, timeout))
+        found = ensureDeferred(_for_each(keys, lambda key: self.get(key, _ABSENT, timeout=timeout)))
+        return found.addCallback(lambda values: {key: values[key] for key in values if values[key] is not _ABSENT})
+
+    def put_many(
+        self,
+        values: Mapping[str, Value],
+        *,
+        ttl: float | None = None,
+        lease: AnyLease | None = None,
+        atomic: bool = False,
+        timeout: float | None = None,
+    ) -> Deferred[None]:
+        """Store many values: ``put_many({"a": "1", "b": "2"})``. ``ttl`` and ``lease``: as for put.
+
+        Each value is stored exactly once. If the call fails, some may be stored and others not. With ``atomic`` all or
+        none are stored, within the limits of ``transact``. ``timeout``: for each thousand keys.
+        """
+        given: Any = values
+        if not isinstance(given, Mapping):
+            return fail(WrongType(f"put_many takes a mapping of keys to values, not {type(given).__name__}"))
+        if atomic:
+            stored = self._change_together(values, lambda key: Put(key, values[key], ttl, lease), timeout)
+            return ensureDeferred(stored).addCallback(lambda _: None)
+        options: dict[str, Any] = {"ttl": ttl, "lease": lease, "timeout": timeout}
+        return ensureDeferred(_for_each(values, lambda key: self.put(key, values[key], **options))).addCallback(
+            lambda _: None
+        )
+
+    def delete_many(self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None) -> Deferred[int]:
+        """Delete many keys. Fires with the number of those that existed. ``atomic`` and errors: as for put_many."""
+        if atomic:
+            return ensureDeferred(self._change_together(keys, Delete, timeout)).addCallback(sum)
+        existed = ensureDeferred(_for_each(keys, lambda key: self.delete(key, timeout=timeout)))
+        return existed.addCallback(lambda answers: sum(answers.values()))
+
+    def exists(self, key: str, *, timeout: float | None = None) -> Deferred[bool]:
+        """Fire with whether there is such a key, without reading its value; linearizable."""
+        refused = check_key(key)
+        if refused is not None:
+            return fail(by_name(refused.error, refused.text))
+        read = Transaction((), (Step(READ_STEP, str.__str__(key), lacks_values=True),))
+        return self.router.read_steps(key, read, timeout).addCallback(lambda result: result.results[0] is not None)
+
+    def touch(self, key: str, ttl: float | None, *, timeout: float | None = None) -> Deferred[bool]:
+        """Let a key expire ``ttl`` seconds from now; None: never. Fires with False if there is no such key.
+
+        The value is written again, so a watch returns a change. The key does not end with a lease any more.
+        """
+
+        async def put_again(tx: Tx) -> bool:
+            value = await tx.get(key, None)
+            if value is not None:
+                tx.put(key, value, ttl=ttl)
+            return value is not None
+
+        return ensureDeferred(self._transaction(put_again, timeout, key))
+
+    async def _get_together(self, given: Iterable[str], timeout: float | None) -> dict[str, Any]:
+        keys = listed_keys(given)
+        if not keys:
+            return {}
+        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self.router.value_bytes_max)
+        found = (await self.router.read_steps(first, transaction, timeout)).results
+        return {key: Entry(*entry).value for key, entry in zip(keys, found, strict=True) if entry is not None}
+
+    async def _change_together(
+        self, keys: Iterable[str], step_of: Callable[[str], AnyStep], timeout: float | None
+    ) -> Sequence[Any]:
+        steps = [step_of(key) for key in listed_keys(keys)]
+        return (await self.transact((), steps, timeout=timeout)).results if steps else ()
+
+    # Coordination.
+
+    def watch(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, after: str | None = None
+    ) -> KeyWatch:
+        """Follow the changes of keys: ``async for change in clerk.watch("jobs/")``.
+
+        Args:
+            prefix, start, end: as for items.
+            after: the ``position`` of a change, to continue after it; "": begin with the present state; None: with what
+                changes from now on.
+
+        Each change of a key is returned once and in order, also after a change of leader or a move of its shard. If the
+        servers no longer have all changes, the present state is returned (``Change.resync``).
+        """
+        return KeyWatch(self._watch_requests, prefix, start, end, after)
+
+    def lock(self, name: str, *, ttl: float = 10.0, wait: float | None = None, timeout: float | None = None) -> Lock:
+        """Return a lock, which one client can hold at a time: ``async with clerk.lock("deploy") as lock``.
+
+        Args:
+            name: the same for all who exclude each other.
+            ttl: seconds after which others get the lock if this client has died.
+            wait: seconds to wait for the others, then Unavailable; None: without a limit.
+            timeout: of each call to the servers, in seconds.
+
+        Clients get it in the order in which they asked.
+        """
+        return Lock(self, self._watch_requests, queue_prefix("lock", name), ttl, wait, timeout=timeout)
+
+    def semaphore(
+        self,
+        name: str,
+        holders_max: int,
+        *,
+        ttl: float = 10.0,
+        wait: float | None = None,
+        timeout: float | None = None,
+    ) -> Lock:
+        """Return a lock that ``holders_max`` clients can hold at a time.
+
+        ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
+        """
+        if not isinstance(holders_max, int) or holders_max < 1:
+            raise BadRequest("a semaphore must allow at least one holder")
+        return Lock(self, self._watch_requests, queue_prefix("semaphore", name), ttl, wait, "", holders_max, timeout)
+
+    def election(
+        self,
+        name: str,
+        value: str | bytes,
+        *,
+        ttl: float = 10.0,
+        wait: float | None = None,
+        timeout: float | None = None,
+    ) -> Lock:
+        """Return a lock whose holder leads: ``async with clerk.election("scheduler", "node-7") as term``.
+
+        ``value``: what ``leader`` tells others. ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
+        """
+        return Lock(self, self._watch_requests, queue_prefix("election", name), ttl, wait, value, timeout=timeout)
+
+    def once(
+        self,
+        name: str,
+        within: float,
+        value: str | bytes = "",
+        *,
+        ttl: float = 10.0,
+        wait: float | None = None,
+        timeout: float | None = None,
+    ) -> Once:
+        """Let one of many clients do something: ``async with clerk.once("nightly", 43200, "web-1") as job``.
+
+        ``job.done_by`` is None for the client that has to do it; for the others, which wait until it is done, it is the
+        ``value`` of that client. If the block ends without an error, nobody does it again ``within`` so many seconds of
+        its beginning. After an error, or the death of the client, the next one does it.
+
+        ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
+        """
+        return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
+
+    def queue(self, name: str, *, ttl: float = 10.0) -> JobQueue:
+        """Return a queue of jobs, for any number of workers.
+
+        ``await queue.put("…")`` adds a job. A worker does ``async for job in queue``, and for each ``async with job``,
+        with the work in the block. A job whose worker fails, or dies, is done again by the next one.
+
+        Args:
+            name: the same for all who use this queue.
+            ttl: seconds after which another worker gets the job of one that has died.
+        """
+        return JobQueue(self, self._watch_requests, name, ttl, self.router.random.getrandbits)
+
+    def live_dict(self, prefix: str = "") -> LiveDict:
+        """Return the keys that begin with ``prefix`` as a dictionary that follows every change.
+
+        ``async with clerk.live_dict("config/") as settings`` begins when it has all present keys. It fails with
+        Unavailable if no server answers within the timeout of the Clerk.
+        """
+        return LiveDict(self.watch(prefix, after=""), self.timeout)
+
+    def leader(self, name: str, *, timeout: float | None = None) -> Deferred[Any]:
+        """Fire with the value of the client that leads in the election ``name``, None if there is none."""
+        try:
+            prefix = queue_prefix("election", name)
+        except KVError as error:
+            return fail(error)
+        return ensureDeferred(self._leader(prefix, timeout))
+
+    async def _leader(self, prefix: str, timeout: float | None) -> Any:
+        first = await read_first(self.router, prefix, timeout)
+        return None if first is None else first.value
+
+
+async def _for_each(keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
+    return await for_each_key(listed_keys(keys), call)

@@ -14,7 +14,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
@@ -27,14 +27,14 @@ class HistoryKeeper:
     """Watches a key from the first ``start`` on.
 
     Args:
-        routes: returns a Clerk.
+        router: returns that of a Clerk.
         key: in the shard; it is never changed.
     """
 
     log = Logger()
 
-    def __init__(self, routes: Callable[[], Routes], clock: IReactorTime, key: str) -> None:
-        self._routes = routes
+    def __init__(self, router: Callable[[], KeyRouter], clock: IReactorTime, key: str) -> None:
+        self._router = router
         self._clock = clock
         self._bounds: Final = (key, f"{key}\0")
         self._starting = SharedWork(clock)
@@ -56,7 +56,7 @@ class HistoryKeeper:
             self._watching.cancel()
 
     async def _start(self) -> None:
-        shards = await self._routes().count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        shards = await self._router().count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
         shard = shard_of(self._bounds[0], shards)
         page = await self._next(ShardPosition(shard, FROM_NOW_ON))
         watching = self._watching = ensureDeferred(self._watch(shard, page))
@@ -67,7 +67,7 @@ class HistoryKeeper:
             page = await self._next(*page.positions or (ShardPosition(shard, FROM_NOW_ON),))
 
     async def _next(self, position: ShardPosition) -> ChangesPage:
-        return await next_changes(self._routes(), self._clock, self._bounds, (position,))
+        return await next_changes(self._router(), self._clock, self._bounds, (position,))
 
     def _on_ended(self, result: Any) -> None:
         """The next ``start`` begins again."""

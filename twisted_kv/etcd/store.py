@@ -58,9 +58,9 @@ class EtcdStore:
         self.clock = clock
         self._clerk_of = clerk_of
         self._users = users
-        self._history = HistoryKeeper(lambda: clerk_of(ANONYMOUS), clock, space.prefix)
+        self._history = HistoryKeeper(lambda: clerk_of(ANONYMOUS).router, clock, space.prefix)
         self.leader = LeaderProbe(
-            lambda timeout: clerk_of(ANONYMOUS)._read_steps(space.prefix, Transaction(), timeout), clock
+            lambda timeout: clerk_of(ANONYMOUS).router.read_steps(space.prefix, Transaction(), timeout), clock
         )
         self._known_revision = ("", 0)
         self._compacted = ("", 0)
@@ -90,18 +90,20 @@ class EtcdStore:
         """Execute an operation; without an entry in the log if it only reads."""
         await self._start()
         clerk, transaction = self._clerk_of(caller), operation.transaction
-        refused = check_parts(transaction, clerk._value_bytes_max)
+        refused = check_parts(transaction, clerk.router.value_bytes_max)
         if refused is not None:
             raise by_name(refused.error, refused.text)
         encoded = TRANSACTIONS.encode(transaction)
         check_size(len(encoded))
         if operation.is_writing or len(encoded) > READ_BYTES_MAX:
             try:
-                result = await clerk._send_transaction(self.space.prefix, transaction, encoded, None)
+                result = await clerk.router.send_transaction(self.space.prefix, transaction, encoded, None)
             except GroupFull:
                 if (marked := _with_locks_from_reserve(transaction)) == transaction:
                     raise
-                result = await clerk._send_transaction(self.space.prefix, marked, TRANSACTIONS.encode(marked), None)
+                result = await clerk.router.send_transaction(
+                    self.space.prefix, marked, TRANSACTIONS.encode(marked), None
+                )
             return await self._decode(result)
         return await self._read(clerk, transaction)
 
@@ -114,7 +116,9 @@ class EtcdStore:
         """Return the first keys of a range at a revision."""
         await self._start()
         try:
-            page = await self._clerk_of(caller)._reader.read_at(query, self.clock.seconds() + CALL_TIMEOUT_SECONDS)
+            page = await self._clerk_of(caller).router.reader.read_at(
+                query, self.clock.seconds() + CALL_TIMEOUT_SECONDS
+            )
         except BadRequest:
             changes = partial(self.next_changes, caller, waits=False)
             return await read_from_older_server(query, partial(self.read, caller), changes)
@@ -145,7 +149,7 @@ class EtcdStore:
         user = self._users().find_user(caller)
         writes = () if user is None else user.writes
         key = next((prefix for prefix in writes if prefix.startswith(self.space.prefix)), self.space.prefix)
-        return await self._clerk_of(caller)._change_lease(key, change)
+        return await self._clerk_of(caller).router.change_lease(key, change)
 
     async def next_changes(
         self, caller: str, bounds: KeyRange, revision: int, key: str = "", waits: bool = True
@@ -155,7 +159,7 @@ class EtcdStore:
         ``waits``: whether to wait for changes if there are none, also while there is no leader.
         """
         clerk = self._clerk_of(caller)
-        shards = await clerk.count_shards(self.clock.seconds() + CALL_TIMEOUT_SECONDS)
+        shards = await clerk.router.count_shards(self.clock.seconds() + CALL_TIMEOUT_SECONDS)
         shard = shard_of(self.space.prefix, shards)
         position = ShardPosition(shard, revision, key)
         cluster = clerk.cluster
@@ -172,7 +176,7 @@ class EtcdStore:
                 return ChangesPage(tuple(answer.changes), tuple(answer.positions.values()))
             waits = False  # perhaps only changes for other watches are lost
         # A request for present positions is always answered at once.
-        return await next_changes(clerk, self.clock, bounds, (position, ShardPosition(shard, FROM_NOW_ON)))
+        return await next_changes(clerk.router, self.clock, bounds, (position, ShardPosition(shard, FROM_NOW_ON)))
 
     def close(self) -> None:
         """Stop watching the space."""
@@ -184,7 +188,7 @@ class EtcdStore:
         await self._history.start()
 
     async def _read(self, clerk: Clerk, transaction: Transaction) -> TransactionResult:
-        return await self._decode(await clerk._read(self.space.prefix, transaction, None))
+        return await self._decode(await clerk.router.read_encoded(self.space.prefix, transaction, None))
 
     async def _decode(self, result: bytes) -> TransactionResult:
         done = await in_turns(decode_result(result), self.clock)

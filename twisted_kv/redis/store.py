@@ -206,14 +206,14 @@ class RedisStore:
             return None
         if self._contended and (now > self._contended_until or len(self._contended) > 10 * BATCH_KEYS):
             self._contended.clear()
-        keys, groups = [key for job in jobs for key in job.keys], self._clerk.leaders_of(range(self._shards))
+        keys, groups = [key for job in jobs for key in job.keys], self._clerk.router.leaders_of(range(self._shards))
         name: QueueName = frozenset(groups) if len(groups) == 1 else self._groups_of(keys)
         if self._contended:
             name = next((self._contended[key] for key in keys if key in self._contended), name)
         return self.queue_of(name, is_shared and len(keys) <= BATCH_KEYS)
 
     def _groups_of(self, keys: Sequence[str]) -> frozenset[object]:
-        return frozenset([self._clerk.leader_of(shard) for shard in {*shards_of(keys, self._shards)}])
+        return frozenset([self._clerk.router.leader_of(shard) for shard in {*shards_of(keys, self._shards)}])
 
     def _route(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
         if not job.keys:

@@ -229,7 +229,7 @@ def _controller_functions(clerk: ControllerClerk) -> Mapping[str, Callable[..., 
 
 
 def _key_functions(clerk: Clerk) -> Mapping[str, Callable[..., Any]]:
-    return {"page": clerk._read_page, "entry": clerk.entry}
+    return {"page": clerk.router.read_page, "entry": clerk.entry}
 
 
 def _controllers(members: Sequence[MemberWithSettings]) -> tuple[str, ...]:

@@ -47,8 +47,8 @@ KEY_LOCKED: Final = "a transaction has locked a key"
 _BY_NUMBER: Final = attrgetter("number")
 
 
-class Router(Protocol):
-    """What the batchers need from the Clerk.
+class IRouter(Protocol):
+    """The KeyRouter, which owns the batchers, as these call it back.
 
     Attributes:
         caller: user on whose behalf the calls are made; a server replaces it in requests of clients.
@@ -113,7 +113,7 @@ class Batcher(ABC):
 
     _log_system: ClassVar[str]
 
-    def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
+    def __init__(self, router: IRouter, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         self._router = router
         self._gid = gid
         self._leader = leader

@@ -8,7 +8,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.batching.batcher import Batcher, Router
+from twisted_kv.client.batching.batcher import Batcher, IRouter
 from twisted_kv.client.batching.load_shedding import QueueEstimator
 from twisted_kv.client.batching.pending_calls import READ_VERBS, Call, Session
 from twisted_kv.client.batching.read_batcher import ReadBatcher
@@ -31,7 +31,7 @@ class GroupClient:
     Large writes have a third queue. A listener's Clerk serves many clients, whose small writes must not wait.
     """
 
-    def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
+    def __init__(self, router: IRouter, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         self.gid = gid
         self.leader = leader
         self.reads = ReadBatcher(router, gid, leader, clock)

@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, Request, Router, count_answers
+from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, IRouter, Request, count_answers
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -40,7 +40,7 @@ class WriteBatcher(Batcher):
 
     _log_system: ClassVar[str] = "twisted_kv.client.write_batcher.WriteBatcher"
 
-    def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
+    def __init__(self, router: IRouter, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         super().__init__(router, gid, leader, clock)
         self._sessions_to_open: list[Session] = []
         self._opened_count = 0

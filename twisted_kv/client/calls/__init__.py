@@ -1,4 +1,4 @@
 """The calls of a Clerk on keys: reads, writes, transactions, scans and leases.
 
-Begin with ``key_calls``.
+Begin with ``key_calls``, then read ``router``.
 """

@@ -7,15 +7,13 @@ the next one reads the keys of the last one at one moment if that wrote nothing,
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorTime
-
+from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.client.calls.snapshots import ReadSnapshot, Scans
 from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
-from twisted_kv.client.calls.turns import HotKeys, Turn, Wanted
+from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable, ValueTooLarge, by_name
@@ -26,7 +24,7 @@ from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.operations import OPERATIONS, check_key
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import STEPS_MAX, Condition, Transaction, TransactionResult
+from twisted_kv.state_machine.transactions import STEPS_MAX, Condition, Transaction
 
 PAUSE_SECONDS: Final = 0.004
 PAUSE_SECONDS_MAX: Final = 0.25
@@ -47,26 +45,6 @@ _TIMED_OUT: Final = (
 _INCONSISTENT: Final = (
     "other clients have changed what this attempt has read; it is repeated when the function has ended"
 )
-
-
-class AttemptCalls(Protocol):
-    """What the attempts need of the Clerk."""
-
-    _hot_keys: HotKeys
-
-    def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]: ...
-
-    def _read_steps(self, key: str, transaction: Transaction, timeout: float) -> Deferred[TransactionResult]: ...
-
-    async def _read_range(self, query: ReadAt, timeout: float) -> PageAt: ...
-
-    async def _commit(
-        self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
-    ) -> bool: ...
-
-    def _new_turn(self, seconds: float, delays_locks: bool, began: float) -> Turn: ...
-
-    def _pause_up_to(self, seconds: float) -> Deferred[None]: ...
 
 
 def too_many_conflicts(attempts: int) -> KVError:
@@ -175,14 +153,14 @@ class Attempts:
 
     def __init__(
         self,
-        clerk: AttemptCalls,
-        clock: IReactorTime,
+        clerk: KeyCalls,
         deadline: float,
         function: Hashable,
         give_up: Callable[[int], KVError] = too_many_conflicts,
     ) -> None:
         self._clerk = clerk
-        self._clock = clock
+        self._router = clerk.router
+        self._clock = clock = clerk.router.clock
         self._began = clock.seconds()
         self._deadline = deadline
         self._function = function
@@ -208,7 +186,7 @@ class Attempts:
         if missing:
             attempt.has_left_snapshot = True
             await self._take_further_turn(attempt, Wanted(read=missing))
-            found = await self._clerk._read_entries(missing, self.timeout())
+            found = await self._read_entries(missing)
         for key in new:
             # Another read of the same key may have returned meanwhile.
             attempt.entries.setdefault(key, found[key] if key in found else attempt.fetched[key])
@@ -265,7 +243,7 @@ class Attempts:
         if page is None:
             attempt.has_left_snapshot = True
             await self._take_further_turn(attempt, Wanted(read_ranges=[(query.start, query.end)]))
-            page = await self._clerk._read_range(query, self.timeout())
+            page = await self._router.read_range(query, self.timeout())
         attempt.scans.add(query, page)
         return page
 
@@ -279,7 +257,7 @@ class Attempts:
         is_looping = attempt.rereads >= REREADS_MAX << min(2 * self._conflicts, 8)
         if is_looping:
             attempt.rereads = 0
-            await self._clerk._pause_up_to(PAUSE_SECONDS / 4)  # such reads wait for nothing, so nothing else would run
+            await self._router.pause_up_to(PAUSE_SECONDS / 4)  # such reads wait for nothing, so nothing else would run
         timeout = self.timeout()
         if not attempt.is_invalid and (is_looping or self._clock.seconds() - attempt.validated_at > timeout / 2):
             attempt.is_invalid = not await self._validate(attempt)
@@ -291,7 +269,7 @@ class Attempts:
     async def _validate(self, attempt: Attempt) -> bool:
         attempt.validated_at, count = self._clock.seconds(), attempt.read_count
         if not attempt.is_of_one_moment:
-            if not await self._clerk._commit(attempt.conditions(), (), 0, self.timeout()):
+            if not await self._router.commit(attempt.conditions(), (), 0, self.timeout()):
                 return False
             attempt.validated = count
         return True
@@ -301,7 +279,7 @@ class Attempts:
         if attempt.further_turns >= FURTHER_TURNS_MAX:
             return
         if not self._conflicts:
-            hot = self._clerk._hot_keys.find(self._function, wanted.read)
+            hot = self._router.hot_keys.find(self._function, wanted.read)
             if not hot:
                 return
             # Its commit may need keys that a waiting lock of another transaction would keep, so locks do not wait.
@@ -316,7 +294,7 @@ class Attempts:
         )
 
     def _new_turn(self, work_seconds: float, delays_locks: bool) -> Turn:
-        return self._clerk._new_turn(turn_seconds(work_seconds, self._lost_turns), delays_locks, self._began)
+        return self._router.new_turn(turn_seconds(work_seconds, self._lost_turns), delays_locks, self._began)
 
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()
@@ -342,7 +320,7 @@ class Attempts:
                 is_valid = False
             elif commits and attempt.steps:
                 number = 0 if turn is None else turn.number
-                is_valid = await self._clerk._commit(attempt.conditions(), attempt.steps, number, self.timeout())
+                is_valid = await self._router.commit(attempt.conditions(), attempt.steps, number, self.timeout())
                 if turn is not None:
                     turn.end(attempt.entries)
             else:
@@ -351,7 +329,7 @@ class Attempts:
             if turn is not None:
                 turn.end()
         if attempt.hot_keys and turn is not None and turn.has_waited:
-            self._clerk._hot_keys.add(self._function, attempt.hot_keys, ended - attempt.began)
+            self._router.hot_keys.add(self._function, attempt.hot_keys, ended - attempt.began)
         if not is_valid:
             self._lost_turns += turn is not None and self._conflicts > 0
             self._conflicts += 1
@@ -365,7 +343,7 @@ class Attempts:
             return None
         steps = ReadSnapshot.steps_for(last.entries, last.scans)
         try:
-            result = await self._clerk._read_steps(steps[0].key, Transaction((), steps), self.timeout())
+            result = await self._router.read_steps(steps[0].key, Transaction((), steps), self.timeout())
         except ValueTooLarge:
             return None
         attempt = Attempt(self._clock.seconds())
@@ -382,14 +360,20 @@ class Attempts:
             await self._take(attempt, turn, last.wanted())
             if turn.is_refused:
                 pause = min(PAUSE_SECONDS * 2 ** min(self._conflicts, 16), PAUSE_SECONDS_MAX)
-                await self._clerk._pause_up_to(min(pause, self.timeout() - self._margin))
-            attempt.fetched = await self._clerk._read_entries([*last.entries], self.timeout())
+                await self._router.pause_up_to(min(pause, self.timeout() - self._margin))
+            attempt.fetched = await self._read_entries([*last.entries])
         except BaseException:
             turn.end()
             raise
         changed = [key for key, entry in last.entries.items() if _revision(entry) != _revision(attempt.fetched[key])]
-        self._clerk._hot_keys.add(self._function, [key for key in changed if key in last.written], self._work_seconds)
+        self._router.hot_keys.add(self._function, [key for key in changed if key in last.written], self._work_seconds)
         return attempt
+
+    async def _read_entries(self, keys: Sequence[str]) -> dict[str, Entry | None]:
+        deadline = self._clock.seconds() + self.timeout()
+        return await for_each_key(
+            keys, lambda key: self._clerk.entry(key, timeout=self._router.seconds_until(deadline))
+        )
 
 
 def _revision(entry: Entry | None) -> int:

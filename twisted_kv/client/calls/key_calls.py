@@ -1,19 +1,19 @@
-"""The calls of a Clerk on keys. ``clerk.Clerk`` sends them."""
+"""The calls of a Clerk on keys, of which its transactions, locks and queues are made."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
-from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
 
-from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, deadline_after, plain_text
+from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, plain_text
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
-from twisted_kv.client.calls.leases import AnyLease, Lease
-from twisted_kv.client.calls.range_reader import RETRY_SECONDS, RangeReader
+from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease
+from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import (
     AnyStep,
     Append,
@@ -23,123 +23,38 @@ from twisted_kv.client.calls.transactions import (
     Is,
     Put,
     Transacted,
-    decode_result,
-    encode_transaction,
-    steps_to_add,
 )
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
-from twisted_kv.errors import Conflict, KVError, OutcomeUnknown, Unavailable, WrongType, by_name
-from twisted_kv.interfaces import Random
-from twisted_kv.state_machine.commands import RangePage, Scan, Scanned, Usage
+from twisted_kv.errors import Conflict, KVError, WrongType
+from twisted_kv.state_machine.commands import RangePage, Scan, Scanned
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
-from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limits
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import (
-    TRANSACT,
-    TRANSACT_SPANNING,
-    TRANSACTION_RESULTS,
-    TRANSACTIONS,
-    Condition,
-    Transaction,
-    TransactionResult,
-)
 
-_SECONDS_LEFT_MIN: Final = 1e-3
+T = TypeVar("T")
+
+TOGETHER_MAX: Final = 1000
+"""So many calls begin together; the next ones when these have ended."""
 
 
-class ShardCalls(ABC):
-    """The calls. ``key`` is any key of the shard; of a spanning transaction, that of the shard that has its session.
+class KeyCalls(ABC):
+    """The calls on keys.
 
     Attributes:
         timeout: of calls for which none is given, in seconds.
+        router: sends the requests. It is for this package, and may change in any version.
     """
 
     timeout: float = CALL_TIMEOUT_SECONDS
-    caller: str
-    cluster: str
-    _clock: IReactorTime
-    _reader: RangeReader
 
-    @abstractmethod
-    def _begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float | None) -> Deferred[Any]:
-        """Start a call on one key."""
-
-    @property
-    @abstractmethod
-    def known_shards(self) -> int:
-        """The number of shards of the cluster; 0 before the first configuration."""
-
-    @abstractmethod
-    async def count_shards(self, deadline: float) -> int:
-        """Return the number of shards of the cluster."""
-
-    def _execute(self, key: str, transaction: Transaction, timeout: float | None = None) -> Deferred[TransactionResult]:
-        """Execute a transaction."""
-        done = self._send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
-        return done.addCallback(TRANSACTION_RESULTS.decode)
-
-    def _send_transaction(
-        self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
-    ) -> Deferred[bytes]:
-        """Send a transaction with the verb that its keys need. Within one shard, older servers can execute it."""
-        keys = {key, *[part.key for part in transaction.parts()]}
-        if len(keys) > 1 and not self.known_shards:
-            return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
-        if len(keys) == 1 or len({*shards_of([*keys], self.known_shards)}) == 1:
-            return self._begin(TRANSACT, key, encoded, None, timeout)
-        if refused := finish(check_spanning_limits(transaction, len(encoded), self.known_shards)):
-            return fail(by_name(refused.error, refused.text))
-        return self._begin(TRANSACT_SPANNING, key, encoded, None, timeout)
-
-    async def _send_when_configured(
-        self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
-    ) -> bytes:
-        deadline = deadline_after(self._clock, timeout, self.timeout)
-        await self.count_shards(deadline)
-        return await self._send_transaction(key, transaction, encoded, self._seconds_until(deadline))
-
-    def _seconds_until(self, deadline: float) -> float:
-        return max(_SECONDS_LEFT_MIN, deadline - self._clock.seconds())
-
-    def _read_steps(
-        self, key: str, transaction: Transaction, timeout: float | None = None
-    ) -> Deferred[TransactionResult]:
-        """Execute a transaction that only reads; linearizable. It needs no log entry if one group has all its keys."""
-        return ensureDeferred(self._read(key, transaction, timeout)).addCallback(TRANSACTION_RESULTS.decode)
-
-    def _change_lease(self, key: str, change: LeaseChange, timeout: float | None = None) -> Deferred[int | bool | None]:
-        """Grant, renew or revoke a lease in one shard."""
-        return self._begin(CHANGE_LEASE, key, LEASE_CHANGES.encode(change), None, timeout)
-
-    async def _read(self, key: str, transaction: Transaction, timeout: float | None) -> bytes:
-        """As ``_read_steps``, but the result stays encoded."""
-        deadline, encoded = deadline_after(self._clock, timeout, self.timeout), TRANSACTIONS.encode(transaction)
-        result = await self._reader.read_steps([key, *[part.key for part in transaction.parts()]], encoded, deadline)
-        while result is None:
-            try:
-                result = await self._send_transaction(key, transaction, encoded, self._seconds_until(deadline))
-            except OutcomeUnknown:  # it has no effect in any case
-                if self._seconds_until(deadline) <= RETRY_SECONDS:
-                    raise Unavailable("the read timed out: a group does not answer, or a key is locked") from None
-        return result
-
-
-class KeyCalls(ShardCalls):
-    """The calls on keys."""
-
-    _random: Random
-    _value_bytes_max: int
+    def __init__(self, router: Router) -> None:
+        self.router = router
+        # While a lease is renewed, its timer refers to it.
+        self._leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()
 
     @abstractmethod
     def close(self) -> Deferred[None]:
         """End every call."""
-
-    @abstractmethod
-    async def _query_configuration(self, timeout: float | None) -> Configuration: ...
 
     def configuration(self, *, timeout: float | None = None) -> Deferred[Configuration]:
         """Fires with the newest configuration, from the controllers. Fails with Unavailable or Overloaded."""
@@ -155,11 +70,11 @@ class KeyCalls(ShardCalls):
 
         Fires with the str or bytes that was put. Never fails with OutcomeUnknown.
         """
-        return self._begin(READ, key, None, default, timeout)
+        return self.router.begin(READ, key, None, default, timeout)
 
     def entry(self, key: str, *, timeout: float | None = None) -> Deferred[Entry | None]:
         """Read a key with its value, revision and other numbers; linearizable. Fires with None if it is absent."""
-        return self._begin(ENTRY, key, None, None, timeout).addCallback(_to_entry, key)
+        return self.router.begin(ENTRY, key, None, None, timeout).addCallback(_to_entry, key)
 
     def put(
         self,
@@ -187,8 +102,10 @@ class KeyCalls(ShardCalls):
         if if_revision is not None:
             return self._change_if(if_revision, Put(key, value, ttl, lease, keep_ttl), timeout)
         if ttl is None and lease is None and not keep_ttl:
-            return self._begin("p", key, value, None, timeout)
-        return self._transact((), (Put(key, value, ttl, lease, keep_ttl),), (), timeout).addCallback(_first_result)
+            return self.router.begin("p", key, value, None, timeout)
+        return self.router.transact((), (Put(key, value, ttl, lease, keep_ttl),), (), timeout).addCallback(
+            _first_result
+        )
 
     def append(
         self, key: str, value: Value, *, if_revision: int | None = None, timeout: float | None = None
@@ -203,7 +120,7 @@ class KeyCalls(ShardCalls):
         Fires with None when a majority has it on disk.
         """
         if if_revision is None:
-            return self._begin("a", key, value, None, timeout)
+            return self.router.begin("a", key, value, None, timeout)
         return self._change_if(if_revision, Append(key, value), timeout)
 
     def delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> Deferred[bool]:
@@ -212,7 +129,7 @@ class KeyCalls(ShardCalls):
         Fires with True if it existed, also if the call had to be sent several times.
         """
         if if_revision is None:
-            return self._begin("d", key, None, None, timeout)
+            return self.router.begin("d", key, None, None, timeout)
         return self._change_if(if_revision, Delete(key), timeout)
 
     def increment(self, key: str, by: int = 1, *, timeout: float | None = None) -> Deferred[int]:
@@ -226,7 +143,7 @@ class KeyCalls(ShardCalls):
             return fail(WrongType(f"an increment must be a whole number, not {type(by).__name__}"))
         if by.bit_length() > 64:  # Python does not convert every number to text
             return fail(WrongType("an increment must be a whole number of at most 64 bits"))
-        return self._begin("i", key, str(int(by)), None, timeout).addCallback(int)
+        return self.router.begin("i", key, str(int(by)), None, timeout).addCallback(int)
 
     def transact(
         self,
@@ -252,18 +169,12 @@ class KeyCalls(ShardCalls):
         except TypeError:
             return fail(WrongType("conditions and steps must be given as lists"))
         try:
-            first, second = self._without_jobs(then), self._without_jobs(otherwise)
+            first, second = self.router.without_jobs(then), self.router.without_jobs(otherwise)
         except KVError as error:
             return fail(error)
-        done = self._transact(when, first, second, timeout)
+        done = self.router.transact(when, first, second, timeout)
         has_jobs = len(first) + len(second) > len(then) + len(otherwise)
         return done.addCallback(_one_result_per_step, then, otherwise) if has_jobs else done
-
-    def _without_jobs(self, steps: Sequence[AnyStep | Enqueue]) -> list[AnyStep]:
-        """Replace each Enqueue by its steps. Jobs of one age are taken in the order of their names."""
-        numbers = iter(sorted([self._random.getrandbits(64) for step in steps if isinstance(step, Enqueue)]))
-        parts = [steps_to_add(step, next(numbers)) if isinstance(step, Enqueue) else (step,) for step in steps]
-        return [part for some in parts for part in some]
 
     def put_hash(self, key: str, value: Value, *, timeout: float | None = None) -> Deferred[Any]:
         """Replace a value by a hash of the old value and the argument, so that a chain of calls can be checked.
@@ -274,7 +185,7 @@ class KeyCalls(ShardCalls):
 
         Fires with the old value, "" if the key was absent.
         """
-        return self._begin("h", key, value, None, timeout)
+        return self.router.begin("h", key, value, None, timeout)
 
     def scan(self, shard: int, after: str | None, bytes_max: int, *, timeout: float | None = None) -> Deferred[Scanned]:
         """Read the keys and values of one shard in key order, one chunk per call.
@@ -286,7 +197,7 @@ class KeyCalls(ShardCalls):
 
         Fires with a Scanned. Each chunk is linearizable, but writes between two calls are seen in part.
         """
-        query = Scan(shard, plain_text(after), bytes_max, self.caller, self.cluster)
+        query = Scan(shard, plain_text(after), bytes_max, self.router.caller, self.router.cluster)
         return ensureDeferred(self._scan(query, timeout))
 
     def items(
@@ -344,59 +255,55 @@ class KeyCalls(ShardCalls):
             return fail(error)
         return succeed(0) if request is None else ensureDeferred(self._count(request, timeout))
 
+    def lease(self, ttl: float) -> NewLease:
+        """Return a lease, for ``put(lease=)``. Its keys are deleted when this client stops renewing it.
+
+        ``ttl``: seconds that they remain after the last renewal.
+        """
+        made = NewLease()
+        try:
+            lease = Lease(self.router, self.router.clock, self.router.random.getrandbits(62) + 1, ttl)
+        except KVError as error:
+            made.errback(error)
+        else:
+            self._leases[lease] = None
+            made.callback(lease)
+        return made
+
     def _read_page(self, request: PageRequest, *, timeout: float | None = None) -> Deferred[RangePage]:
         """Read a page of a scan (client/calls/key_scans), for ``items`` and ``keys``."""
-        return ensureDeferred(self._request_page(request, timeout))
+        return self.router.read_page(request, timeout=timeout)
 
     def _change_if(self, revision: int, change: AnyStep, timeout: float | None) -> Deferred[Any]:
         when = (Is(change.key, revision=revision),)
-        done = self._transact(when, (change,), (Get(change.key),), timeout)
+        done = self.router.transact(when, (change,), (Get(change.key),), timeout)
         return done.addCallback(_check_conflict, change.key, revision)
 
-    def _transact(
-        self,
-        when: Sequence[Is | Condition],
-        then: Sequence[AnyStep],
-        otherwise: Sequence[AnyStep],
-        timeout: float | None,
-        turn: int = 0,
-    ) -> Deferred[Transacted]:
-        try:
-            key, transaction, encoded = encode_transaction(when, then, otherwise, self._value_bytes_max, turn)
-        except KVError as error:
-            return fail(error)
-        puts = [step for step in (*then, *otherwise) if isinstance(step, Put)]
-        leased = [(step.lease.wrapped, step.key) for step in puts if step.lease is not None]
-        if leased:
-            done = ensureDeferred(
-                self._transact_leased(leased, partial(self._send_transaction, key, transaction, encoded), timeout)
-            )
-        else:
-            done = self._send_transaction(key, transaction, encoded, timeout)
-        return done.addCallback(decode_result, then, otherwise)
-
-    async def _transact_leased(
-        self, leased: Sequence[tuple[Lease, str]], send: Callable[[float], Deferred[bytes]], timeout: float | None
-    ) -> bytes:
-        deadline = deadline_after(self._clock, timeout, self.timeout)
-        for lease, leased_key in leased:
-            await lease.include(leased_key, deadline)
-        return await send(self._seconds_until(deadline))
+    async def _query_configuration(self, timeout: float | None) -> Configuration:
+        return await self.router.fetch_configuration(self.router.deadline_after(timeout))
 
     async def _scan(self, scan: Scan, timeout: float | None) -> Scanned:
         invalid = check_scan(scan)
         if invalid is not None:
             raise invalid
-        return await self._reader.scan(scan, deadline_after(self._clock, timeout, self.timeout))
-
-    async def _request_page(self, request: PageRequest, timeout: float | None) -> RangePage:
-        return await self._reader.page(request, deadline_after(self._clock, timeout, self.timeout))
-
-    async def _read_usage(self, prefix: str | None, timeout: float | None) -> Usage:
-        return await self._reader.usage(prefix, deadline_after(self._clock, timeout, self.timeout))
+        return await self.router.reader.scan(scan, self.router.deadline_after(timeout))
 
     async def _count(self, request: PageRequest, timeout: float | None) -> int:
-        return await self._reader.count(request, deadline_after(self._clock, timeout, self.timeout))
+        return await self.router.reader.count(request, self.router.deadline_after(timeout))
+
+
+async def for_each_key(keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
+    """Make a call for each key. Return the results by key when all have ended."""
+    left = iter(keys)
+    results: dict[str, T] = {}
+    while some := list(islice(left, TOGETHER_MAX)):
+        ended: Any = await DeferredList([call(key) for key in some], consumeErrors=True)
+        errors = [result.value for succeeded, result in ended if not succeeded]
+        if errors:
+            # After an unknown outcome the program has more to do than after any other error.
+            raise min(errors, key=lambda error: isinstance(error, KVError) and error.definite)
+        results.update(zip(some, [result for _, result in ended], strict=True))
+    return results
 
 
 def _to_entry(stored: Any, key: str) -> Entry | None:

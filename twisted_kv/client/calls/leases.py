@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol, TypeVar
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
@@ -29,16 +30,6 @@ RENEWALS: Final = 4
 SECONDS_LEFT_MIN: Final = 1e-3
 CALL_SECONDS_MAX: Final = 1e8
 """A time to live can be longer than any timeout."""
-
-
-class LeaseRoutes(Protocol):
-    """What is needed from the Clerk."""
-
-    async def count_shards(self, deadline: float) -> int:
-        """Return the number of shards of the cluster."""
-
-    def _change_lease(self, key: str, change: LeaseChange, timeout: float = ...) -> Deferred[int | bool | None]:
-        """Grant, renew or revoke a lease in one shard."""
 
 
 def to_ms(seconds: Any, name: str = "a time to live") -> int:
@@ -86,13 +77,13 @@ class Lease:
         is_dropped: asked before each renewal; if it returns True, the lease is revoked.
     """
 
-    def __init__(self, routes: LeaseRoutes, clock: IReactorTime, number: int, ttl: float) -> None:
+    def __init__(self, router: KeyRouter, clock: IReactorTime, number: int, ttl: float) -> None:
         self.number = number
         self.ttl = ttl
         self.is_dropped: Callable[[], bool] = lambda: False
         self._is_lost = self._is_ended = False
         self._ttl_ms = to_ms(ttl)
-        self._routes = routes
+        self._router = router
         self._clock = clock
         self._parts: dict[int, _Part] = {}
         # One for each shard: a group that does not answer delays no keys of others.
@@ -165,7 +156,7 @@ class Lease:
         Raises:
             LeaseLost: the lease has ended.
         """
-        shard = shard_of(key, await self._routes.count_shards(deadline))
+        shard = shard_of(key, await self._router.count_shards(deadline))
 
         def is_decided() -> bool:
             return self._is_ended or shard in self._parts
@@ -193,7 +184,7 @@ class Lease:
 
         async def send_both() -> T:
             timeout = max(SECONDS_LEFT_MIN, deadline - self._clock.seconds())
-            granted = self._routes._change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
+            granted = self._router.change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
             sent = send()
             try:
                 await granted
@@ -214,7 +205,7 @@ class Lease:
         Raises:
             LeaseLost: the lease has ended before the answer arrived.
         """
-        shard = shard_of(key, await self._routes.count_shards(deadline))
+        shard = shard_of(key, await self._router.count_shards(deadline))
         if self._is_ended:
             raise LeaseLost("the lease has ended")
         sent_at = self._clock.seconds()
@@ -225,7 +216,7 @@ class Lease:
             # The call may have waited for an election, and the lease may have begun only now.
             sent_at = self._clock.seconds()
             timeout = max(SECONDS_LEFT_MIN, deadline - sent_at)
-            if await self._routes._change_lease(key, LeaseChange("renew", self.number), timeout) is None:
+            if await self._router.change_lease(key, LeaseChange("renew", self.number), timeout) is None:
                 self.close()
         part.renewed_at = sent_at
         if self._parts and not self._is_ended:
@@ -241,7 +232,7 @@ class Lease:
         """Raise LeaseLost if the lease has ended while it was granted in the shard of a key, and revoke it there."""
         if self._is_ended:
             # A key with this lease would stay for its whole time to live.
-            revoked = self._routes._change_lease(key, LeaseChange("revoke", self.number))
+            revoked = self._router.change_lease(key, LeaseChange("revoke", self.number))
             revoked.addErrback(lambda failure: failure.trap(KVError))
             raise LeaseLost("the lease has ended")
 
@@ -250,10 +241,10 @@ class Lease:
         sent_at = self._clock.seconds()
         timeout = max(SECONDS_LEFT_MIN, deadline - sent_at)
         try:
-            await self._routes._change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
+            await self._router.change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
         except BadRequest:
             # An earlier call may have granted it, and its answer was lost.
-            if await self._routes._change_lease(key, LeaseChange("renew", self.number), timeout) is None:
+            if await self._router.change_lease(key, LeaseChange("renew", self.number), timeout) is None:
                 raise
         return sent_at
 
@@ -286,7 +277,7 @@ class Lease:
     async def _renew(self, part: _Part, now: float) -> None:
         try:
             timeout = min(max(SECONDS_LEFT_MIN, part.renewed_at + self.ttl - now), CALL_SECONDS_MAX)
-            renewed = await self._routes._change_lease(part.key, LeaseChange("renew", self.number), timeout)
+            renewed = await self._router.change_lease(part.key, LeaseChange("renew", self.number), timeout)
         except KVError:
             return  # The next check tries it again, until the time is over.
         finally:
@@ -307,7 +298,7 @@ class Lease:
         parts, self._parts = self._parts, {}
         change = LeaseChange("revoke", self.number)
         timeout = min(self.ttl, CALL_SECONDS_MAX)
-        requests = [self._routes._change_lease(part.key, change, timeout) for part in parts.values()]
+        requests = [self._router.change_lease(part.key, change, timeout) for part in parts.values()]
         return DeferredList(requests, consumeErrors=True).addCallback(lambda _: None)
 
     def _stop(self) -> None:

@@ -7,8 +7,8 @@ requests answers the first one; then the others are sent one by one.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.client.batching.batcher import KEY_LOCKED
+from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
@@ -55,29 +56,6 @@ Covered = tuple[T, Collection[int]]
 """A result, and the shards that it covers."""
 
 
-class Routes(Protocol):
-    """What is needed from the Clerk. ``caller`` and ``cluster`` as there."""
-
-    caller: str
-    cluster: str
-
-    def leader_of(self, shard: int) -> LeaderClient | None:
-        """Return the client of the group that probably serves a shard."""
-
-    async def count_shards(self, deadline: float) -> int:
-        """Return the number of shards of the cluster."""
-
-    async def find_again(self, shards: Iterable[int], deadline: float) -> None:
-        """Wait a little, then ask the controllers which groups serve these shards."""
-
-
-class ScanRoutes(Routes, Protocol):
-    """The same for several shards at once."""
-
-    def leaders_of(self, shards: Collection[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
-        """Return the client of each group that probably serves some of these shards, with these in ascending order."""
-
-
 class RangeReader:
     """Reads from all groups of a cluster.
 
@@ -85,8 +63,8 @@ class RangeReader:
         followers: read the later pages of long scans; None: the leaders answer all.
     """
 
-    def __init__(self, routes: ScanRoutes, clock: IReactorTime, followers: FollowerPages | None = None) -> None:
-        self._routes = routes
+    def __init__(self, router: KeyRouter, clock: IReactorTime, followers: FollowerPages | None = None) -> None:
+        self._router = router
         self._followers = followers
         self._clock = clock
         self._batcher = RangeBatcher(clock)
@@ -97,7 +75,7 @@ class RangeReader:
 
     async def scan(self, scan: Scan, deadline: float) -> Scanned:
         """Read the next keys of one shard."""
-        shards = await self._routes.count_shards(deadline)
+        shards = await self._router.count_shards(deadline)
         if not 0 <= scan.shard < shards:
             raise NoSuchShard(f"there is no shard {scan.shard}: this cluster has the shards 0 to {shards - 1}")
 
@@ -108,14 +86,14 @@ class RangeReader:
 
         None: it must be logged, because it is too large for a read, or no group serves all the keys.
         """
-        shards = {*shards_of(keys, await self._routes.count_shards(deadline))}
-        query = ReadSteps(keys[0], transaction, self._routes.caller, self._routes.cluster, len(shards) > 1)
+        shards = {*shards_of(keys, await self._router.count_shards(deadline))}
+        query = ReadSteps(keys[0], transaction, self._router.caller, self._router.cluster, len(shards) > 1)
         body = SCANS.encode(query)
         if len(body) > SCAN_BYTES_MAX:
             return None
         if len(shards) == 1:
             return cast(bytes, (await self._read_shard(shards.pop(), query, Done, deadline)).value)
-        leader, *others = {self._routes.leader_of(shard) for shard in shards}
+        leader, *others = {self._router.leader_of(shard) for shard in shards}
         if leader is None or others:
             return None
         try:
@@ -127,13 +105,13 @@ class RangeReader:
 
     async def read_at(self, query: ReadAt, deadline: float) -> PageAt:
         """Read keys of one shard at a revision. An older server refuses this with BadRequest."""
-        shard = shard_of(query.start, await self._routes.count_shards(deadline))
-        query = replace(query, caller=self._routes.caller, cluster=self._routes.cluster)
+        shard = shard_of(query.start, await self._router.count_shards(deadline))
+        query = replace(query, caller=self._router.caller, cluster=self._router.cluster)
         return await self._read_shard(shard, query, PageAt, deadline)
 
     async def page(self, request: PageRequest, deadline: float) -> RangePage:
         """Read the next page of a scan."""
-        wanted = request.shards(await self._routes.count_shards(deadline))
+        wanted = request.shards(await self._router.count_shards(deadline))
 
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[RangePage] | None:
             share = min(request.keys_max, request.keys_max * len(asked) // len(wanted) + SPARE_KEYS)
@@ -149,7 +127,7 @@ class RangeReader:
 
     async def count(self, request: PageRequest, deadline: float) -> int:
         """Count the keys of a range."""
-        wanted = request.shards(await self._routes.count_shards(deadline))
+        wanted = request.shards(await self._router.count_shards(deadline))
 
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[int] | None:
             query, count = self._query(request, asked, request.keys_max, counted=True), 0
@@ -175,13 +153,13 @@ class RangeReader:
 
         With None, all shards are read, and no lock is waited for. An older server refuses this with BadRequest.
         """
-        count = await self._routes.count_shards(deadline)
+        count = await self._router.count_shards(deadline)
         wanted = [shard_of(prefix, count)] if prefix and has_whole_tag(prefix) else range(count)
         start, end = ("", "") if prefix is None else (prefix, end_of_prefix(prefix))
         capacities: dict[LeaderClient, int] = {}
 
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[Usage] | None:
-            query = ReadRange(tuple(asked), start, end, False, 0, 0, "usage", self._routes.caller, self._routes.cluster)
+            query = ReadRange(tuple(asked), start, end, False, 0, 0, "usage", self._router.caller, self._router.cluster)
             page = await self._after_locks(leader, query, await self._read(leader, query, until, deadline), deadline)
             if page is None or len(page.missing) == len(asked):
                 return None
@@ -219,7 +197,7 @@ class RangeReader:
         """
         if _is_locked(answer):
             now = self._clock.seconds()
-            held = HeldRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._routes.caller)
+            held = HeldRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._router.caller)
             until = min(deadline, now + LOCK_HELD_SECONDS + ATTEMPT_SECONDS)
             answer = await _call(leader, KV_WAIT, HELD_REQUESTS.encode(held), until, deadline)
         if _is_locked(answer):
@@ -235,7 +213,7 @@ class RangeReader:
         bounds: tuple[str, str | None] | None = None,
     ) -> ReadRange:
         what = "count" if counted else request.what
-        names = self._routes.caller, self._routes.cluster
+        names = self._router.caller, self._router.cluster
         start, end = bounds or request.bounds
         bytes_max = LONG_PAGES * PAGE_BYTES if request.is_continued else PAGE_BYTES
         return ReadRange(
@@ -263,11 +241,11 @@ class RangeReader:
         """Ask for these shards until each is covered by one of the results."""
         results: list[T] = []
         missing = wanted
-        cluster = self._routes.cluster
+        cluster = self._router.cluster
         reason = ""
         while True:
             until = self._end_of_attempt(deadline)
-            leaders = self._routes.leaders_of(missing)
+            leaders = self._router.leaders_of(missing)
             for covered in await _gather([_try(ask(leader, some, until)) for leader, some in leaders.items()]):
                 if isinstance(covered, Unavailable):
                     reason = f": {covered.text}"
@@ -278,8 +256,8 @@ class RangeReader:
                 return results
             if self._clock.seconds() + RETRY_SECONDS >= deadline:
                 raise Unavailable(f"no group served shard {min(missing)}{reason}")
-            await self._routes.find_again(missing, deadline)
-            if cluster not in ("", self._routes.cluster):
+            await self._router.find_again(missing, deadline)
+            if cluster not in ("", self._router.cluster):
                 raise Unavailable("another cluster has replaced this one")
 
 

@@ -8,7 +8,8 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS, Routes
+from twisted_kv.client.batching.key_router import KeyRouter
+from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.errors import Closed, KVError
@@ -49,8 +50,8 @@ class Turn:
         is_refused: whether a group has given no turn, for example because its leader is too old for that.
     """
 
-    def __init__(self, routes: Routes, clock: IReactorTime, request: TakeTurn, began: float) -> None:
-        self._routes = routes
+    def __init__(self, router: KeyRouter, clock: IReactorTime, request: TakeTurn, began: float) -> None:
+        self._router = router
         self._clock = clock
         self._request = request
         self._began = began
@@ -63,11 +64,11 @@ class Turn:
 
         The groups are asked in the order in which transactions lock them, so that the two cannot wait for each other.
         """
-        shards = await self._routes.count_shards(deadline)
+        shards = await self._router.count_shards(deadline)
         parts: dict[LeaderClient, tuple[list[Any], ...]] = {}
         for number, items in enumerate(wanted):
             for item in items:
-                leader = self._routes.leader_of(shard_of(item if isinstance(item, str) else item[0], shards))
+                leader = self._router.leader_of(shard_of(item if isinstance(item, str) else item[0], shards))
                 if leader is not None:
                     parts.setdefault(leader, ([], [], [], []))[number].append(item)
         for leader in sorted(parts, key=lambda each: each.gid):
@@ -109,7 +110,7 @@ class Turn:
         return False
 
     def _encode(self, request: TakeTurn, seconds: float) -> bytes:
-        return HELD_REQUESTS.encode(HeldRequest("turn", TURNS.encode(request), seconds, self._routes.caller))
+        return HELD_REQUESTS.encode(HeldRequest("turn", TURNS.encode(request), seconds, self._router.caller))
 
 
 class HotKeys:

@@ -9,16 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Self
 from weakref import ref
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
-from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
 from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, queue_prefix, steps_to_add
-from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock, LockRoutes
+from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock
 from twisted_kv.client.coordination.older_queue import OlderQueue
+from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import (
     BadRequest,
@@ -37,16 +38,6 @@ from twisted_kv.state_machine.operations import check_write
 ID_SECONDS: Final = 24 * 3600.0
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
-
-
-class QueueRoutes(LockRoutes, Protocol):
-    """What is needed from the Clerk."""
-
-    def count(self, prefix: str = ..., *, timeout: float | None = ...) -> Deferred[int]:
-        """Count keys."""
-
-    async def _change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob | None:
-        """Take or finish a job with one request; return None if the group does not know that operation."""
 
 
 class Job:
@@ -125,7 +116,7 @@ class Job:
             try:
                 with suppress(KVError):
                     own = Is(self._queue._key("worker", self._name), created=self.token)
-                    await self._queue._routes.transact([own], steps, timeout=RELEASE_SECONDS)
+                    await self._queue._clerk.transact([own], steps, timeout=RELEASE_SECONDS)
             finally:
                 revoked = self._lease.revoke()
             await revoked
@@ -150,10 +141,12 @@ class JobQueue:
     """
 
     def __init__(
-        self, routes: QueueRoutes, clock: IReactorTime, name: str, ttl: float, draw_number: Callable[[int], int]
+        self, clerk: KeyCalls, watch_requests: WatchRequests, name: str, ttl: float, draw_number: Callable[[int], int]
     ) -> None:
-        self._routes = routes
-        self._clock = clock
+        self._clerk = clerk
+        self._router = clerk.router
+        self._watch_requests = watch_requests
+        self._clock = clerk.router.clock
         self._name = name
         self._prefix = queue_prefix("queue", name)
         self._ttl = ttl
@@ -176,12 +169,12 @@ class JobQueue:
         ids = [] if id is None else [self._key("id", id)]
         steps = [*steps_to_add(Enqueue(self._name, value), self._draw_number(64))]
         steps += [Put(key, "", ttl=ID_SECONDS) for key in ids]
-        added = self._routes.transact([Is(key, exists=False) for key in ids], steps, timeout=timeout)
+        added = self._clerk.transact([Is(key, exists=False) for key in ids], steps, timeout=timeout)
         return added.addCallback(lambda _: None)
 
     def count(self) -> Deferred[int]:
         """Fire with the number of jobs that are not done, also of those that have begun."""
-        return self._routes.count(self._key("value", ""))
+        return self._clerk.count(self._key("value", ""))
 
     def next(self) -> Deferred[Job]:
         """Wait for a job, also while the servers do not answer. Cancelling this loses no job."""
@@ -197,10 +190,10 @@ class JobQueue:
         return f"{self._prefix}{kind}/{name}"
 
     def _make_turn(self) -> Lock:
-        return Lock(self._routes, self._clock, self._key("turn", ""), self._ttl, None)
+        return Lock(self._clerk, self._watch_requests, self._key("turn", ""), self._ttl, None)
 
     def _older_queue(self) -> OlderQueue:
-        return OlderQueue(self._routes, self._prefix, self._draw_number)
+        return OlderQueue(self._clerk, self._prefix, self._draw_number)
 
     async def _next(self) -> Job:
         while True:
@@ -219,12 +212,12 @@ class JobQueue:
                     raise
             else:
                 return job
-            await self._routes._pause(GUARD_AFTER_SECONDS)
+            await self._router.pause(GUARD_AFTER_SECONDS)
 
     async def _wait_for_job(self, turn: Lock) -> Job:
         while isinstance(found := await self._take(), NoJob):
             if found.is_locked:  # a transaction that is aborted changes no key
-                await self._routes._pause(REPEAT_SECONDS)
+                await self._router.pause(REPEAT_SECONDS)
             else:
                 await self._wait_for_change(turn, found.revision)
         return found
@@ -232,9 +225,9 @@ class JobQueue:
     async def _take(self) -> Job | NoJob:
         """Take the oldest waiting job, with a lease of its own."""
         while True:
-            lease = await self._routes.lease(self._ttl)
+            lease = await self._clerk.lease(self._ttl)
             try:
-                deadline = self._clock.seconds() + self._routes.timeout
+                deadline = self._clock.seconds() + self._clerk.timeout
                 taken = await lease.begin_by(self._prefix, partial(self._request_job, lease), deadline)
                 taken = taken or await self._older_queue().take(lease)
             except BaseException:
@@ -254,7 +247,7 @@ class JobQueue:
 
     async def _request_job(self, lease: Lease) -> TakenJob | NoJob | None:
         try:
-            taken = await self._routes._change_job(self._prefix, TakeJob(lease.number, to_ms(self._ttl)))
+            taken = await self._router.change_job(self._prefix, TakeJob(lease.number, to_ms(self._ttl)))
         except KVError as error:
             if error.definite:
                 lease.forget()
@@ -287,7 +280,7 @@ class JobQueue:
         while True:
             may_be_removed, job._may_be_removed = job._may_be_removed, True
             try:
-                finished = await self._routes._change_job(self._prefix, change)
+                finished = await self._router.change_job(self._prefix, change)
                 if isinstance(finished, FinishedJob):
                     job._lease.forget()
                 else:
@@ -298,7 +291,7 @@ class JobQueue:
                 job._may_be_removed = may_be_removed or not error.definite
                 if job._lease.is_ended:
                     raise
-                await self._routes._pause(GUARD_AFTER_SECONDS)
+                await self._router.pause(GUARD_AFTER_SECONDS)
                 continue
             job._may_be_removed = finished.state == "removed" or (may_be_removed and finished.state == "absent")
             if not job._may_be_removed:

@@ -9,18 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, succeed
-from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX, check_timeout
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, SECONDS_LEFT_MIN, Lease, to_ms
-from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, Transacted, encode_transaction
+from twisted_kv.client.calls.router import Router
+from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Put, encode_transaction
+from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
-from twisted_kv.client.coordination.watches import KeyWatch, WatchRoutes
+from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import VALUE_BYTES_CEILING
@@ -48,40 +50,10 @@ REPEAT_SECONDS: Final = 0.1
 NUMBER_MAX: Final = 2**63 - 1
 
 
-class LockRoutes(WatchRoutes, Protocol):
-    """What is needed from the Clerk."""
-
-    timeout: float
-
-    async def _pause(self, seconds: float) -> None:
-        """Wait for some seconds. Raises Closed when the Clerk is closed."""
-
-    def lease(self, ttl: float) -> Deferred[Lease]:
-        """Return a new lease."""
-
-    def transact(
-        self,
-        when: Sequence[Is] = ...,
-        then: Sequence[AnyStep] = ...,
-        otherwise: Sequence[AnyStep] = ...,
-        *,
-        timeout: float | None = ...,
-    ) -> Deferred[Transacted]:
-        """Execute steps on keys of one shard."""
-
-    def _execute(self, key: str, transaction: Transaction, timeout: float | None = ...) -> Deferred[TransactionResult]:
-        """Execute a transaction in the form in which it is sent."""
-
-    def _read_steps(
-        self, key: str, transaction: Transaction, timeout: float | None = ...
-    ) -> Deferred[TransactionResult]:
-        """Read several keys of one shard."""
-
-
-async def read_first(routes: LockRoutes, prefix: str, timeout: float | None) -> Entry | None:
+async def read_first(router: Router, prefix: str, timeout: float | None) -> Entry | None:
     """Return the key of the holder, None if there is none."""
     read = Step(READ_STEP, prefix, end=end_of_prefix(prefix), by_age=ByAge(keys_max=1))
-    result = await routes._read_steps(prefix, Transaction((), (read,)), timeout)
+    result = await router.read_steps(prefix, Transaction((), (read,)), timeout)
     entries = [Entry(*stored) for stored in result.results[0]]
     return min(entries, key=lambda entry: entry.created, default=None)
 
@@ -112,10 +84,10 @@ def keys_before(found: Sequence[Any], token: int, holders_max: int) -> Sequence[
     return [key for number, key in created if number < token][-2 * holders_max :]
 
 
-async def read_place(routes: LockRoutes, prefix: str, key: str, token: int, holders_max: int, timeout: float) -> Place:
+async def read_place(router: Router, prefix: str, key: str, token: int, holders_max: int, timeout: float) -> Place:
     """Return the place of a key in the queue."""
     steps = Step(READ_STEP, key, lacks_values=True), step_before(prefix, token, holders_max)
-    result = await routes._read_steps(prefix, Transaction((), steps), timeout)
+    result = await router.read_steps(prefix, Transaction((), steps), timeout)
     own, others = result.results
     return Place(0 if own is None else Entry(*own).created, keys_before(others, token, holders_max), result.revision)
 
@@ -149,8 +121,8 @@ class Lock(NotAwaitable):
 
     def __init__(
         self,
-        routes: LockRoutes,
-        clock: IReactorTime,
+        clerk: KeyCalls,
+        watch_requests: WatchRequests,
         prefix: str,
         ttl: float,
         wait: float | None,
@@ -161,13 +133,15 @@ class Lock(NotAwaitable):
         to_ms(ttl)
         _check_wait(wait)
         if timeout is None:
-            timeout = routes.timeout
+            timeout = clerk.timeout
         invalid = check_timeout(timeout)
         if invalid is not None:
             raise invalid
         self.token = 0
-        self._routes = routes
-        self._clock = clock
+        self._clerk = clerk
+        self._router = clerk.router
+        self._watch_requests = watch_requests
+        self._clock = clerk.router.clock
         self._prefix = prefix
         self.ttl = ttl
         self._wait = wait
@@ -235,10 +209,10 @@ class Lock(NotAwaitable):
         token = revision = 0
         has_waited = False
         while not token:
-            lease = self._lease = await self._routes.lease(self.ttl)
+            lease = self._lease = await self._clerk.lease(self.ttl)
             try:
                 if has_waited:
-                    await self._routes._pause(REPEAT_SECONDS)
+                    await self._router.pause(REPEAT_SECONDS)
                     if ends_at is not None and self._clock.seconds() >= ends_at:
                         raise Unavailable(
                             f"could not get {self._prefix!r}, waited for {self._wait:g} s: the lease of {self.ttl:g} s "
@@ -293,11 +267,11 @@ class Lock(NotAwaitable):
             except KVError as error:
                 if not error.retryable:
                     raise
-            await self._routes._pause(GUARD_AFTER_SECONDS)
+            await self._router.pause(GUARD_AFTER_SECONDS)
 
     async def _read_place(self, lease: Lease, token: int) -> Place:
         key = self._key_of(lease)
-        return await read_place(self._routes, self._prefix, key, token, self._holders_max, self._timeout)
+        return await read_place(self._router, self._prefix, key, token, self._holders_max, self._timeout)
 
     def _key_of(self, lease: Lease) -> str:
         return f"{self._prefix}{lease.number:016x}"
@@ -311,9 +285,9 @@ class Lock(NotAwaitable):
                 return await call()
             except (Unavailable, Overloaded, OutcomeUnknown):
                 is_over = ends_at is not None and self._clock.seconds() >= ends_at
-                if not has_waited or is_over or self._routes.is_closed:
+                if not has_waited or is_over or self._router.is_closed:
                     raise
-            await self._routes._pause(GUARD_AFTER_SECONDS)
+            await self._router.pause(GUARD_AFTER_SECONDS)
             if lease.is_ended:
                 raise LeaseLost("the lease has ended")
 
@@ -331,7 +305,7 @@ class Lock(NotAwaitable):
             deadline = self._clock.seconds() + self._timeout
 
             def send() -> Deferred[TransactionResult]:
-                return self._routes._execute(key, transaction, max(SECONDS_LEFT_MIN, deadline - self._clock.seconds()))
+                return self._router.execute(key, transaction, max(SECONDS_LEFT_MIN, deadline - self._clock.seconds()))
 
             if not has_waited:
                 return await lease.begin_with(key, send, deadline)
@@ -341,7 +315,7 @@ class Lock(NotAwaitable):
         try:
             done = await self._repeat(request, lease, ends_at, has_waited)
         except OutcomeUnknown as error:  # The lock is not held: the lease of the key ends now.
-            if self._routes.is_closed:
+            if self._router.is_closed:
                 raise closed_error() from error
             raise Unavailable(f"no answer to the request for {self._prefix!r}: try again") from error
         others, _, own = done.results[-3:]
@@ -408,9 +382,9 @@ class Lock(NotAwaitable):
 
     async def _watch(self, prefix: str, revision: int) -> KeyWatch:
         """Watch the keys with a prefix after a revision."""
-        shards = await self._routes.count_shards(self._clock.seconds() + self._timeout)
-        after = encode_position(self._routes.cluster, [ShardPosition(shard_of(self._prefix, shards), revision + 1)])
-        return KeyWatch(self._routes, self._clock, prefix, after=after)
+        shards = await self._router.count_shards(self._clock.seconds() + self._timeout)
+        after = encode_position(self._router.cluster, [ShardPosition(shard_of(self._prefix, shards), revision + 1)])
+        return KeyWatch(self._watch_requests, prefix, after=after)
 
 
 def _check_wait(wait: Any) -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.calls.transactions import Delete, Get, Is, Put
-from twisted_kv.client.coordination.locks import LockRoutes
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakenJob, job_keys, range_of_kind
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
@@ -22,8 +22,8 @@ CHOICES_MAX: Final = 64
 class OlderQueue:
     """The queue with a prefix. ``draw_number`` returns a random number of so many bits."""
 
-    def __init__(self, routes: LockRoutes, prefix: str, draw_number: Callable[[int], int]) -> None:
-        self._routes = routes
+    def __init__(self, clerk: KeyCalls, prefix: str, draw_number: Callable[[int], int]) -> None:
+        self._clerk = clerk
         self._prefix = prefix
         self._draw_number = draw_number
 
@@ -41,7 +41,7 @@ class OlderQueue:
     async def finish(self, change: FinishJob) -> FinishedJob:
         """Remove a job, but leave its lease."""
         value, _, running, worker = job_keys(self._prefix, change.name)
-        done = await self._routes.transact(
+        done = await self._clerk.transact(
             when=[Is(worker, created=change.token)],
             then=[Delete(value), Delete(running), Delete(worker)],
             otherwise=[Get(value)],
@@ -63,7 +63,7 @@ class OlderQueue:
     async def _begin(self, chosen: Entry, lease: Lease) -> TakenJob | None:
         name, attempt = chosen.key.rpartition("/")[2], int(chosen.value) + 1
         value_key, waiting, running, worker = job_keys(self._prefix, name)
-        done = await self._routes.transact(
+        done = await self._clerk.transact(
             when=[Is(waiting, created=chosen.created)],
             then=[
                 Delete(waiting),
@@ -88,7 +88,7 @@ class OlderQueue:
         for job in jobs:
             _, waiting, _, worker = job_keys(self._prefix, job.key.rpartition("/")[2])
             if worker not in alive:
-                await self._routes.transact(
+                await self._clerk.transact(
                     when=[Is(job.key, revision=job.revision), Is(worker, exists=False)],
                     then=[Delete(job.key), Put(waiting, job.value)],
                 )
@@ -98,4 +98,4 @@ class OlderQueue:
         return Step(READ_STEP, start, end=end, keys_max=keys_max, by_age=by_age)
 
     async def _read(self, *steps: Step) -> TransactionResult:
-        return await self._routes._read_steps(self._prefix, Transaction((), steps))
+        return await self._clerk.router.read_steps(self._prefix, Transaction((), steps))

@@ -10,11 +10,12 @@ from contextlib import suppress
 from typing import Any, Final, Self
 
 from twisted.internet.defer import Deferred, ensureDeferred
-from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import to_ms
 from twisted_kv.client.calls.transactions import Is, Put, Transacted, queue_prefix
-from twisted_kv.client.coordination.locks import Lock, LockRoutes
+from twisted_kv.client.coordination.locks import Lock
+from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.entry import Entry
 from twisted_kv.errors import LeaseLost
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
@@ -36,8 +37,8 @@ class Once(Lock):
 
     def __init__(
         self,
-        routes: LockRoutes,
-        clock: IReactorTime,
+        clerk: KeyCalls,
+        watch_requests: WatchRequests,
         name: str,
         within: float,
         value: Any,
@@ -45,7 +46,7 @@ class Once(Lock):
         wait: float | None,
         timeout: float | None = None,
     ) -> None:
-        super().__init__(routes, clock, queue_prefix("once", name), ttl, wait, value, timeout=timeout)
+        super().__init__(clerk, watch_requests, queue_prefix("once", name), ttl, wait, value, timeout=timeout)
         to_ms(within, "the argument within")
         self.done_by: Any = None
         self._within = within
@@ -91,7 +92,7 @@ class Once(Lock):
 
         def put() -> Deferred[Transacted]:
             left = max(DONE_SECONDS_MIN, self._within - (self._clock.seconds() - self._begun_at))
-            return self._routes.transact([held], [Put(self._done_key, self._value, left)], timeout=self._timeout)
+            return self._clerk.transact([held], [Put(self._done_key, self._value, left)], timeout=self._timeout)
 
         with suppress(LeaseLost):
             # During an outage the work must not be lost as long as nobody else can begin it.
@@ -102,5 +103,5 @@ class Once(Lock):
 
     async def _read_done_by(self) -> Any:
         read = Transaction((), (Step(READ_STEP, self._done_key),))
-        (found,) = (await self._routes._read_steps(self._prefix, read, self._timeout)).results
+        (found,) = (await self._router.read_steps(self._prefix, read, self._timeout)).results
         return None if found is None else Entry(*found).value

@@ -10,7 +10,7 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.errors import Unavailable, by_name
 from twisted_kv.state_machine.commands import WATCHES, ChangesPage, KeyRange, ReadChanges, ShardPosition
 from twisted_kv.transport.protocol import KV_WATCH, Rejected
@@ -22,7 +22,7 @@ NO_LIMIT_SECONDS: Final = 1e9
 
 
 async def next_changes(
-    routes: Routes,
+    router: KeyRouter,
     clock: IReactorTime,
     bounds: KeyRange,
     positions: Sequence[ShardPosition],
@@ -41,12 +41,12 @@ async def next_changes(
         Unavailable: no group has served the first shard for UNAVAILABLE_SECONDS, or another cluster has replaced this
             one.
     """
-    cluster = routes.cluster
+    cluster = router.cluster
     failing_since: float | None = None
-    while cluster in ("", routes.cluster):
+    while cluster in ("", router.cluster):
         asked_at = clock.seconds()
-        leader = routes.leader_of(positions[0].shard)
-        query = ReadChanges(tuple(positions), *bounds, routes.caller, routes.cluster, tuple(ranges), seconds)
+        leader = router.leader_of(positions[0].shard)
+        query = ReadChanges(tuple(positions), *bounds, router.caller, router.cluster, tuple(ranges), seconds)
         answer = None if leader is None else await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
         if isinstance(answer, Rejected) and not isinstance(error := by_name(answer.error, answer.text), Unavailable):
             raise error
@@ -55,5 +55,5 @@ async def next_changes(
         now = clock.seconds()
         if failing_since is None or now - asked_at > HELD_SECONDS_MIN:
             failing_since = now
-        await routes.find_again([position.shard for position in positions], failing_since + UNAVAILABLE_SECONDS)
+        await router.find_again([position.shard for position in positions], failing_since + UNAVAILABLE_SECONDS)
     raise Unavailable("another cluster has replaced this one")

@@ -20,7 +20,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import WATCH_HELD_SECONDS
@@ -107,9 +107,9 @@ class WatchRequests:
         awaited: watches for whose next change the program waits. It may have no other reference to them.
     """
 
-    def __init__(self, routes: Routes, clock: IReactorTime) -> None:
+    def __init__(self, router: Router, clock: IReactorTime) -> None:
         self.awaited: set[object] = set()
-        self.routes = routes
+        self.router = router
         self.clock = clock
         self._requests: dict[tuple[int, ...], dict[_Request, None]] = {}
         self._ends_at = 0.0
@@ -295,7 +295,7 @@ class _Request:
         # A live dictionary waits to learn that a revision is complete, also if no further change concerns it.
         is_urgent = _is_within_revision(self.positions) and self.positions != self._asked
         self._asked, seconds = self.positions, AT_ONCE_SECONDS if is_urgent else owner.held_seconds()
-        page = next_changes(owner.routes, owner.clock, bounds, positions, needed, seconds)
+        page = next_changes(owner.router, owner.clock, bounds, positions, needed, seconds)
         self._page = ensureDeferred(page)
         self._page.addCallbacks(self._on_page, self._on_failed)
 

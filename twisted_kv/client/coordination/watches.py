@@ -11,15 +11,13 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from weakref import ref
 
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred, fail, succeed
-from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.client.calls.key_scans import KeyScan, PageRequest, shards_of_prefix
-from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.coordination.watch_requests import (
     AT_ONCE_SECONDS,
@@ -48,19 +46,6 @@ from twisted_kv.waiting import gather
 PAGE_SECONDS: Final = 10.0
 
 
-class WatchRoutes(Routes, Protocol):
-    """What is needed from the Clerk."""
-
-    _watch_requests: WatchRequests
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the Clerk was closed."""
-
-    def _read_page(self, request: PageRequest, *, timeout: float = ...) -> Deferred[RangePage]:
-        """Read a page of a scan."""
-
-
 class KeyWatch:
     """Returns the changes of keys: ``async for change in clerk.watch("jobs/")``.
 
@@ -73,8 +58,7 @@ class KeyWatch:
 
     def __init__(
         self,
-        routes: WatchRoutes,
-        clock: IReactorTime,
+        requests: WatchRequests,
         prefix: str,
         start: str | None = None,
         end: str | None = None,
@@ -85,8 +69,9 @@ class KeyWatch:
         self._is_started = False
         self._refusal: BaseException | None = None
         self._observers: list[Deferred[None]] = []
-        self._routes = routes
-        self._clock = clock
+        self._requests = requests
+        self._router = requests.router
+        self._clock = requests.clock
         self._prefix = prefix
         self._start_and_end = start, end
         request = self._new_scan().request
@@ -190,7 +175,7 @@ class KeyWatch:
             found = succeed(self._found.popleft())
         else:
             found = self._waiting = Deferred(self._on_cancelled)
-            self._routes._watch_requests.awaited.add(self)
+            self._requests.awaited.add(self)
         if not self._found:
             self._ask()
         return found
@@ -223,7 +208,7 @@ class KeyWatch:
 
     def _take_waiting(self) -> Deferred[Change] | None:
         waiting, self._waiting = self._waiting, None
-        self._routes._watch_requests.awaited.discard(self)
+        self._requests.awaited.discard(self)
         return waiting
 
     def _return_found(self) -> None:
@@ -250,13 +235,13 @@ class KeyWatch:
         """Wait for the next changes of each group, unless that has begun."""
         if self._is_preparing or self._is_closed or (self._is_ready and len(self._waits) == len(self._positions)):
             return
-        if not self._is_ready or self._cluster != self._routes.cluster or self._routes.is_closed:
+        if not self._is_ready or self._cluster != self._router.cluster or self._router.is_closed:
             self._prepare()
             return
         for shards, positions in self._positions.items():
             if shards not in self._waits:
                 receive = _receiver(ref(self), shards)
-                self._waits[shards] = self._routes._watch_requests.wait(positions, self._bounds, receive)
+                self._waits[shards] = self._requests.wait(positions, self._bounds, receive)
 
     def _on_answer(self, shards: tuple[int, ...], answer: WatchAnswer | Failure) -> bool:
         """Take an answer; return whether the next one is wanted already."""
@@ -306,7 +291,7 @@ class KeyWatch:
 
     def _last_position(self) -> str:
         """Return the position after all changes that were found."""
-        return encode_position(self._cluster or self._routes.cluster, highest(self._known_positions()).values())
+        return encode_position(self._cluster or self._router.cluster, highest(self._known_positions()).values())
 
     def _stop_waiting(self) -> None:
         waits, self._waits = self._waits, {}
@@ -334,7 +319,7 @@ class KeyWatch:
     async def _prepare_until_ready(self) -> None:
         """Prepare until somebody answers, or as long as the program waits."""
         while not self._is_closed:
-            if self._routes.is_closed:
+            if self._router.is_closed:
                 raise closed_error()
             try:
                 await self._prepare_once(self._clock.seconds() + PAGE_SECONDS)
@@ -347,12 +332,12 @@ class KeyWatch:
 
     async def _prepare_once(self, deadline: float) -> None:
         if self._missing:
-            await self._routes.find_again(self._missing, deadline)
+            await self._router.find_again(self._missing, deadline)
             self._missing = ()
-        shards = self._shard_count = await self._routes.count_shards(deadline)
-        if self._is_outdated or self._cluster not in ("", self._routes.cluster):
+        shards = self._shard_count = await self._router.count_shards(deadline)
+        if self._is_outdated or self._cluster not in ("", self._router.cluster):
             self._begin_again()
-        self._cluster = self._routes.cluster
+        self._cluster = self._router.cluster
         watched = [*shards_of_prefix(self._prefix, shards)]
         known = self._gather_positions()
         # Until all shards have a position, no changes are requested: they would come before the present state, and
@@ -382,7 +367,7 @@ class KeyWatch:
     def _by_leader(self, shards: Iterable[int]) -> Collection[Sequence[int]]:
         leaders: dict[LeaderClient | None, list[int]] = {}
         for shard in shards:
-            leaders.setdefault(self._routes.leader_of(shard), []).append(shard)
+            leaders.setdefault(self._router.leader_of(shard), []).append(shard)
         return leaders.values()
 
     async def _ask_groups(
@@ -404,10 +389,10 @@ class KeyWatch:
         self._positions[tuple(shards)] = await self._present_positions(shards)
 
     async def _present_positions(self, shards: Sequence[int]) -> Positions:
-        if self._routes.is_closed:
+        if self._router.is_closed:
             raise closed_error()
         from_now_on = {shard: ShardPosition(shard, FROM_NOW_ON) for shard in shards}
-        answer = await self._routes._watch_requests.next(from_now_on, self._bounds)
+        answer = await self._requests.next(from_now_on, self._bounds)
         self._missing = (*self._missing, *answer.missing)
         return answer.positions
 
@@ -428,7 +413,7 @@ class KeyWatch:
             if self._is_outdated:
                 return
         if present.scan.request is not None:
-            self._found += present.take(await self._routes._read_page(present.scan.request, timeout=PAGE_SECONDS))
+            self._found += present.take(await self._router.read_page(present.scan.request, timeout=PAGE_SECONDS))
         else:
             self._found += present.finish(self._last_position(), self.partial_revisions())
             self._present = None
@@ -443,7 +428,7 @@ class KeyWatch:
             return
         positions = [self._unwatched[shard] for shard in shards]
         while True:
-            page = await next_changes(self._routes, self._clock, self._bounds, positions, (), AT_ONCE_SECONDS)
+            page = await next_changes(self._router, self._clock, self._bounds, positions, (), AT_ONCE_SECONDS)
             if page.lost:
                 self._is_outdated = True
                 return

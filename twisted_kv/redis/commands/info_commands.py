@@ -37,7 +37,7 @@ _EVERYTHING: Final = frozenset({"All", "Default", "Everything"})
 async def read_usage(client: RedisClient, prefix: str | None, seconds: float = CALL_TIMEOUT_SECONDS) -> Usage | None:
     """Return the counters of all groups, as ``RangeReader.usage``; None while a leader is too old to have them."""
     try:
-        return await client.listener.shared.background.clerk()._read_usage(prefix, seconds)
+        return await client.listener.shared.background.clerk().router.read_usage(prefix, seconds)
     except BadRequest:
         return None
 

@@ -152,7 +152,7 @@ class CommandBatch:
         """Let the write fail as soon as it is certain that it was not executed."""
         if self.committing is not None:
             self.is_withdrawn = True
-            self._clerk._calls.withdraw(self.committing)
+            self._clerk.router.calls.withdraw(self.committing)
 
     def _release(self) -> None:
         view = self.view
@@ -189,11 +189,11 @@ class CommandBatch:
     async def _know_edits(self, view: View) -> bool:
         """Return whether all groups of a write have answered with EDITS_LEVEL."""
         keys = [*view.used, *view.changes, *[CHANNELS] * bool(view.messages)]
-        leaders = map(self._clerk.leader_of, {*shards_of(keys, await self._reader.count_shards())})
+        leaders = map(self._clerk.router.leader_of, {*shards_of(keys, await self._reader.count_shards())})
         return all(leader is not None and leader.feature_level >= EDITS_LEVEL for leader in leaders)
 
     def _refusal_for(self, key: str) -> GroupFull | None:
-        return self._full.get(self._clerk._gid_of(key))
+        return self._full.get(self._clerk.router.gid_of(key))
 
     async def _is_unchanged(self, view: View) -> bool:
         """Return whether the keys that were used have had their revisions at one moment."""
@@ -237,7 +237,7 @@ class CommandBatch:
         self.is_large, has_succeeded = commit.is_large, False
         self.committing = committing = commit.send(self._clerk)
         if self.is_shared:
-            self._clerk._calls.limit_holding(committing, SHARED_HELD_SECONDS)
+            self._clerk.router.calls.limit_holding(committing, SHARED_HELD_SECONDS)
         may_be_new = commit.is_spanning or commit.is_large or commit.has_edits
         timer = self._clock.callLater(OLD_SERVERS_SECONDS, self._check_level) if may_be_new else None
         try:
@@ -255,7 +255,7 @@ class CommandBatch:
 
     async def _wait_for_other_groups(self, view: View, commit: Commit, shard_count: int) -> None:
         """Read from each group that only some commands need. While it is down, the batch can then still be divided."""
-        leader_of = self._clerk.leader_of
+        leader_of = self._clerk.router.leader_of
         keys = {leader_of(shard): key for shard, key in commit.shards.items()}
         if len(keys) > 1 and not all(leader in self._groups for leader in keys):
             for shard in {*shards_of([*view.found.keys() - view.guessed], shard_count)}:
@@ -264,14 +264,14 @@ class CommandBatch:
 
     def _check_level(self) -> None:
         """Take back a transaction that waits for the end of an upgrade."""
-        for call in [*self._clerk._calls.pending.waiting]:
+        for call in [*self._clerk.router.calls.pending.waiting]:
             if call.deferred is self.committing and OLD_SERVERS in call.last_failure:
                 call.withdraw()
 
     async def _take_turn(self, last: View) -> None:
         seconds = turn_seconds(self._attempt_seconds, self._turn_count)
         wanted = Wanted([key for key in last.used if key not in last.changes], [*last.changes])
-        self._turn = turn = self._clerk._new_turn(seconds, True, self._began)
+        self._turn = turn = self._clerk.router.new_turn(seconds, True, self._began)
         self._turn_count += 1
         await self._take(turn, wanted, seconds / 3 if self.is_long else 0)
 

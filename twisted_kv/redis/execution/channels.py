@@ -155,11 +155,13 @@ class Channels:
         return [message for _, _, message in sorted(numbered)]
 
     async def _present_position(self) -> ShardPosition:
-        shard_count = await self._background.clerk().count_shards(
+        shard_count = await self._background.clerk().router.count_shards(
             self._background.clock.seconds() + CALL_TIMEOUT_SECONDS
         )
         return (await self._changes_after(ShardPosition(shard_of(PREFIX, shard_count), FROM_NOW_ON))).positions[0]
 
     async def _changes_after(self, position: ShardPosition) -> ChangesPage:
         background = self._background
-        return await next_changes(background.clerk(), background.clock, (PREFIX, end_of_prefix(PREFIX)), [position])
+        return await next_changes(
+            background.clerk().router, background.clock, (PREFIX, end_of_prefix(PREFIX)), [position]
+        )

@@ -96,7 +96,7 @@ class Commit:
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
         """Fires with whether all keys had their versions. The Clerk can withdraw this Deferred."""
-        sent = clerk._begin(self._verb, self._key, self._argument, None, None)
+        sent = clerk.router.begin(self._verb, self._key, self._argument, None, None)
         return sent.addCallbacks(self._has_succeeded, _on_refused)
 
     def _has_succeeded(self, encoded: Any) -> bool:

@@ -29,8 +29,8 @@ async def delete_prefixes(clerk: Clerk, reader: KeyReader, clock: IReactorTime, 
     async def delete_in_group(parts: list[tuple[str, str]]) -> None:
         for key, prefix in parts:  # one after the other, so that the group serves other calls in between
             steps = Transaction((), (deletion_in_shard(prefix, end_of_prefix(prefix) or ""),))
-            deleting = clerk._begin(TRANSACT, key, TRANSACTIONS.encode(steps), None, DELETION_SECONDS_MAX)
-            timer = clock.callLater(CALL_TIMEOUT_SECONDS, clerk._calls.withdraw, deleting)
+            deleting = clerk.router.begin(TRANSACT, key, TRANSACTIONS.encode(steps), None, DELETION_SECONDS_MAX)
+            timer = clock.callLater(CALL_TIMEOUT_SECONDS, clerk.router.calls.withdraw, deleting)
             try:
                 await deleting
             finally:
@@ -41,7 +41,7 @@ async def delete_prefixes(clerk: Clerk, reader: KeyReader, clock: IReactorTime, 
     by_group: dict[int, list[tuple[str, str]]] = {}
     for prefix in prefixes:
         for key in key_of_each_shard(prefix, shard_count):
-            by_group.setdefault(clerk._gid_of(key), []).append((key, prefix))
+            by_group.setdefault(clerk.router.gid_of(key), []).append((key, prefix))
     try:
         await wait_for_all([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
     except BadRequest:  # an older leader deletes only ranges with a tag

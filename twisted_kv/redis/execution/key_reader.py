@@ -45,7 +45,7 @@ class KeyReader:
         self._values = ShardReads(clerk, shared, False, self.begin_turn)
         self._entries = ShardReads(clerk, shared, True, self.begin_turn)
         self._turn_began = 0.0
-        self.guesses = Guesses(shared.keys, clerk.caller)
+        self.guesses = Guesses(shared.keys, clerk.router.caller)
 
     def flush(self) -> None:
         """Send the reads that wait."""
@@ -54,7 +54,7 @@ class KeyReader:
 
     async def count_shards(self) -> int:
         """Return the number of shards of the cluster."""
-        return await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        return await self._clerk.router.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
 
     async def read_strings(self, keys: Sequence[str], now: int) -> list[bytes | None] | None:
         """Return the values of keys at one moment, faster than ``read_keys``; None if that must be used."""
@@ -110,7 +110,7 @@ class KeyReader:
         return self._cache.get(key)
 
     def value_bytes_max(self) -> int:
-        return self._clerk._value_bytes_max
+        return self._clerk.router.value_bytes_max
 
     def begin_turn(self) -> None:
         """The reactor has just had a turn."""
@@ -134,7 +134,7 @@ class KeyReader:
         request = KeyScan("items", prefix, start, None, False, count).request
         if request is None:
             return {}, None
-        page = await self._clerk._read_page(replace(request, length_max=FIRST_LINE_LENGTH_MAX))
+        page = await self._clerk.router.read_page(replace(request, length_max=FIRST_LINE_LENGTH_MAX))
         stored = zip(page.keys, page.values, strict=True)
         items = {key: from_stored(key, value, is_cut=True) for key, value in stored if PAGE_MARK not in key}
         expired = [key for key, item in items.items() if item.has_expired(now)]

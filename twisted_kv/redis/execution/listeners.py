@@ -114,8 +114,8 @@ class Listeners:
 
     async def _reaches_another_group(self) -> bool:
         clerk = self._background.clerk()
-        shard_count = await clerk.count_shards(self._background.clock.seconds() + READ_SECONDS)
-        keys = {clerk._gid_of(key): key for key in key_of_each_shard(_PROBED_PREFIX, shard_count)}
+        shard_count = await clerk.router.count_shards(self._background.clock.seconds() + READ_SECONDS)
+        keys = {clerk.router.gid_of(key): key for key in key_of_each_shard(_PROBED_PREFIX, shard_count)}
         reads = [clerk.get(key, timeout=READ_SECONDS) for key in keys.values()]
         first = await DeferredList(reads, fireOnOneCallback=True, consumeErrors=True)
         return type(first) is tuple  # a list if all have failed

@@ -72,7 +72,7 @@ class ShardReads:
             values = [outcome.value for outcome in outcomes if type(outcome) is Done]
             if len(values) == len(keys):
                 return values, True
-        shard_count = await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        shard_count = await self._clerk.router.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
         results, is_snapshot = await self._read_with_others(keys, shards_of(keys, shard_count))
         self._on_waited()
         if self._reads_entries and results is not None:
@@ -80,7 +80,7 @@ class ShardReads:
         return results, is_snapshot
 
     def _query(self, keys: Sequence[str]) -> Read:
-        return Read(tuple(keys), self._clerk.caller, self._clerk.cluster, self._reads_entries)
+        return Read(tuple(keys), self._clerk.router.caller, self._clerk.cluster, self._reads_entries)
 
     def _read_with_others(self, keys: Sequence[str], shards: Sequence[int]) -> Deferred[Results]:
         done: Deferred[Results] = Deferred()
@@ -99,7 +99,7 @@ class ShardReads:
             self._timer.cancel()
         keys, shards, waiting = self._keys, self._shards, self._waiting
         self._keys, self._shards, self._waiting, self._timer = [], [], [], None
-        leaders = {shard: self._clerk.leader_of(shard) for shard in set(shards)}
+        leaders = {shard: self._clerk.router.leader_of(shard) for shard in set(shards)}
         if len({*leaders.values()}) == 1:
             self._ask(leaders[shards[0]], keys).addCallback(_deliver, waiting)
             return

@@ -254,9 +254,9 @@ class Waiters:
         position: ShardPosition | None = None
         seconds = 1.0  # short at first, since the request stays after the waiters have gone
         while key in self.by_key:
-            shard = shard_of(key, await clerk.count_shards(clock.seconds() + CALL_TIMEOUT_SECONDS))
+            shard = shard_of(key, await clerk.router.count_shards(clock.seconds() + CALL_TIMEOUT_SECONDS))
             asked = position or ShardPosition(shard, FROM_NOW_ON)
-            page = await next_changes(clerk, clock, (key, key + "\0"), [asked], seconds=seconds)
+            page = await next_changes(clerk.router, clock, (key, key + "\0"), [asked], seconds=seconds)
             is_needed = bool(page.changes) and any(waiter.blocked.needs_keys for waiter in self.by_key.get(key, ()))
             if position is None or is_needed or any(change.new for change in page.changes):
                 self._wake([key])

@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client import clerk
 from twisted_kv.client.batching.pending_calls import READ_VERBS
+from twisted_kv.client.calls.router import Router
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import INetwork
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
@@ -164,6 +165,13 @@ class SimulatedClerk(clerk.Clerk):
     delete = recorded("delete", clerk.Clerk.delete)
     put_hash = recorded("put_hash", clerk.Clerk.put_hash)
 
+    def _make_router(self, *arguments: Any) -> Router:
+        return _ObservedRouter(self._on_write, *arguments)
+
+    def _on_write(self, operation: Operation) -> None:
+        if not self._is_recorded:
+            self._history._leave_out(keys_written(operation))
+
     def _record(self, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]) -> Deferred[T]:
         self._is_recorded = True
         try:
@@ -171,11 +179,18 @@ class SimulatedClerk(clerk.Clerk):
         finally:
             self._is_recorded = False
 
-    def _begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float | None) -> Deferred[Any]:
-        """Start a call; every call on keys does it here, whatever method made it."""
-        begun = super()._begin(verb, key, value, default, timeout)
-        if not (self._is_recorded or verb in READ_VERBS or begun.called):  # An invalid call has failed already.
-            self._history._leave_out(keys_written(Operation(verb, key, value, 0, 0, 0)))
+
+class _ObservedRouter(Router):
+    """Reports each valid write, whatever method has made it."""
+
+    def __init__(self, on_write: Callable[[Operation], None], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._on_write = on_write
+
+    def begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any) -> Deferred[Any]:
+        begun = super().begin(verb, key, value, default, timeout)
+        if not (verb in READ_VERBS or begun.called):  # An invalid call has failed already.
+            self._on_write(Operation(verb, key, value, 0, 0, 0))
         return begun
 
 

@@ -434,7 +434,7 @@ class TransactionClient(ClerkOwner):
 
     async def _act(self) -> None:
         with suppress(KVError, CancelledError):
-            await self._clerk._execute(self._prefix, self._draw_transaction(INNER_SHARE), self._timeout)
+            await self._clerk.router.execute(self._prefix, self._draw_transaction(INNER_SHARE), self._timeout)
         await deferLater(self._clock, between(self._random, *TRANSACTION_PAUSE_SECONDS))
 
     def _draw_transaction(self, inner_share: float) -> Transaction:

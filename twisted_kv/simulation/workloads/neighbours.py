@@ -181,7 +181,7 @@ class RangeDeletion(LargeWork):
 
     async def do(self) -> None:
         deletion = Step("d", LARGE_PREFIX, end=f"{LARGE_PREFIX}~")
-        await self._clerk._execute(LARGE_PREFIX, Transaction((), (deletion,)), WORK_SECONDS_MAX)
+        await self._clerk.router.execute(LARGE_PREFIX, Transaction((), (deletion,)), WORK_SECONDS_MAX)
 
 
 class MassExpiry(LargeWork):

@@ -72,7 +72,7 @@ class QueueClient(ClerkOwner):
         clerk = self._make_clerk()
         clerk.timeout = self._timeout
         if chance(self._random, OLDER_SHARE):
-            clerk._has_old_group_until = inf
+            clerk.router._has_old_group_until = inf
         for _ in range(one_of(self._random, range(1, JOBS_MAX + 1))):
             if self._stopping:
                 break

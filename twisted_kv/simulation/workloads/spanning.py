@@ -184,14 +184,14 @@ class RandomStepsClient(SpanningClient):
         if chance(random, 0.3):
             action = one_of(random, ("grant", "grant", "renew", "revoke"))
             change = LeaseChange(action, 1, one_of(random, TTL_MS))  # type: ignore[arg-type]
-            await self._clerk._change_lease(tags[0], change, self._timeout)
+            await self._clerk.router.change_lease(tags[0], change, self._timeout)
             return
         keys = [*self._some([tag + "a" for tag in TAGS], 0, 1), *self._some(self._shared.names, 0, 1)]
         when = tuple([Condition(key, "version", one_of(random, ("<", ">")), 1) for key in keys])
         then, otherwise = (tuple([self._draw_step(tag) for tag in tags]) for _ in range(2))
         if chance(random, 0.1):  # bytes cannot be appended to text
             then += (Step("p", f"{tags[0]}a", "text", None, TTL_MS[0]), Step("a", f"{tags[0]}a", None, b"bytes"))
-        await self._clerk._execute(tags[0], Transaction(when, then, otherwise), self._timeout)
+        await self._clerk.router.execute(tags[0], Transaction(when, then, otherwise), self._timeout)
 
     def _draw_step(self, tag: str) -> Step:
         key, tells_old = tag + one_of(self._random, "ab"), chance(self._random, 0.5)
@@ -226,7 +226,7 @@ class BackupClient(SpanningClient):
         on_backup: Callable[[], None],
     ) -> None:
         super().__init__(context, history)
-        self._network: INetwork = self._clerk._network
+        self._network: INetwork = self._clerk.router.network
         self._controllers = controllers
         self._path = path
         self._on_backup = on_backup

@@ -1,0 +1,513 @@
+"""Sends each call of a Clerk to the group that serves its key, until the call is settled.
+
+The shard table comes from a cached configuration, which is fetched again when a group answers that it does not serve a
+shard. If no group serves a shard at the moment, its calls wait until their timeouts. Sessions and timeouts are in
+pending_calls, batches in batcher.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from math import inf
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.client.batching.group_client import GroupClient
+from twisted_kv.client.batching.pending_calls import (
+    CONFIGURATION,
+    READ_VERBS,
+    Call,
+    PendingCalls,
+    Session,
+    check_timeout,
+    deadline_after,
+    draw_nonce,
+    unsettled,
+)
+from twisted_kv.client.routing.controller_list import ControllerList
+from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, controller_failure_text, outcome_unknown
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
+from twisted_kv.errors import Unavailable, by_name
+from twisted_kv.interfaces import INetwork, Random
+from twisted_kv.state_machine.commands import Refused, WrongGroup
+from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
+from twisted_kv.state_machine.operations import CHANGE_JOB, check_key, check_write
+from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
+from twisted_kv.subclassable import mypyc_attr
+from twisted_kv.transport.protocol import Rejected
+
+RETRY_SECONDS: Final = 0.1
+REFRESH_SECONDS_MIN: Final = 1.0
+SESSION_IDLE_SECONDS: Final = 20 * 60.0
+"""A session is not used again after so long. The servers soon evict it, and a write in it whose answer is lost would
+have an unknown outcome."""
+_LIMIT_UNKNOWN: Final = f" in any cluster, and {VALUE_BYTES_DEFAULT} by default"
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class KeyRouter:
+    """The configuration, the sessions and the pending calls of one Clerk.
+
+    Args:
+        controllers, clock, random, network, caller, own_cluster: as for the Clerk.
+        default_timeout: returns the seconds of a call for which none are given.
+        log_system: names the Clerk in the log.
+
+    Attributes:
+        cluster: id of the cluster of the controllers; "" until it is known.
+        follows_any_cluster: whether to go on with an unrelated cluster that has replaced this one.
+        value_bytes_max: the limit of the cluster, or the highest possible one until that is known.
+    """
+
+    def __init__(
+        self,
+        controllers: Sequence[str],
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+        caller: str,
+        own_cluster: Callable[[], str],
+        default_timeout: Callable[[], float],
+        log_system: str,
+    ) -> None:
+        self.caller = caller
+        self.cluster = ""
+        self._own_cluster = own_cluster
+        self.follows_any_cluster = False
+        self.default_timeout = default_timeout
+        self._log_system = log_system
+        self.clock = clock
+        self.random = random
+        self.network = network
+        self._search = ControllerList(
+            controllers, clock, random, network, self._servers, lambda: self.cluster, self._apply_configuration
+        )
+        self._controllers = self._search.controllers
+        self.calls = PendingCalls(clock, self._describe_other_cluster)
+        self._configuration: Configuration | None = None
+        self.value_bytes_max = VALUE_BYTES_CEILING
+        self._groups: dict[tuple[int, tuple[str, ...]], GroupClient] = {}
+        self._stopped_groups: list[GroupClient] = []
+        self._group_of_shard: list[GroupClient | None] = []
+        self._all_leaders: tuple[list[GroupClient | None], Mapping[LeaderClient, tuple[int, ...]]] = ([], {})
+        self._sessions: dict[int, Session] = {}
+        self._nonce = draw_nonce(self.random)
+        self._waiting: list[Call] = []
+        self._newest_num_seen = 0
+        self._queried_num = 0
+        self._refresh_requested = False
+        self._refreshing = False
+        self.is_closed = False
+
+    def end_calls(self) -> None:
+        """Fail all calls, and take no further ones. Only the changes of leases that have begun go on."""
+        self.is_closed = True
+        self.calls.end_all(but=CHANGE_LEASE)
+
+    def close(self) -> None:
+        """Close the sessions, and end all requests, after ``end_calls``."""
+        for group, sessions in self._by_group(self._sessions.values()).items():
+            group.close_sessions(sessions, self.caller, self.cluster)
+        self.calls.close()
+        for group in [*self._groups.values(), *self._stopped_groups]:
+            group.close()
+        self._search.close()
+
+    def close_idle_sessions(self) -> Deferred[Any]:
+        """Close the sessions without calls, at the end of a program. The Clerk can still be used."""
+        by_group = self._by_group([] if self.is_closed else self._drop_idle_sessions(inf))
+        return DeferredList([group.end_sessions(some, self.caller, self.cluster) for group, some in by_group.items()])
+
+    def _by_group(self, sessions: Iterable[Session]) -> dict[GroupClient, list[Session]]:
+        """Return those of the sessions that are open, by their groups."""
+        by_group: dict[GroupClient, list[Session]] = {}
+        for session in sessions:
+            group = self._group_of_shard[session.shard] if session.shard < len(self._group_of_shard) else None
+            if group is not None and session.number:
+                by_group.setdefault(group, []).append(session)
+        return by_group
+
+    # ``Any`` stands for what the program gives: compiled code would raise a TypeError if it had another type.
+    def begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any) -> Deferred[Any]:
+        """Start a call on one key."""
+        if timeout is None:
+            timeout = self.default_timeout()
+        refused = self._check(verb, key, value)
+        if refused is not None:
+            limit_known = self._configuration is not None or refused.error != "ValueTooLarge"
+            return fail(by_name(refused.error, refused.text + ("" if limit_known else _LIMIT_UNKNOWN)))
+        invalid = check_timeout(timeout)
+        if invalid is not None:
+            return fail(invalid)
+        if self.is_closed:
+            return fail(closed_error())
+        # Reduce subclasses of str and bytes, such as enumerations, to their content: only that can be sent.
+        key = str.__str__(key)
+        if isinstance(value, str):
+            value = str.__str__(value)
+        elif value is not None:
+            value = bytes(memoryview(value))
+        call = self.calls.begin(verb, key, value, default, float(timeout))
+        self.route(call)
+        return call.deferred
+
+    def change_lease(self, key: str, change: LeaseChange, timeout: float | None = None) -> Deferred[int | bool | None]:
+        """Grant, renew or revoke a lease in the shard of a key."""
+        return self.begin(CHANGE_LEASE, key, LEASE_CHANGES.encode(change), None, timeout)
+
+    def deadline_after(self, timeout: Any) -> float:
+        """Return when a call with this timeout ends; raise the error for an invalid one."""
+        return deadline_after(self.clock, timeout, self.default_timeout())
+
+    # For requests that are sent without a batch.
+
+    def leader_of(self, shard: int) -> LeaderClient | None:
+        """Return the client of the group that probably serves a shard."""
+        self._search.query_regularly()
+        group = self._group_of_shard[shard] if shard < len(self._group_of_shard) else None
+        return None if group is None else group.leader
+
+    def gid_of(self, key: str) -> int:
+        """Return the group to which a call on a key would go; 0 if there is none."""
+        group = self._group_of_shard[shard_of(key, len(self._group_of_shard))] if self._group_of_shard else None
+        return 0 if group is None else group.gid
+
+    def leaders_of(self, shards: Collection[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
+        """Return the client of each group that probably serves some of these shards, with these in ascending order."""
+        if len(shards) < len(self._group_of_shard):
+            return self._group_by_leader(shards)
+        # Most scans read all shards. To compare the lists takes much less time than to group the shards.
+        if self._all_leaders[0] != self._group_of_shard:
+            self._all_leaders = ([*self._group_of_shard], self._group_by_leader(shards))
+        return self._all_leaders[1]
+
+    def _group_by_leader(self, shards: Iterable[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
+        leaders: dict[LeaderClient, list[int]] = {}
+        for shard in sorted(shards):
+            leader = self.leader_of(shard)
+            if leader is not None:
+                leaders.setdefault(leader, []).append(shard)
+        return {leader: tuple(some) for leader, some in leaders.items()}
+
+    @property
+    def known_shards(self) -> int:
+        """The number of shards of the cluster; 0 before the first configuration."""
+        return len(self._group_of_shard)
+
+    async def count_shards(self, deadline: float) -> int:
+        """Return the number of shards of the cluster."""
+        configuration = self._configuration
+        if configuration is None:
+            if self.is_closed:
+                raise closed_error()
+            # All that need the first configuration share one query. So their requests to the groups are sent together.
+            call = self.calls.begin(CONFIGURATION, "", None, None, deadline - self.clock.seconds())
+            self.retry_later(call)
+            configuration = await call.deferred
+        return len(configuration.shards)
+
+    async def find_again(self, shards: Iterable[int], deadline: float) -> None:
+        """Wait a little, then ask the controllers which groups serve these shards."""
+        if self.is_closed:
+            raise closed_error()
+        await self._controllers.sleep(RETRY_SECONDS)
+        cluster = self.cluster
+        newest = await self.fetch_configuration(deadline)
+        if cluster not in ("", self.cluster):
+            return  # It can have fewer shards.
+        for shard in shards:
+            self._group_of_shard[shard] = self._client_of(newest.shards[shard])
+
+    async def pause(self, seconds: float) -> None:
+        """Wait for some seconds. Raises Closed when the Clerk is closed."""
+        await self._controllers.sleep(0 if self.is_closed else seconds)
+        if self.is_closed:
+            raise closed_error()
+
+    def pause_up_to(self, seconds: float) -> Deferred[None]:
+        """Wait for a random time, or until ``close``."""
+        return ensureDeferred(self._controllers.sleep(seconds * self.random.random()))
+
+    def _check(self, verb: str, key: Any, value: Any) -> Refused | None:
+        if verb in TRANSACTION_VERBS or verb in (CHANGE_LEASE, CHANGE_JOB):  # checked when it was encoded
+            return None
+        return check_key(key) if verb in READ_VERBS else check_write(verb, key, value, self.value_bytes_max)
+
+    async def fetch_configuration(self, deadline: float) -> Configuration:
+        """Return the newest configuration, from the controllers."""
+        while True:
+            seconds_left = deadline - self.clock.seconds()
+            answer = await self._ask_for_newest(seconds_left)
+            if isinstance(answer, ConfigurationAnswer):
+                self._apply_configuration(answer)
+                return answer.configuration
+            if isinstance(answer, Rejected):
+                raise by_name(answer.error, answer.text)
+            self._follow_cluster()
+            pause = self._controllers.retry_delay()
+            if self.is_closed or self.clock.seconds() + pause >= deadline:
+                other = self._describe_other_cluster()
+                raise self._controllers.last_error(NotReached(other) if other else answer, maybe_executed=False)
+            await self._controllers.sleep(pause)
+
+    # Called by the batchers (IRouter in batcher.py).
+
+    def route(self, call: Call) -> None:
+        """Queue the call for the group that serves its key, or keep it until there is one."""
+        if call.is_withdrawn and not call.is_outcome_unknown:
+            call.withdraw()
+            return
+        if self._configuration is None:
+            self.retry_later(call)
+            return
+        self._search.query_regularly()
+        call.shard = shard_of(call.key, len(self._group_of_shard))
+        group = self._group_of_shard[call.shard]
+        if group is not None:
+            group.submit(call)
+            return
+        call.last_failure = f"no group serves shard {call.shard} in configuration {self._configuration.num}"
+        self.retry_later(call)
+
+    def on_wrong_group(self, call: Call, gid: int, answer: WrongGroup) -> None:
+        """Follow the hint of group ``gid``, which does not serve the call's shard, once; then ask the controllers."""
+        assert self._configuration is not None
+        call.last_failure, call.retry_after = f"group {gid} does not serve shard {call.shard}", None
+        self._newest_num_seen = max(self._newest_num_seen, answer.num)
+        hinted = self._client_of(answer.gid) if answer.gid != gid else None
+        if hinted is None or call.redirected or self._is_outdated:
+            self._group_of_shard[call.shard] = self._client_of(self._configuration.shards[call.shard])
+            self.retry_later(call)
+        else:
+            call.redirected = True
+            self._group_of_shard[call.shard] = hinted
+            self.route(call)
+
+    def retry_later(self, call: Call) -> None:
+        """Retry the call after the next answer of the controllers."""
+        call.redirected = False
+        self._waiting.append(call)
+        self._refresh()
+
+    def retry_after_pause(self, call: Call) -> None:
+        self.pause_up_to(2 * RETRY_SECONDS).addCallback(lambda _: None if call.settled else self.route(call))
+
+    def session_of(self, shard: int) -> Session:
+        session, now = self._sessions.get(shard), self.clock.seconds()
+        if session is not None and now - session.used_at > SESSION_IDLE_SECONDS and session.is_idle:
+            self._drop_idle_sessions(now - SESSION_IDLE_SECONDS / 2)
+            session = None
+        if session is not None and session.is_held_up:
+            # The calls in it keep it until they end. With the same nonce, the servers would return its number again.
+            self._nonce = draw_nonce(self.random)
+            session.retire(self._close_retired)
+            session = None
+        if session is None:
+            session = self._sessions[shard] = Session(shard, self._nonce, self.route)
+        session.used_at = now
+        return session
+
+    def _drop_idle_sessions(self, used_before: float) -> list[Session]:
+        """Forget and return sessions without calls. The next write to such a shard opens another one."""
+        idle = [session for session in self._sessions.values() if session.is_idle and session.used_at < used_before]
+        for session in idle:
+            del self._sessions[session.shard]
+        self._nonce = draw_nonce(self.random)
+        return idle
+
+    def _close_retired(self, session: Session) -> None:
+        for group in self._by_group([session]):
+            group.close_sessions([session], self.caller, self.cluster)
+
+    def unopened_sessions(self, gid: int, count: int) -> list[Session]:
+        group = self._client_of(gid)
+        unopened: list[Session] = []
+        for shard, owner in enumerate(self._group_of_shard):
+            if len(unopened) >= count:
+                break
+            if owner is not None and owner is group:
+                session = self._sessions.get(shard) or self.session_of(shard)
+                if not (session.number or session.opening):
+                    unopened.append(session)
+        return unopened
+
+    def on_session_lost(self, session: Session) -> None:
+        """Forget the session; the next write to its shard opens another one.
+
+        The nonce must change, or the servers would return the number of the old session.
+        """
+        if self._sessions.get(session.shard) is session:
+            Logger(self._log_system).info(
+                "The servers no longer know the session of shard {shard}",
+                event="session_forgotten",
+                shard=session.shard,
+            )
+            del self._sessions[session.shard]
+            self._nonce = draw_nonce(self.random)
+            for call in unsettled(session.take_waiting()):
+                self.route(call)
+
+    def refresh_configuration(self) -> None:
+        """Query the newest configuration, at most once per ``REFRESH_SECONDS_MIN``."""
+        if self.clock.seconds() - self._search.queried_at >= REFRESH_SECONDS_MIN:
+            self._refresh_requested = True
+            self._refresh()
+
+    # Configuration.
+
+    def on_servers_changed(self) -> None:
+        self._search.on_servers_changed()
+
+    def _servers(self) -> Iterator[str]:
+        """Yield the endpoints of all servers of the groups."""
+        for group in self._groups.values():
+            yield from group.leader.endpoints
+
+    def _describe_other_cluster(self) -> str:
+        """Return the reason for failed calls if all controllers belong to another cluster now; else ""."""
+        other = self._controllers.foreign_cluster
+        if not is_other_cluster(self.cluster, other) or self.cluster == self._own_cluster():
+            return ""
+        return (
+            f"the controllers now belong to cluster {other}, and this Clerk uses cluster {self.cluster}: start them "
+            "with their own directories, or restore a backup. To use the other cluster, restart this program, or make "
+            "its Clerk with follow_any_cluster=True"
+        )
+
+    @property
+    def _is_outdated(self) -> bool:
+        """Whether a group has named a newer configuration, except one that the controllers did not know."""
+        return self._configuration is None or max(self._configuration.num, self._queried_num) < self._newest_num_seen
+
+    def _refresh(self) -> None:
+        if not self._refreshing and not self.is_closed:
+            self._refreshing = True
+            ensureDeferred(self._refresh_while_waiting()).addErrback(self._on_refresh_failed)
+
+    def _on_refresh_failed(self, failure: Failure) -> None:
+        self._refreshing = False
+        Logger(self._log_system).failure(
+            "Bug: the search for a configuration failed", failure, event="configuration_search_failed"
+        )
+
+    async def _refresh_while_waiting(self) -> None:
+        """Query the controllers while calls wait, and retry those calls after each answer."""
+        while not self.is_closed and (self._refresh_requested or any(not call.settled for call in self._waiting)):
+            if not self._is_outdated and not self._refresh_requested:
+                await self._controllers.sleep(RETRY_SECONDS * (0.5 + 0.5 * self.random.random()))
+            refresh, self._refresh_requested = self._refresh_requested, False
+            self._search.queried_at, newest_seen = self.clock.seconds(), self._newest_num_seen
+            answer = await self._ask_for_newest(inf)
+            if isinstance(answer, ConfigurationAnswer):
+                self._queried_num = newest_seen
+                self._apply_configuration(answer)
+                if refresh:
+                    self._reset_routes()
+            elif not self._follow_cluster():
+                await self._controllers.sleep(self._controllers.retry_delay())
+            self._retry_waiting(answer)
+        self._waiting.clear()
+        self._refreshing = False
+
+    def _retry_waiting(self, answer: Any) -> None:
+        """Route the waiting calls. Without any configuration they wait until their timeouts."""
+        waiting, self._waiting = self._waiting, []
+        for call in unsettled(waiting):
+            if call.verb == CONFIGURATION and self._configuration is not None:
+                call.succeed(self._configuration)
+            elif self._configuration is not None:
+                self.route(call)
+            elif isinstance(answer, Rejected):
+                call.fail(by_name(answer.error, answer.text))
+            else:
+                call.last_failure = controller_failure_text(answer)
+                self._waiting.append(call)
+
+    async def _ask_for_newest(self, seconds_max: float) -> Any:
+        try:
+            self.cluster = self.cluster or self._own_cluster() or await self._controllers.find_cluster()
+        except Unavailable as undecided:
+            reason = undecided.text
+        else:
+            return await self._search.ask_for_newest(seconds_max)
+        await self._controllers.sleep(min(RETRY_SECONDS, seconds_max))
+        return NotReached(reason)
+
+    def _follow_cluster(self) -> bool:
+        """Switch to a cluster that has replaced this one at all controllers, if that is allowed; return whether so."""
+        other = self._controllers.foreign_cluster
+        if not self._describe_other_cluster() or not (self.follows_any_cluster or other == self._controllers.successor):
+            return False
+        text = "The controllers now belong to cluster {now}, not to {before}: continuing with the other cluster"
+        Logger(self._log_system).warn(text, event="cluster_changed", now=other, before=self.cluster)
+        self._forget_cluster()
+        return True
+
+    def redirect(self, controllers: Sequence[str]) -> None:
+        """Use other controllers from now on, and their cluster. For tests."""
+        if not self.is_closed:
+            self._controllers.replace_endpoints(controllers)
+            self._forget_cluster()
+
+    def _forget_cluster(self) -> None:
+        """Forget the configuration and all sessions: in another cluster they could be those of another client."""
+        self.cluster, self._configuration = "", None
+        self._newest_num_seen = self._queried_num = 0
+        queued = [call for group in self._groups.values() for call in group.stop()]
+        self._stopped_groups += self._groups.values()
+        self._groups, self._group_of_shard = {}, []
+        queued += [call for session in self._sessions.values() for call in session.take_waiting()]
+        self._sessions, self._nonce = {}, draw_nonce(self.random)
+        for call in unsettled([*self.calls.pending.waiting]):
+            if call.sequence and (call.in_flight or call.maybe_executed):
+                call.fail(outcome_unknown("another cluster has replaced this one"))
+            elif call.sequence:
+                call.clear_ids()
+        for call in unsettled(queued):
+            self.retry_later(call)
+
+    def _apply_configuration(self, answer: ConfigurationAnswer) -> None:
+        """Apply a configuration if it is newer, and route the calls queued for groups that it no longer contains."""
+        configuration, current = answer.configuration, self._configuration
+        self.cluster = self.cluster or answer.cluster
+        if self.is_closed or (current is not None and configuration.num <= current.num):
+            return
+        Logger(self._log_system).info("Configuration {num}", event="configuration_known", num=configuration.num)
+        self._configuration = configuration
+        self.value_bytes_max = configuration.value_bytes_max
+        listed = {(member.gid, member.endpoints) for member in configuration.members + configuration.former}
+        queued: list[Call] = []
+        for address in [address for address in self._groups if address not in listed]:
+            group = self._groups.pop(address)
+            queued += group.stop()
+            self._stopped_groups.append(group)
+        self._stopped_groups = [group for group in self._stopped_groups if not group.leader.idle]
+        self._group_of_shard = [self._client_of(gid) for gid in configuration.shards]
+        for call in unsettled(queued):
+            self.route(call)
+
+    def _reset_routes(self) -> None:
+        """Route all queued calls by the configuration again: a group that another group had named may be gone."""
+        assert self._configuration is not None
+        self._group_of_shard = [self._client_of(gid) for gid in self._configuration.shards]
+        for call in unsettled([call for group in self._groups.values() for call in group.take_queued()]):
+            self.route(call)
+
+    def _client_of(self, gid: int) -> GroupClient | None:
+        """Return the client of a group in the configuration, or of one that left; None if the group is unknown."""
+        assert self._configuration is not None
+        for member in self._configuration.members + self._configuration.former:
+            if member.gid == gid and member.endpoints:
+                address = (gid, member.endpoints)
+                if address not in self._groups:
+                    seeker = LeaderClient(member.endpoints, self.clock, self.random, self.network, gid=gid)
+                    self._groups[address] = GroupClient(self, gid, seeker, self.clock)
+                return self._groups[address]
+        return None

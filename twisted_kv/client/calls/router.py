@@ -1,0 +1,206 @@
+"""Sends the requests of one Clerk: calls on one key (batching/key_router), transactions, and reads of ranges.
+
+The public methods of the Clerk, its locks and watches, and the listeners for Redis and etcd are built on this class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred, fail
+
+from twisted_kv.client.batching.key_router import KeyRouter
+from twisted_kv.client.calls.follower_pages import FollowerPages
+from twisted_kv.client.calls.key_scans import PageRequest
+from twisted_kv.client.calls.leases import Lease
+from twisted_kv.client.calls.range_reader import RETRY_SECONDS, RangeReader
+from twisted_kv.client.calls.transactions import (
+    AnyStep,
+    Enqueue,
+    Is,
+    Put,
+    Transacted,
+    decode_result,
+    encode_transaction,
+    steps_to_add,
+)
+from twisted_kv.client.calls.turns import HotKeys, Turn
+from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, by_name
+from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Usage
+from twisted_kv.state_machine.commit_commands import TakeTurn
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.jobs import (
+    JOB_CHANGES,
+    JOB_RESULTS,
+    FinishedJob,
+    FinishJob,
+    NoJob,
+    TakeJob,
+    TakenJob,
+)
+from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limits
+from twisted_kv.state_machine.operations import CHANGE_JOB
+from twisted_kv.state_machine.slices import finish
+from twisted_kv.state_machine.transactions import (
+    OLD_SERVERS,
+    TRANSACT,
+    TRANSACT_SPANNING,
+    TRANSACTION_RESULTS,
+    TRANSACTIONS,
+    Condition,
+    Transaction,
+    TransactionResult,
+)
+
+OLD_GROUP_SECONDS: Final = 1.0
+"""After a group has rejected the operation for jobs, the Clerk uses transactions for so long."""
+_SECONDS_LEFT_MIN: Final = 1e-3
+
+
+class Router(KeyRouter):
+    """Arguments as for KeyRouter. ``key`` is any key of the shard; of a spanning transaction, one of its home.
+
+    Attributes:
+        reader: reads ranges of keys.
+        hot_keys: the keys on which transactions of this Clerk had conflicts.
+    """
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._followers = FollowerPages(self.network, self.clock)
+        self.reader = RangeReader(self, self.clock, self._followers)
+        self.hot_keys = HotKeys(self.clock)
+        self._has_old_group_until = -inf
+
+    def close(self) -> None:
+        self._followers.close()
+        super().close()
+
+    def read_page(self, request: PageRequest, *, timeout: float | None = None) -> Deferred[RangePage]:
+        """Read a page of a scan (client/calls/key_scans)."""
+        return ensureDeferred(self._read_page(request, timeout))
+
+    async def _read_page(self, request: PageRequest, timeout: float | None) -> RangePage:
+        return await self.reader.page(request, self.deadline_after(timeout))
+
+    def execute(self, key: str, transaction: Transaction, timeout: float | None = None) -> Deferred[TransactionResult]:
+        """Execute a transaction."""
+        done = self.send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
+        return done.addCallback(TRANSACTION_RESULTS.decode)
+
+    def send_transaction(
+        self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
+    ) -> Deferred[bytes]:
+        """Send a transaction with the verb that its keys need. Within one shard, older servers can execute it."""
+        keys = {key, *[part.key for part in transaction.parts()]}
+        if len(keys) > 1 and not self.known_shards:
+            return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
+        if len(keys) == 1 or len({*shards_of([*keys], self.known_shards)}) == 1:
+            return self.begin(TRANSACT, key, encoded, None, timeout)
+        if refused := finish(check_spanning_limits(transaction, len(encoded), self.known_shards)):
+            return fail(by_name(refused.error, refused.text))
+        return self.begin(TRANSACT_SPANNING, key, encoded, None, timeout)
+
+    async def _send_when_configured(
+        self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
+    ) -> bytes:
+        deadline = self.deadline_after(timeout)
+        await self.count_shards(deadline)
+        return await self.send_transaction(key, transaction, encoded, self.seconds_until(deadline))
+
+    def seconds_until(self, deadline: float) -> float:
+        """Return the timeout for a call that must end then."""
+        return max(_SECONDS_LEFT_MIN, deadline - self.clock.seconds())
+
+    def read_steps(
+        self, key: str, transaction: Transaction, timeout: float | None = None
+    ) -> Deferred[TransactionResult]:
+        """Execute a transaction that only reads; linearizable. It needs no log entry if one group has all its keys."""
+        return ensureDeferred(self.read_encoded(key, transaction, timeout)).addCallback(TRANSACTION_RESULTS.decode)
+
+    async def read_encoded(self, key: str, transaction: Transaction, timeout: float | None) -> bytes:
+        """As ``read_steps``, but the result stays encoded."""
+        deadline, encoded = self.deadline_after(timeout), TRANSACTIONS.encode(transaction)
+        result = await self.reader.read_steps([key, *[part.key for part in transaction.parts()]], encoded, deadline)
+        while result is None:
+            try:
+                result = await self.send_transaction(key, transaction, encoded, self.seconds_until(deadline))
+            except OutcomeUnknown:  # it has no effect in any case
+                if self.seconds_until(deadline) <= RETRY_SECONDS:
+                    raise Unavailable("the read timed out: a group does not answer, or a key is locked") from None
+        return result
+
+    def without_jobs(self, steps: Sequence[AnyStep | Enqueue]) -> list[AnyStep]:
+        """Replace each Enqueue by its steps. Jobs of one age are taken in the order of their names."""
+        numbers = iter(sorted([self.random.getrandbits(64) for step in steps if isinstance(step, Enqueue)]))
+        parts = [steps_to_add(step, next(numbers)) if isinstance(step, Enqueue) else (step,) for step in steps]
+        return [part for some in parts for part in some]
+
+    def transact(
+        self,
+        when: Sequence[Is | Condition],
+        then: Sequence[AnyStep],
+        otherwise: Sequence[AnyStep],
+        timeout: float | None,
+        turn: int = 0,
+    ) -> Deferred[Transacted]:
+        """Execute steps as a program gives them. ``turn``: the number of the turn that the commit ends."""
+        try:
+            key, transaction, encoded = encode_transaction(when, then, otherwise, self.value_bytes_max, turn)
+        except KVError as error:
+            return fail(error)
+        puts = [step for step in (*then, *otherwise) if isinstance(step, Put)]
+        leased = [(step.lease.wrapped, step.key) for step in puts if step.lease is not None]
+        if leased:
+            done = ensureDeferred(
+                self._transact_leased(leased, partial(self.send_transaction, key, transaction, encoded), timeout)
+            )
+        else:
+            done = self.send_transaction(key, transaction, encoded, timeout)
+        return done.addCallback(decode_result, then, otherwise)
+
+    async def _transact_leased(
+        self, leased: Sequence[tuple[Lease, str]], send: Callable[[float], Deferred[bytes]], timeout: float | None
+    ) -> bytes:
+        deadline = self.deadline_after(timeout)
+        for lease, leased_key in leased:
+            await lease.include(leased_key, deadline)
+        return await send(self.seconds_until(deadline))
+
+    async def read_usage(self, prefix: str | None, timeout: float | None) -> Usage:
+        """Read the counters of the shards that can have a prefix; None: of all."""
+        return await self.reader.usage(prefix, self.deadline_after(timeout))
+
+    async def read_range(self, query: ReadAt, timeout: float) -> PageAt:
+        """Read keys of one shard at a revision."""
+        return await self.reader.read_at(query, self.clock.seconds() + timeout)
+
+    async def commit(
+        self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
+    ) -> bool:
+        """Execute steps if the conditions hold; return whether they do."""
+        if steps:
+            return bool(await self.transact(when, self.without_jobs(steps), (), timeout, turn))
+        key, transaction, _ = encode_transaction(when, (), (), self.value_bytes_max)
+        return (await self.read_steps(key, transaction, timeout)).succeeded
+
+    def new_turn(self, seconds: float, delays_locks: bool, began: float) -> Turn:
+        """Return a turn that is not taken yet."""
+        request = TakeTurn(1 + self.random.getrandbits(62), seconds, delays_locks=delays_locks)
+        return Turn(self, self.clock, request, began)
+
+    async def change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob | None:
+        """Take or finish a job with one request; return None if the group does not know that operation."""
+        if self.clock.seconds() < self._has_old_group_until:
+            return None
+        try:
+            return JOB_RESULTS.decode(await self.begin(CHANGE_JOB, prefix, JOB_CHANGES.encode(change), None, None))
+        except (BadRequest, Unavailable) as error:
+            # For an older server it is a bad request, and a newer one waits for the feature level.
+            if isinstance(error, Unavailable) and error.text != OLD_SERVERS:
+                raise
+        self._has_old_group_until = self.clock.seconds() + OLD_GROUP_SECONDS
+        return None
