@@ -141,7 +141,7 @@ class SimulatedRedis:
             store.close()
 
     def _make_clerk(self, caller: str, name: str) -> Clerk:
-        host, endpoints = self._host, self.cluster._open_cluster.endpoints(0)
+        host, endpoints = self._host.router, self.cluster._open_cluster.endpoints(0)
         return Clerk(endpoints, host.clock, Random(f"{self.name}/{name}"), host.network, caller)
 
     def _run_in_thread(self, work: Any) -> Any:

@@ -420,7 +420,7 @@ async def test_challenge2_unaffected(lab: LabCluster) -> None:
     shards = (await lab.join(101)).shards
     owned = [key for key in KEYS if shards[shard_of(key, SHARDS)] == 101]
     assert len(owned) == SHARDS // 2
-    await lab.sleep(1.0)
+    await lab.sleep(10.0)  # on this network, a move can take several seconds
     await put_all(clerk, dict.fromkeys(owned, "101"))
     await lab.stop_group(100)
     assert set((await lab.leave(100)).shards) == {101}

@@ -152,7 +152,7 @@ class CloseSessions(msgspec.Struct, frozen=True, array_like=True, tag="x"):
     cluster: str = ""
 
 
-class EvictSessions(msgspec.Struct, frozen=True, array_like=True, tag="es"):
+class EvictSessions(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     """Delete sessions, given as (shard, number, last use), unless they were used again. Result: Done(how many)."""
 
     sessions: tuple[tuple[int, int, int], ...]

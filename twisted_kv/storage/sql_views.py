@@ -27,6 +27,7 @@ _COMMANDS: Final = {
     "u": "adoptusers",
     "a": "adoptcontrollers",
     "x": "closesessions",
+    "e": "evictsessions",
     "k": "advanceclock",
     "l": "raiselevel",
     "m": "setmembers",

@@ -317,7 +317,7 @@ class LeaderClient:
             if type(result) is bytes:
                 self._search.silent.discard(index)
             elif is_silence(result):
-                self._search.silent.add(index)
+                self._search.suspect(index)
                 self._start_search()
         if kind is NotLeading or kind is Unsettled:
             if self._may_be_silent(answer.leader):
@@ -495,6 +495,8 @@ class LeaderClient:
             return
         self.leader_known = False
         if index >= RELAYED:
+            for silent in [*self._search.silent]:
+                self._search.suspect(silent)
             self._start_search(is_urgent=True)
             index -= RELAYED
         awaited = self._search.awaited - {index}

@@ -41,12 +41,18 @@ class RelaySearch:
         self._answers: dict[int, ReachableLeader] = {}
         self._started_at = -inf
         self._missing = 0
+        self._suspected: set[int] = set()
         self.silent: set[int] = set()
 
     @property
     def awaited(self) -> set[int]:
-        """The silent servers for whose answers a search waits. An attempt at them would only wait as well."""
-        return self.silent & self._asked.keys()
+        """The suspected servers for whose answers a search waits. An attempt at them would only wait as well."""
+        return self._suspected & self.silent & self._asked.keys()
+
+    def suspect(self, index: int) -> None:
+        """Note a silent server. One search awaits it, not more: a distant server may answer only longer attempts."""
+        self.silent.add(index)
+        self._suspected.add(index)
 
     def start(self, endpoints: Sequence[str], seconds: float, is_urgent: bool = False) -> None:
         """Begin a search, unless one is running, or one began lately and this one is not urgent."""
@@ -61,13 +67,15 @@ class RelaySearch:
 
     def cancel(self) -> None:
         """End the running search without a result, and forget the silent servers."""
-        asked, self._asked, self._missing, self.silent = self._asked, {}, 0, set()
+        asked, self._asked, self._missing = self._asked, {}, 0
+        self.silent, self._suspected = set(), set()
         for request in asked.values():
             request.cancel()
 
     def _on_answer(self, result: bytes | Failure, index: int) -> None:
         if self._asked.pop(index, None) is None:
             return
+        self._suspected.discard(index)
         (self.silent.add if is_silence(result) else self.silent.discard)(index)
         try:
             answer = None if isinstance(result, Failure) else ANSWERS.decode(result)

@@ -9,6 +9,7 @@ from twisted_kv.state_machine.commands import (
     AdvanceClock,
     Begin,
     CloseSessions,
+    EvictSessions,
     KeepHistory,
     Open,
     Operation,
@@ -53,8 +54,8 @@ def used_shards(value: Any, count: int) -> Collection[int]:
             return value.shards
         case AdvanceClock() if value.shards:
             return value.shards
-        case CloseSessions():
-            return [shard for shard, _ in value.sessions]
+        case CloseSessions() | EvictSessions():
+            return [session[0] for session in value.sessions]
         case Scan() | PullRows() | Install() | Freeze() | Drop() | Dropped():
             return (value.shard,)
     return range(count)
