@@ -98,7 +98,9 @@ class SimulatedRedis:
         self._host = cluster.clerk(name)
         access = fake_access(cluster.clock, lambda: self.users, has_tls)
         self.shared = SharedParts(
-            ListenerTasks(self._host.router.clock, lambda: self.now, lambda: self._make_clerk("", "own"), self._run_in_thread)
+            ListenerTasks(
+                self._host.router.clock, lambda: self.now, lambda: self._make_clerk("", "own"), self._run_in_thread
+            )
         )
         self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock, self.shared))
 
