@@ -5,12 +5,13 @@ import pytest
 from fake_parts import some_parts
 from replica_fakes import RecordingNetwork
 from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.paxos import messages as paxos
 from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.types import Entry
-from twisted_kv.replica.log.entries_in_transit import WAITING_BYTES_MAX
+from twisted_kv.replica.log.entries_in_transit import ANSWER_SECONDS, WAITING_BYTES_MAX
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.simulation.checkers.paxos_kind import PAXOS
 from twisted_kv.simulation.checkers.raft_kind import RAFT
@@ -76,8 +77,8 @@ class SlowPeer:
     """A messenger whose messages of more than 1,000 bytes are in transit until ``arrive``."""
 
     def __init__(self, codec):
-        self.sent, self._codec, self._in_transit = [], codec, []
-        parts = some_parts(gid=7, peers=ENDPOINTS, codec=codec, network=self)
+        self.sent, self.clock, self._codec, self._in_transit = [], Clock(), codec, []
+        parts = some_parts(gid=7, peers=ENDPOINTS, codec=codec, network=self, clock=self.clock)
         self.messenger = PeerMessenger(parts, 1, "i1", DIRECTORIES)
 
     def send(self, endpoint, verb, body):
@@ -105,8 +106,11 @@ def test_entries_wait_behind_a_large_message_and_are_not_repeated_meanwhile():
     peer.messenger.send([append(3, 1, term=2)])
     assert peer.sent[3:] == [small, next_large]
     peer.arrive()
+    peer.messenger.send([large, append(5, 1)])
+    assert peer.sent[5:] == [last, append(3, 1, term=2), append(5, 1)], "its answer may be on its way"
+    peer.clock.advance(ANSWER_SECONDS)
     peer.messenger.send([large])
-    assert peer.sent[5:] == [last, append(3, 1, term=2), large], "it may have been lost"
+    assert peer.sent[8:] == [large], "it may have been lost"
 
 
 def test_only_a_window_of_entries_waits_for_a_peer_that_is_slower_than_the_group():

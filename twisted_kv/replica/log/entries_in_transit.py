@@ -9,15 +9,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.consensus.paxos.messages import Accept, ChosenAnswer
 from twisted_kv.consensus.raft.messages import Append
 from twisted_kv.consensus.settings import DEFAULTS
 
 WAITING_BYTES_MAX: Final = DEFAULTS.window_bytes
+ANSWER_SECONDS: Final = 0.5
+"""After a message has arrived, the core may take it for lost for so long, until it has the answer."""
 _ENTRY_TYPES: Final = frozenset({Append, Accept, ChosenAnswer})
 
 Send = Callable[[Sequence[Any]], "Deferred[None] | None"]
@@ -25,52 +29,64 @@ Send = Callable[[Sequence[Any]], "Deferred[None] | None"]
 
 
 class EntriesInTransit:
-    """A large message, and the messages with entries that wait behind it.
+    """The large messages to one peer, and the messages with entries that wait behind them."""
 
-    Args:
-        messages: the content of the large message.
-        on_end: called when nothing is in transit any more.
-    """
-
-    def __init__(self, messages: Sequence[Any], send: Send, on_end: Callable[[], object]) -> None:
+    def __init__(self, send: Send, clock: IReactorTime) -> None:
         self._send = send
-        self._on_end = on_end
-        self._in_transit = messages
+        self._clock = clock
+        self._is_busy = False
         self._waiting: deque[Any] = deque()
         self._waiting_bytes = 0
+        # (index, term) of an entry that waits or was in a large message → until when a repetition is dropped.
+        self._on_the_way: dict[tuple[int, int], float] = {}
+        self._last_until = 0.0
 
-    def hold(self, messages: Sequence[Any]) -> list[Any]:
-        """Keep or drop the messages with entries; return the others, which may overtake."""
-        passing = []
-        for message in messages:
-            if type(message) not in _ENTRY_TYPES:
-                passing.append(message)
-            elif self._waiting_bytes < WAITING_BYTES_MAX and not self._is_repeated(message):
-                self._waiting.append(message)
-                self._waiting_bytes += _size(message)
-        return passing
+    def send(self, messages: Sequence[Any]) -> None:
+        """Send some messages together, except those that must wait or are repetitions."""
+        if self._on_the_way or self._is_busy:
+            now = self._clock.seconds()
+            if now >= self._last_until and not self._is_busy:
+                self._on_the_way.clear()
+            messages = [each for each in messages if type(each) not in _ENTRY_TYPES or self._admit(each, now)]
+        arrived = self._send(messages) if messages else None
+        if arrived is not None and not self._is_busy:
+            self._wait_for(arrived, messages)
 
-    def on_arrived(self, _: object = None) -> None:
+    def _admit(self, message: Any, now: float) -> bool:
+        """Return whether a message with entries may be sent now; otherwise keep or drop it."""
+        if not message.entries:  # it asks what has arrived
+            return not self._is_busy
+        if now < self._on_the_way.get((message.entries[0].index, message.entries[0].term), -inf):
+            return False
+        if self._is_busy and self._waiting_bytes < WAITING_BYTES_MAX:
+            self._waiting.append(message)
+            self._waiting_bytes += _size(message)
+            self._on_the_way.update(_entries_until([message], inf))
+        return not self._is_busy
+
+    def _wait_for(self, arrived: Deferred[None], messages: Sequence[Any]) -> None:
+        self._is_busy = True
+        self._on_the_way.update(_entries_until(messages, inf))
+        arrived.addCallback(self._on_arrived, messages)
+
+    def _on_arrived(self, _: None, messages: Sequence[Any]) -> None:
         """Send the waiting messages, up to the next large one."""
-        while self._waiting:
-            self._in_transit = [self._waiting.popleft()]
-            self._waiting_bytes -= _size(self._in_transit[0])
-            arrived = self._send(self._in_transit)
-            if arrived is not None:
-                arrived.addCallback(self.on_arrived)
-                return
-        self._on_end()
+        self._is_busy, now = False, self._clock.seconds()
+        self._on_the_way = {entry: until for entry, until in self._on_the_way.items() if now < until}
+        self._last_until = now + ANSWER_SECONDS
+        self._on_the_way.update(_entries_until(messages, self._last_until))
+        while self._waiting and not self._is_busy:
+            following = [self._waiting.popleft()]
+            self._waiting_bytes -= _size(following[0])
+            self._on_the_way.update(_entries_until(following, now))
+            if (arrived := self._send(following)) is not None:
+                self._wait_for(arrived, following)
 
-    def _is_repeated(self, message: Any) -> bool:
-        """Return whether its first entry is on its way. Without one it asks what has arrived, which is too early."""
-        if not message.entries:
-            return True
-        first = message.entries[0]
-        return any(
-            entry.index == first.index and entry.term == first.term
-            for each in (*self._in_transit, *self._waiting)
-            for entry in getattr(each, "entries", ())
-        )
+
+def _entries_until(messages: Sequence[Any], until: float) -> dict[tuple[int, int], float]:
+    return {
+        (entry.index, entry.term): until for each in messages if type(each) in _ENTRY_TYPES for entry in each.entries
+    }
 
 
 def _size(message: Any) -> int:

@@ -54,6 +54,7 @@ class PeerMessenger:
         self._endpoints = parts.peers
         self._codec = parts.codec
         self._network = parts.network
+        self._clock = parts.clock
         self._feature_level = parts.feature_level
         self._memory = parts.memory
         self._epoch = epoch
@@ -75,13 +76,9 @@ class PeerMessenger:
             if type(message) in _HEARTBEAT_TYPES:
                 self._heartbeats[message.to] = message
         for receiver, bundle in by_receiver.items():
-            if receiver in self._in_transit:
-                bundle = self._in_transit[receiver].hold(bundle)
-            arrived = self._send_to(receiver, bundle) if bundle else None
-            if arrived is not None and receiver not in self._in_transit:
-                send, on_end = partial(self._send_to, receiver), partial(self._in_transit.pop, receiver)
-                self._in_transit[receiver] = in_transit = EntriesInTransit(bundle, send, on_end)
-                arrived.addCallback(in_transit.on_arrived)
+            if receiver not in self._in_transit:
+                self._in_transit[receiver] = EntriesInTransit(partial(self._send_to, receiver), self._clock)
+            self._in_transit[receiver].send(bundle)
 
     def _send_to(self, receiver: NodeID, bundle: Sequence[Any]) -> Deferred[None] | None:
         endpoint, memory = self._endpoints.get(abs(receiver)), self._memory

@@ -133,3 +133,4 @@ LASTING_FAULTS: Final[Mapping[str, Callable[[Machines], float]]] = {
     "cut-client": Machines.cut_client,
 }
 """Each injects its fault, and returns the seconds by which that may delay a small call."""
+CUTS_BETWEEN_MEMBERS: Final = ("cut-members", "cut-leaders")

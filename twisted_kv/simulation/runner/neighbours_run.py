@@ -23,7 +23,7 @@ from twisted_kv.replica.log import work_queue
 from twisted_kv.simulation.checkers.checkers import LARGE_WORK_ENDS, LIGHT_CALLS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, ClusterOptions
-from twisted_kv.simulation.cluster.lasting_faults import LASTING_FAULTS, MACHINES, Machines
+from twisted_kv.simulation.cluster.lasting_faults import CUTS_BETWEEN_MEMBERS, LASTING_FAULTS, MACHINES, Machines
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.simulation.runner.recovery import RecoveryPhase
 from twisted_kv.simulation.runner.reports import NEMESIS, RUN, Report
@@ -88,8 +88,10 @@ class NeighboursRun(ClusterRun):
 
     def __init__(self, world: World, plan: NeighboursPlan, path: str) -> None:
         random = world.random_for("shape")
-        self._fault_name, self._work_name = one_of(random, plan.faults), one_of(random, plan.work)
+        self._work_name = one_of(random, plan.work)
         self._kind = LARGE_WORK.get(self._work_name, NoWork)
+        faults = [name for name in plan.faults if not (self._kind.lacks_member and name in CUTS_BETWEEN_MEMBERS)]
+        self._fault_name = one_of(random, faults)
         cores = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *GROUPS))
         options = ClusterOptions(
             MACHINES, GROUPS, SHARDS_DEFAULT, log_bytes_max=self._kind.log_bytes_max, wire=True, consensus=cores

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from math import inf
 from typing import Any, ClassVar, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -94,11 +95,13 @@ class LargeWork(ABC):
         speeds: of the machines.
         log_bytes_max: of the members.
         delay_seconds: by which it may delay a small call.
+        lacks_member: whether a member is down, so that its group needs every link.
     """
 
     speeds: ClassVar = Speeds(SCALE)
     log_bytes_max: ClassVar = 32_000_000
     delay_seconds: ClassVar = 0.0
+    lacks_member: ClassVar = False
 
     def __init__(self, context: ClientContext, cluster: Cluster) -> None:
         self._context = context
@@ -215,6 +218,7 @@ class ReturningMember(LargeWork):
     WRITTEN_BYTES: Final = 25_000
     speeds = Speeds(link_bytes=1_000_000)
     log_bytes_max = 250_000
+    lacks_member = True
     SECONDS_MAX: Final = 3 * VALUES * VALUE_BYTES / speeds.link_bytes
 
     async def prepare(self) -> None:
@@ -224,19 +228,28 @@ class ReturningMember(LargeWork):
         await self._store(self.VALUES, "x" * self.VALUE_BYTES)
 
     async def do(self) -> None:
-        cluster, gid, began = self._cluster, self._gid(), self._clock.seconds()
+        cluster, gid = self._cluster, self._gid()
         cluster.restart(self._member)
-        writes_in_step, pause_seconds = 0, one_of(self._random, (8, 0)) * self.WRITTEN_BYTES / self.speeds.link_bytes
-        while writes_in_step < 10:
-            assert self._clock.seconds() < began + self.SECONDS_MAX, f"{self._member} has not caught up"
+        pause_seconds = one_of(self._random, (8, 0)) * self.WRITTEN_BYTES / self.speeds.link_bytes
+        writing = True
+
+        async def write() -> None:
+            while writing:
+                pause: Deferred[None] = deferLater(self._clock, pause_seconds)
+                await self._clerk.put(LARGE_PREFIX, bytes(self.WRITTEN_BYTES), timeout=WORK_SECONDS_MAX)
+                await pause
+
+        written, stats = ensureDeferred(write()), cluster.running(self._member).member.parts.stats
+        deadline, applied = self._clock.seconds() + self.SECONDS_MAX, inf
+        # Only the sender of a snapshot keeps its log, so each new leader may have to send another one.
+        while (returned := cluster.replica(self._member)) is None or returned.applied < applied:
+            leaders = max(1, stats.leader_changes)
+            assert stats.snapshots_installed <= leaders, f"{self._member} has installed several snapshots"
+            assert self._clock.seconds() < deadline + (leaders - 1) * self.SECONDS_MAX, f"{self._member} is behind"
             applied = max(replica.applied for name in cluster.groups[gid] if (replica := cluster.replica(name)))
-            pause: Deferred[None] = deferLater(self._clock, pause_seconds)
-            await self._clerk.put(LARGE_PREFIX, bytes(self.WRITTEN_BYTES), timeout=WORK_SECONDS_MAX)
-            await pause
-            returned = cluster.replica(self._member)
-            writes_in_step += returned is not None and returned.applied >= applied
-        installed = cluster.running(self._member).member.parts.stats.snapshots_installed
-        assert installed == 1, f"{self._member} has installed {installed} snapshots"
+            await deferLater(self._clock, 0.5)
+        writing = False
+        await written
 
 
 LARGE_WORK: Final[Mapping[str, type[LargeWork]]] = {
