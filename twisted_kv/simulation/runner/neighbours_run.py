@@ -124,10 +124,10 @@ class NeighboursRun(ClusterRun):
             self._finish(work.do())
             self._work_seconds = world.clock.seconds() - began
             recovery.wait_for_calls([light])
-        if not (light.violations or self.recorded_violations):
-            world.trace.record_notable(RUN, "the fault ends")
-            cluster.hub.heal()
-            recovery.check_equal(recovery.all_members())
+            if not (light.violations or self.recorded_violations):
+                world.trace.record_notable(RUN, "the fault ends")
+                cluster.hub.heal()
+                recovery.check_equal(recovery.all_members())
 
     def violations(self) -> Iterator[Violation]:
         yield from super().violations()
