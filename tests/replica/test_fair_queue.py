@@ -91,6 +91,23 @@ def test_the_window_shrinks_when_the_server_becomes_slow():
     assert 0 < server.longest["light"] < 0.2
 
 
+def test_the_window_does_not_grow_with_each_burst_if_its_requests_end_together():
+    """As those of one log entry do."""
+    clock, batch, sizes, share = Clock(), [], [], Share()
+    queue = FairQueue(clock)
+    for _ in range(10):
+        for _ in range(50):
+            queue.run(share, 40 * KIB, lambda: batch.append(Deferred()) or batch[-1], may_refuse=False)
+        while batch:
+            ended = [*batch]
+            batch.clear()
+            sizes.append(len(ended))
+            clock.advance(0.01 * len(ended))
+            for each in ended:
+                each.callback(None)
+    assert max(sizes) <= 7
+
+
 def test_a_caller_that_was_refused_is_not_refused_for_ever():
     """Each of them waits longer than a request may. They still take turns."""
     server = Server(rate=MIB)

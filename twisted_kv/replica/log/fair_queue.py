@@ -64,7 +64,7 @@ class FairQueue:
     def __init__(self, clock: IReactorTime, window_bytes_max: int = WINDOW_BYTES_MAX) -> None:
         self._clock = clock
         self._window_max = window_bytes_max
-        self._window = min(2 * WINDOW_BYTES_MIN, window_bytes_max)
+        self._window = min(WINDOW_BYTES_MIN, window_bytes_max)
         self._running_bytes = self._small_bytes = self._waiting_bytes = 0
         self._alone_seconds = inf
         # The virtual time: what a caller would have used if it had always been waiting.
@@ -122,7 +122,8 @@ class FairQueue:
             request.timer.cancel()
 
     def _start(self, begins_at: int, cost: int, start: Start) -> Deferred[Any]:
-        is_alone, began = not self._running_bytes, self._clock.seconds()
+        # The others of a larger window may share its log entry, so that its time would let the window grow without end.
+        is_alone, began = not self._running_bytes and self._window <= WINDOW_BYTES_MIN, self._clock.seconds()
         done = start()
         self._now = max(self._now, begins_at)
         self._running_bytes += cost
