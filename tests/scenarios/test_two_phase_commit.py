@@ -18,6 +18,7 @@ from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.errors import BadRequest, Conflict, KVError, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.handlers import backup_pauses
+from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
@@ -126,6 +127,23 @@ def test_a_lock_stays_while_its_home_is_down(bank):
     bank.withheld.clear()
     bank.cluster.heal()
     assert bank.balances() == [9, 11, 10]
+
+
+def test_the_home_is_asked_about_only_one_lock_of_an_open_transaction(bank, monkeypatch):
+    """A long transaction has a lock in every shard, and they are all old."""
+    steps, asked, send = [Increment(f"key{number}") for number in range(50)], set(), StepSender.send
+
+    def sent(sender, gid, step, *arguments, **options):
+        asked.update([step.shard] if type(step) is AskHome else [])
+        return send(sender, gid, step, *arguments, **options)
+
+    bank.cluster.run(bank.clerk.transact((), steps))
+    bank.cluster.settle()
+    monkeypatch.setattr(StepSender, "send", sent)
+    bank.withheld |= {SHARD_LOCK}
+    bank.clerk.transact((), [Increment(bank.ann, 0), *steps], timeout=0.9).addErrback(lambda _: None)
+    bank.cluster.pass_time(0.9)
+    assert len(asked) == 1
 
 
 def test_the_row_stays_until_all_its_locks_are_finished(bank):
@@ -367,8 +385,8 @@ def test_a_lost_request_for_a_snapshot_is_repeated_soon(bank, tmp_path):
 
 
 def test_snapshots_may_take_longer_than_a_pause_if_nothing_is_locked(bank, tmp_path):
-    def call(network, endpoint, verb, body, seconds):
-        answer = network.call(endpoint, verb, body, seconds)
+    def call(network, endpoint, verb, body, seconds, *limit):
+        answer = network.call(endpoint, verb, body, seconds, *limit)
         if verb == ADM_CUT:  # the checkpoint takes 40 s each time
             answer.addCallback(lambda cut: bank.cluster.sleep(min(seconds, 40.0)).addCallback(lambda _: cut))
             answer.addCallback(lambda cut: cut if seconds > 40.0 else fail(LostAnswer()))

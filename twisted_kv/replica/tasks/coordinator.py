@@ -181,8 +181,11 @@ class Coordinator:
         for id_, voting in [*self._votings.items()]:
             if now >= voting.abort_at and self._is_open(id_):
                 self._run(self._time_out, id_, voting)
+        old: dict[TransactionId, dict[AskHome, SeenLock]] = {}
         for lock, seen in self._ages.update(now):
-            self._run(self._resolve, lock, seen)
+            old.setdefault(lock.id, {})[lock] = seen
+        for id_, locks in old.items():
+            self._run(self._ask_home, id_, locks)
 
     def _continue(self, ids: list[TransactionId]) -> None:
         for id_ in ids:
@@ -350,6 +353,15 @@ class Coordinator:
         return type(self._spanning.row_of(id_)) is Begun
 
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
+
+    async def _ask_home(self, id_: TransactionId, locks: dict[AskHome, SeenLock]) -> None:
+        """Resolve the old locks of a transaction. While it is open, the answer about one of them holds for all."""
+        outcome = await self._sender.send(self._sender.gid_of(id_[0]), next(iter(locks))) if len(locks) > 1 else None
+        for lock, seen in locks.items():
+            if outcome == Done(None):
+                seen.answered_at = self._clock.seconds()
+            elif outcome is None or type(outcome) is Done:
+                self._run(self._resolve, lock, seen)
 
     async def _resolve(self, lock: AskHome, seen: SeenLock) -> None:
         """Finish a lock as its home says. It is never released because of its age: the home may have committed."""
