@@ -3,6 +3,7 @@
 from math import inf
 
 import pytest
+from fake_parts import some_parts
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import PeerStatus
@@ -28,7 +29,7 @@ class Leader:
 
     def __init__(self):
         self.clock, self.index, self.matched, self.answers = Clock(), SNAPSHOT, 0, True
-        self.catch_up = CatchUp(LOG, self.clock, self.peers)
+        self.catch_up = CatchUp(some_parts(clock=self.clock, log_bytes_max=LOG), self.peers)
         self.catch_up.on_checkpoint(SNAPSHOT)
         self.send(0.0)
 

@@ -10,25 +10,10 @@ from twisted_kv.consensus.types import Entry, Ready
 from twisted_kv.replica.log.work_queue import WorkQueue, in_turns
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
-from twisted_kv.simulation.runner.neighbours_run import _taking_time
+from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, _taking_time
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.slices import SLICE_WORK
-
-PASSING = [
-    "slow-disk",
-    "slow-processor",
-    "far-member",
-    "cut-members",
-    "cut-leaders",
-    "cut-client",
-    "large-transactions",
-    "range-deletion",
-    "mass-expiry",
-    "large-values",
-    "large-answer",
-    "returning-member",
-]
 
 
 def test_the_connections_of_a_link_share_its_bandwidth():
@@ -74,7 +59,7 @@ def test_counted_work_keeps_its_host_busy_slice_by_slice(has_queue):
 
 @pytest.mark.long
 @pytest.mark.parametrize("core", ["", "/paxos"])
-@pytest.mark.parametrize("name", PASSING)
+@pytest.mark.parametrize("name", NEIGHBOURS_PLANS)
 def test_light_calls_go_on_and_large_work_ends(name, core):
     for seed in (1, 2, 3):
         report = run_seed(seed, plan_of(name + core, seed))

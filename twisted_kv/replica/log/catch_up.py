@@ -13,11 +13,14 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
 
 from twisted_kv.consensus.types import PeerStatus
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import Overloaded
+from twisted_kv.replica.member_parts import MemberParts
+
+_log: Final = Logger("twisted_kv.replica.catch_up.CatchUp")
 
 # In multiples of ``log_bytes_max``, what a member lacks: from there on writes are slowed down, so that it stays below
 # the second number. The lowest rate, or one large command, can exceed that; then its entries are no longer kept.
@@ -75,10 +78,11 @@ class CatchUp:
         applied_bytes: of all entries since the start; the owner counts them.
     """
 
-    def __init__(self, log_bytes_max: int, clock: IReactorTime, peers: Callable[[], Sequence[PeerStatus]]) -> None:
+    def __init__(self, parts: MemberParts, peers: Callable[[], Sequence[PeerStatus]]) -> None:
         self.applied_bytes = 0
-        self._log_bytes_max = log_bytes_max
-        self._clock = clock
+        self._log_bytes_max = parts.log_bytes_max
+        self._log_fields = parts.log_fields
+        self._clock = parts.clock
         self._peers = peers
         # (index, applied_bytes) of the checkpoints, from the one at which the log begins.
         self._checkpoints = [(0, 0)]
@@ -132,10 +136,17 @@ class CatchUp:
     def _rate(self, hold: _Hold, peers: Sequence[PeerStatus], now: float) -> float:
         """Return the bytes per second that small commands may have, and large ones as well."""
         lacking = self._bytes_after(hold.index)
-        hold.slows_writes |= lacking > SLOWED_FROM * self._log_bytes_max
         is_silent = hold.receivers is None and not _lacking(peers, hold.index)
-        if is_silent or not hold.slows_writes:
+        if is_silent or not (hold.slows_writes or lacking > SLOWED_FROM * self._log_bytes_max):
             return inf
+        if not hold.slows_writes:
+            hold.slows_writes = True
+            _log.warn(
+                "Writes are slowed down for a member that lacks {size} bytes of the log",
+                event="writes_slowed",
+                size=lacking,
+                **self._log_fields,
+            )
         # The longer it takes beyond the expected time, the slower the writes, until the member is faster than they are.
         seconds = max(hold.expected_at - now, (now - hold.began_at) / 2, 1.0)
         return max(BYTES_PER_SECOND_MIN, (KEPT_TIMES * self._log_bytes_max - lacking) / seconds / 2)

@@ -95,7 +95,7 @@ class Checkpoints:
         self._written_rows = 0
         self._written_seconds = 0.0
         self._installer = SnapshotInstaller(parts, replica, self._on_installed, self._abort)
-        self.catch_up = CatchUp(parts.log_bytes_max, parts.clock, lambda: replica.status().peers)
+        self.catch_up = CatchUp(parts, lambda: replica.status().peers)
         replica.check_write = self.catch_up.check_write
 
     @property

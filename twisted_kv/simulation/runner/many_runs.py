@@ -24,7 +24,12 @@ from twisted_kv.simulation.nemesis.plans import MIXED, Plan
 from twisted_kv.simulation.runner import single_run
 from twisted_kv.simulation.runner.core_run import CORES_PLAN, CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, HostsPlan, run_hosts
-from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, NeighboursPlan, run_neighbours
+from twisted_kv.simulation.runner.neighbours_run import (
+    NEIGHBOURS_PLAN,
+    NEIGHBOURS_PLANS,
+    NeighboursPlan,
+    run_neighbours,
+)
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.world.world import Event
 
@@ -38,8 +43,13 @@ CORE_SUFFIXES: Final = ("paxos", MIXED)
 
 AnyPlan = Plan | HostsPlan | CorePlan | NeighboursPlan
 
-PLANS: Final[Mapping[str, AnyPlan]] = {**plans.PLANS, HOSTS_PLAN.name: HOSTS_PLAN, CORES_PLAN.name: CORES_PLAN}
-"""The plans of ``ALL`` by name: those for clusters, the one for hosts, and the one for consensus cores alone."""
+PLANS: Final[Mapping[str, AnyPlan]] = {
+    **plans.PLANS,
+    HOSTS_PLAN.name: HOSTS_PLAN,
+    NEIGHBOURS_PLAN.name: NEIGHBOURS_PLAN,
+    CORES_PLAN.name: CORES_PLAN,
+}
+"""The plans of ``ALL`` by name: those for clusters, for hosts, for neighbours, and for consensus cores alone."""
 NAMED_PLANS: Final[Mapping[str, AnyPlan]] = {**PLANS, **NEIGHBOURS_PLANS}
 """Also the plans that run only if they are named."""
 

@@ -68,10 +68,11 @@ class NeighboursPlan(msgspec.Struct, frozen=True):
     consensus: str = "raft"
 
 
+NEIGHBOURS_PLAN: Final = NeighboursPlan("neighbours", ("", *LASTING_FAULTS), ("", *LARGE_WORK))
 NEIGHBOURS_PLANS: Final[Mapping[str, NeighboursPlan]] = {
     plan.name: plan
     for plan in (
-        NeighboursPlan("neighbours", ("", *LASTING_FAULTS), ("", *LARGE_WORK)),
+        NEIGHBOURS_PLAN,
         *[NeighboursPlan(name, faults=(name,)) for name in LASTING_FAULTS],
         *[NeighboursPlan(name, work=(name,)) for name in LARGE_WORK],
     )
