@@ -16,6 +16,8 @@ FORMAT_3 = "c818954e"
 """From this commit on, servers are upgraded one at a time."""
 LEVEL_1 = "087eefe5"
 """The last commit with feature level 1."""
+LEVEL_2 = "6e1a331e"
+"""Version 0.2.0."""
 
 
 def extract(commit: str, path: Path) -> Path:

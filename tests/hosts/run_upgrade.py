@@ -1,4 +1,6 @@
-"""Upgrades three hosts of the last release one at a time, as docs/operate/upgrade.md says: ``python run_upgrade.py``.
+"""Upgrades three hosts of each release one at a time, as docs/operate/upgrade.md says.
+
+``python run_upgrade.py [COMMIT]…`` starts from the given commits of RELEASES, or from all.
 
 The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
 returns to the old version on the way, and some are killed instead of stopped.
@@ -27,9 +29,11 @@ from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE
 
 sys.path.append(str(Path(__file__).resolve().parent.parent))
-from old_versions import LEVEL_1, ROOT, extract
+from old_versions import LEVEL_1, LEVEL_2, ROOT, extract
 
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
+RELEASES = {LEVEL_2: 2, LEVEL_1: 1}
+"""Commit → its feature level."""
 HOSTS = (1, 2, 3)
 RESTARTS = (
     (1, "new", signal.SIGTERM),
@@ -64,11 +68,12 @@ class Application:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
-        run_trial(hosts, {"old": extract(LEVEL_1, Path(path) / "old"), "new": ROOT}, stack)
+    for commit in sys.argv[1:] or RELEASES:
+        with tempfile.TemporaryDirectory() as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
+            run_trial(hosts, commit, {"old": extract(commit, Path(path) / "old"), "new": ROOT}, stack)
 
 
-def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> None:
+def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: ExitStack) -> None:
     def use(version: str) -> None:
         os.environ["PYTHONPATH"] = str(packages[version])
 
@@ -105,12 +110,14 @@ def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> 
         use(version)
         applications.append(Application(version, file, addresses))
         stack.callback(applications[-1].process.kill)
-    report(f"three hosts of {LEVEL_1} run {placed}")
+    report(f"three hosts of {commit} run {placed}")
 
     for number, version, signum in RESTARTS:
         for application in applications:
             application.wait_for_more()
-        assert levels() == {1}
+        assert levels() == {RELEASES[commit]}
+        use("new")
+        hosts.kv("host", "maintain", hosts.address(number), status=1)  # it waits for the feature level
         hosts.kill(number, signum=signum)
         for application in applications:
             application.wait_for_more()
@@ -121,6 +128,14 @@ def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> 
         report(f"host {number} got {signum.name}, and runs the {version} version")
     wait_until(lambda: levels() == {FEATURE_LEVEL}, "the feature level has risen")
     report(f"all servers have feature level {FEATURE_LEVEL}")
+    for number in HOSTS[:2]:
+        assert "may stop now" in hosts.kv("host", "maintain", hosts.address(number))
+        hosts.kill(number, signum=signal.SIGTERM)
+        hosts.restart(number)
+        hosts.admin = number
+        wait_until(lambda: is_serving(hosts), f"host {number} serves")
+        hosts.kv("host", "maintain", hosts.address(number), "--end")
+    report("two hosts were restarted, each in a maintenance")
 
     for application in applications:
         application.wait_for_more()
@@ -131,6 +146,7 @@ def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> 
     for version in packages:
         use(version)
         hosts.kv("status")
+        hosts.kv("host", "list")
         hosts.kv("hash")
     for number in HOSTS:
         for name in ("host", "admin", *placed[number]):
