@@ -24,6 +24,7 @@ MEMBER = {
     "cluster": "c" * 32,
     "endpoint": "tcp:g:1",
     "leader": None,
+    "lagging": [3],
     "pending": [{"shard": 1, "num": 2, "phase": "pulling", "gid": 3, "bytes": 5}],
 }
 REPORT: dict[str, Any] = {
@@ -49,6 +50,7 @@ REPORT: dict[str, Any] = {
     "cut_off": [100],
     "certificates": {"tcp:g:2": "its certificate has expired"},
     "unreached": [{"group": 100, "node": 2}],
+    "lagging": [{"group": 100, "node": 3}],
     "survives": [{"group": 100, "now": 1, "with_spares": 2}],
     "survives_hosts": [{"group": 100, "now": 0, "with_spares": 0}],
     "hosts": [{"address": "g", "servers": [{"group": 100, "node": 1, "endpoint": "tcp:g:1", "answers": True}]}],

@@ -49,6 +49,7 @@ SAFE_CONTAINER_FIELDS: Final = frozenset(
         "pending",
         "members",
         "learners",
+        "lagging",
         "gone",
     )
 )
