@@ -22,8 +22,10 @@ from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
+from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.move_commands import PULLS
+from twisted_kv.state_machine.slices import returning
 from twisted_kv.state_machine.transactions import STEPS_MAX
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import (
@@ -144,6 +146,18 @@ def test_the_home_is_asked_about_only_one_lock_of_an_open_transaction(bank, monk
     bank.clerk.transact((), [Increment(bank.ann, 0), *steps], timeout=0.9).addErrback(lambda _: None)
     bank.cluster.pass_time(0.9)
     assert len(asked) == 1
+
+
+def test_a_part_that_is_refused_at_once_is_not_repeated_at_once(bank, monkeypatch):
+    """In its own group the leader would do nothing else, so that a held shard would never be released."""
+    refusals, vote = iter(range(100)), SpanningTransactions.vote
+    monkeypatch.setattr(
+        SpanningTransactions, "vote", lambda *given: returning(None) if next(refusals, 99) < 99 else vote(*given)
+    )
+    bank.transfer(bank.ann, bank.bob, timeout=0.4).addErrback(lambda _: None)
+    bank.cluster.pass_time(0.5)
+    assert 1 < next(refusals, 100) < 20
+    monkeypatch.undo()
 
 
 def test_the_row_stays_until_all_its_locks_are_finished(bank):

@@ -299,7 +299,8 @@ class Coordinator:
             await self._count_vote(voting, gid, outcome.value, is_slow)
             return
         voting.waits_for[gid] = _reason(outcome)
-        if voting.waits_for[gid] != _LOCKED:
+        # A part does not wait in a queue that is full, nor for the hold of a shard that it has locked already.
+        if voting.waits_for[gid] != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
             await deferLater(self._clock, RETRY_SECONDS)
 
     async def _count_vote(self, voting: _Voting, gid: int, encoded: bytes, is_slow: bool) -> None:
