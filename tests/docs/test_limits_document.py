@@ -61,6 +61,7 @@ SOURCES = {
         "replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",
     ),
     "Requests of watches that wait for a change at one group": ("replica.handlers.watch_handlers.HELD_MAX",),
+    "Time for which a session stays without a write, at least": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
     "Sessions in one shard": ("constants.SESSIONS_PER_SHARD_MAX",),
     "Stored answers of one session": ("constants.SESSION_RESULT_BYTES_MAX",),
     "Stored answers of all sessions of a shard": (
@@ -223,6 +224,8 @@ def test_figures_are_equal_to_the_constants(what: str) -> None:
         values = [math.prod(values)]
     if SOURCES[what][0].endswith("_TICKS"):
         values = [value * constants.TICK_SECONDS for value in values]
+    if SOURCES[what][0].endswith("_MS"):
+        values = [value / 1000 for value in values]
     flat = [part for value in values for part in (value if isinstance(value, tuple) else (value,))]
     assert figures_of(shown) == flat
 
