@@ -253,14 +253,14 @@ class InvariantChecker:
                 f"group {gid} has two entries at {entry.index}: terms {known[0]} and {entry.term} ({name})",
             )
 
-    def on_applied(self, gid: int, position: LogPosition, machine: Any, name: str) -> None:
+    def on_applied(self, gid: int, position: LogPosition, machine: Any, name: str, is_in_order: bool = True) -> None:
         """Check a state machine after a command: the entry is saved, replicas are equal, and no shard is served by two
-        groups."""
+        groups. ``is_in_order``: it has applied exactly the commands before it; only then can it be compared."""
         if name in self._durable and position[0] not in self._durable[name].saved:
             self.add_violation(
                 SAVED_BEFORE_APPLIED, f"{name} applies {position[0]} and has saved only {self._durable[name]}"
             )
-        if position[0] % DIGEST_INTERVAL == 0:
+        if is_in_order and position[0] % DIGEST_INTERVAL == 0:
             digest = machine.digest()
             known, other = self._digests.setdefault((gid, position), (digest, name))
             if known != digest:
