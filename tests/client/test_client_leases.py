@@ -13,7 +13,7 @@ from twisted_kv import BadRequest, Delete, LeaseLost, OutcomeUnknown, Put, Unava
 from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.keys.leases import LeaseChange
+from twisted_kv.state_machine.keys.leases import NUMBER_IN_USE, LeaseChange
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -158,6 +158,12 @@ def test_a_lease_whose_first_answer_was_lost_can_be_used() -> None:
             )
     assert results == [OutcomeUnknown, None, BadRequest]
     assert routes.actions == ["grant", "grant", "renew", "grant", "renew"]
+
+
+def test_a_lease_that_expires_between_its_second_grant_and_its_renewal_is_granted_again() -> None:
+    routes, results = ScriptedRoutes(BadRequest(NUMBER_IN_USE), None, 5000), list[Any]()
+    ensureDeferred(Lease(routes, Clock(), 1, 5.0).include("k", 10.0)).addBoth(results.append)
+    assert results == [None] and routes.actions == ["grant", "renew", "grant"]
 
 
 def test_a_lease_that_ends_while_it_is_granted_keeps_no_keys() -> None:

@@ -19,7 +19,7 @@ from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
+from twisted_kv.state_machine.keys.leases import NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 
 T = TypeVar("T")
 
@@ -242,10 +242,12 @@ class Lease:
         timeout = max(SECONDS_LEFT_MIN, deadline - sent_at)
         try:
             await self._router.change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
-        except BadRequest:
-            # An earlier call may have granted it, and its answer was lost.
+        except BadRequest as error:
+            # An earlier call may have granted it, and its answer was lost. That lease may expire at any moment.
             if await self._router.change_lease(key, LeaseChange("renew", self.number), timeout) is None:
-                raise
+                if NUMBER_IN_USE not in str(error):
+                    raise
+                return await self._request(key, deadline)
         return sent_at
 
     def _ends_at(self) -> float:

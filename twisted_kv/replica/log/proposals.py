@@ -19,12 +19,13 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail
 from twisted.python.failure import Failure
 
 from twisted_kv.callers import Caller
+from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NotLeader, Ticket
 from twisted_kv.constants import KIB
 from twisted_kv.replica.log.fair_queue import SMALL_BYTES, FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.state_machine.commands import GROUP_COMMANDS
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.slices import Work, returning
@@ -34,6 +35,7 @@ LARGE_BYTES = 640 * KIB
 """A longer command is logged in fragments. A Clerk's batch of several calls is shorter."""
 FRAGMENT_BYTES = 128 * KIB
 """Neither is a constant: in some simulated runs they are small."""
+_SET_MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 
 
 class Hold:
@@ -94,7 +96,7 @@ class Proposals:
 
     def submit(self, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
         """As ``Replica.submit``."""
-        if len(command) > LARGE_BYTES and self._is_group and self._machine.level >= PIECES_LEVEL:
+        if len(command) > LARGE_BYTES and self._may_fragment(command):
             share, start = (caller or self._own).large_writes, partial(self._start_fragments, command, hold)
             return self._large_queue.run(share, SMALL_BYTES + len(command), start, caller is not None)
         return self._submit(command, command, caller, hold)
@@ -112,6 +114,16 @@ class Proposals:
         """Let all waiting commands fail. The shards stay held, since their command may be applied only in part."""
         self.hold = None
         _wake(self._after_hold)
+
+    def _may_fragment(self, command: bytes) -> bool:
+        """A SetMembers stays whole, since recovery looks for it in the entries of a log."""
+        if not self._is_group or self._machine.level < PIECES_LEVEL:
+            return False
+        try:
+            _SET_MEMBERS.decode(command)
+        except Malformed:
+            return True
+        return False
 
     def _start_fragments(self, command: bytes, hold: Hold | None) -> Deferred[Any]:
         return ensureDeferred(self._submit_fragments(command, hold))
