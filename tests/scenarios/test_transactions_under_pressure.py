@@ -2,6 +2,7 @@
 
 from functools import partial
 from itertools import count
+from math import inf
 from random import Random
 
 import pytest
@@ -17,6 +18,7 @@ from twisted_kv.client.calls import attempts, key_scans
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
 from twisted_kv.replica.handlers import turns
+from twisted_kv.replica.log import proposals
 from twisted_kv.replica.tasks import coordinator
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS
@@ -453,13 +455,20 @@ def test_transactions_and_atomic_reads_succeed_over_32_groups(delay):
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
-def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(consensus):
+@pytest.mark.parametrize("in_fragments", [False, True])
+def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(consensus, in_fragments, monkeypatch):
+    """The disks need 1.2 s for the command. Below feature level 3 it is one entry."""
+    if not in_fragments:
+        monkeypatch.setattr(proposals, "LARGE_BYTES", 1 << 30)
     with SimulatedCluster(groups=1, controllers=1, shards=2, consensus=consensus) as cluster:
         clerk, inner = cluster.clerk(), cluster._open_cluster
         cluster.run(clerk.put_many({"{a}1": "", "{a}2": ""}))
         cluster.pass_time(0.3)
         standings = [inner.replica(name).standing for name in cluster.groups[100]]
         for name in cluster.groups[100]:
-            inner.disks(name)[0].seconds = (1.2, 1.2)
+            disk = inner.disks(name)[0]
+            disk.seconds, disk.bytes_per_second = (
+                ((0.001, 0.001), (4 << 20) / 1.2) if in_fragments else ((1.2, 1.2), inf)
+            )
         cluster.run(clerk.put_many(dict.fromkeys(["{a}1", "{a}2"], bytes(2 << 20)), atomic=True))
         assert [inner.replica(name).standing for name in cluster.groups[100]] == standings

@@ -392,7 +392,7 @@ def maintain_host(options: ConnectionOptions, name: str, seconds: float, ends: b
     without the host, the command waits for that to change until --timeout, and then exits with 1.
 
     \b
-    twisted-kv host maintain 10.0.0.2 && ssh 10.0.0.2 reboot
+    twisted-kv host maintain 10.0.0.2
     twisted-kv host maintain 10.0.0.2 --end
     """
 

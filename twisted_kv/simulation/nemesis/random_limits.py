@@ -185,6 +185,8 @@ def draw_knobs(
     requested = {"sessions_max": knobs.sessions_max} if sessions_max else {}
     if chunk_bytes:
         requested["chunk_bytes"] = knobs.chunk_bytes
+    if requested.get("chunk_bytes", ROWS_CHUNK_BYTES) < ROWS_CHUNK_BYTES:
+        requested["history_bytes"] = knobs.history_bytes
     return msgspec.structs.replace(DEFAULT_KNOBS, **requested)
 
 
