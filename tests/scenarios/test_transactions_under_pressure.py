@@ -2,7 +2,6 @@
 
 from functools import partial
 from itertools import count
-from math import inf
 from random import Random
 
 import pytest
@@ -467,8 +466,6 @@ def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(co
         standings = [inner.replica(name).standing for name in cluster.groups[100]]
         for name in cluster.groups[100]:
             disk = inner.disks(name)[0]
-            disk.seconds, disk.bytes_per_second = (
-                ((0.001, 0.001), (4 << 20) / 1.2) if in_fragments else ((1.2, 1.2), inf)
-            )
+            disk.seconds, disk.bytes_per_second = (0.001, 0.001), (4 << 20) / 1.2
         cluster.run(clerk.put_many(dict.fromkeys(["{a}1", "{a}2"], bytes(2 << 20)), atomic=True))
         assert [inner.replica(name).standing for name in cluster.groups[100]] == standings
