@@ -92,6 +92,11 @@ class Clerk(KeyCalls):
         return Router(*arguments)
 
     @property
+    def caller(self) -> str:
+        """The user on whose behalf a server calls; "" for a client."""
+        return self.router.caller
+
+    @property
     def cluster(self) -> str:
         """The id of the cluster; "" until it is known."""
         return self.router.cluster
