@@ -47,7 +47,7 @@ from twisted_kv.state_machine.commit_commands import (
     ReadDecisions,
     TakeTurn,
 )
-from twisted_kv.state_machine.feature_level import SHARING_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, SHARING_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.group.extents import extent_of, may_be_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import common_prefix
@@ -198,9 +198,9 @@ class TransactionHandlers(Handlers):
                 return self._reject(f"the request can contain only {kind.__name__}")
             if not 0 <= step.id[0] < len(configuration.shards):
                 return self._reject(f"there is no shard {step.id[0]}")
-        return self.take_steps(command)
+        return self.take_steps(command, is_own=False)
 
-    def take_steps(self, command: CommitSteps) -> Deferred[Any]:
+    def take_steps(self, command: CommitSteps, is_own: bool = True) -> Deferred[Any]:
         """Execute steps of one kind, of another group or of this one. Fires with Outcomes or a refusal."""
         steps: Sequence[Any] = command.steps
         if type(steps[0]) is AskHome:
@@ -209,21 +209,31 @@ class TransactionHandlers(Handlers):
         if self._machine.level < SPANNING_LEVEL:
             return self._reject_level()
         if type(steps[0]) is LockPart:
-            return ensureDeferred(self._lock(command))
+            return ensureDeferred(self._lock(command, is_own))
         if type(steps[0]) is not Forget:
             work = self._long_parts.work_to_finish(steps)
             if may_be_long([each.extent for each in work]):
                 return ensureDeferred(self._long_parts.finish(steps, work))
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
-    def _check_parts(self, steps: Sequence[LockPart]) -> Work[Refused | list[tuple[Transaction, QueuedCall]]]:
-        """Return the decoded parts with their calls, or why one is invalid. This group may be older than the home."""
+    def _check_parts(
+        self, steps: Sequence[LockPart], is_own: bool
+    ) -> Work[Refused | list[tuple[Transaction, QueuedCall]]]:
+        """Return the decoded parts with their calls, or why one is invalid.
+
+        The home has checked the whole transaction. But this group may be older than the one that was the home then.
+        """
         configuration, level = self._machine.configuration, self._machine.level
         checked = []
         for step in steps:
-            part = yield from check_steps(
-                None, step.part, configuration.value_bytes_max, len(configuration.shards), level=level
-            )
+            part: Transaction | Refused
+            if is_own and level == FEATURE_LEVEL:
+                part = TRANSACTIONS.decode(step.part)
+                yield len(step.part)
+            else:
+                part = yield from check_steps(
+                    None, step.part, configuration.value_bytes_max, len(configuration.shards), level=level
+                )
             if isinstance(part, Refused):
                 return part
             parts = part.when + part.then + part.otherwise
@@ -233,10 +243,10 @@ class TransactionHandlers(Handlers):
             checked.append((part, call))
         return checked
 
-    async def _lock(self, command: CommitSteps) -> Any:
+    async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
         steps: Sequence[Any] = command.steps
-        checked = await in_turns(self._check_parts(steps), self._clock)
+        checked = await in_turns(self._check_parts(steps, is_own), self._clock)
         if isinstance(checked, Refused):
             return await self._keys.refuse(checked)
         if command.is_probe:

@@ -369,6 +369,8 @@ class Coordinator:
         outcome = await self._sender.send(self._sender.gid_of(lock.id[0]), lock)
         if type(outcome) is Done:
             seen.answered_at = self._clock.seconds()
+        if outcome != Done("abort") and (self._finish.__name__, lock.id) in self._running:
+            return  # this leader is the home, and is finishing the lock already
         if type(outcome) is Done and outcome.value is not None:
             await self._sender.send(self._gid, FinishPart(lock.id, ((lock.shard, lock.token),), outcome.value))
 
