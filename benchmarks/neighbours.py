@@ -6,6 +6,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -70,12 +71,16 @@ def start_ours(workspace: Workspace, sizes: Mapping[str, int], tree: Tree) -> tu
     redis = (hosts.address, str(REDIS_PORT), f"{hosts.data}/tls/ca.pem")
     work = _start_clients(workspace.children, lambda role: tree.command(*words, role, "ours", *redis), sizes)
 
+    waiting: list[Future[None]] = []
+
     def add_hosts() -> None:
+        """Return when the move has begun. All processes start before that, also the one that waits for its end."""
         hosts.add(3)
+        waiting.append(ThreadPoolExecutor(1).submit(hosts.wait))
         while len({*hosts.run("query")["shards"]}) == 1:
             workspace.children.check()
 
-    return work | {"move": hosts.wait}, {"move": add_hosts}
+    return work | {"move": lambda: waiting[0].result()}, {"move": add_hosts}
 
 
 def start_etcd(workspace: Workspace, sizes: Mapping[str, int]) -> tuple[Work, Work]:
