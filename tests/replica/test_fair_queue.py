@@ -108,6 +108,19 @@ def test_the_window_does_not_grow_with_each_burst_if_its_requests_end_together()
     assert max(sizes) <= 7
 
 
+def test_the_window_does_not_grow_because_one_lone_request_was_delayed():
+    server, share, running = Server(), Share(), []
+    for seconds in (0.005, 0.5):
+        server.queue.run(share, 40 * KIB, lambda seconds=seconds: deferLater(server.clock, seconds))
+        server.clock.advance(seconds)
+    for _ in range(100):
+        server.queue.run(share, 40 * KIB, lambda: running.append(Deferred()) or running[-1], may_refuse=False)
+    for _ in range(5):
+        server.clock.advance(0.1)
+        running.pop(0).callback(None)
+        assert len(running) <= 2
+
+
 def test_a_caller_that_was_refused_is_not_refused_for_ever():
     """Each of them waits longer than a request may. They still take turns."""
     server = Server(rate=MIB)

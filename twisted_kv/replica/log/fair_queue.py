@@ -137,7 +137,8 @@ class FairQueue:
     def _end(self, result: Any, cost: int, began: float, was_alone: bool) -> Any:
         self._running_bytes -= cost
         seconds = self._clock.seconds() - began
-        self._alone_seconds = seconds if was_alone else min(seconds, self._alone_seconds)
+        # A lone request may have waited for other work, so this time rises only in steps.
+        self._alone_seconds = min(seconds, self._alone_seconds + was_alone * DELAY_SECONDS)
         if seconds > 1.5 * self._alone_seconds + DELAY_SECONDS:
             self._window = max(self._window - cost // 2, WINDOW_BYTES_MIN)
         elif self._waiting_bytes:

@@ -96,6 +96,9 @@ class _Voting:
 
     def divide(self, row: Begun, groups: Sequence[tuple[int, ...]]) -> Work[None]:
         """Make the steps for these groups of shards."""
+        if len(groups) == 1 and not self.votes:
+            self.parts = {groups[0]: LockPart(self.id, row.transaction, row.caller)}
+            return
         places = {shard: number for number, shards in enumerate(groups) for shard in shards}
         turn = turn_of(row.transaction)
         yield len(self.shards) * PASS_WORK
@@ -192,16 +195,16 @@ class Coordinator:
             if (row := self._spanning.row_of(id_)) is not None:
                 self._run(self._collect_votes if type(row) is Begun else self._finish, id_, row)
 
-    def _run(self, work: Callable[[Any, Any], Coroutine[Any, Any, None]], subject: Any, argument: Any) -> None:
+    def _run(self, work: Callable[[Any, Any], Coroutine[Any, Any, Any]], subject: Any, argument: Any) -> None:
         """Start some work on a transaction or a lock, unless it runs."""
         key = (work.__name__, subject)
         if key not in self._running:
             running = self._running[key] = ensureDeferred(work(subject, argument))
             running.addBoth(self._on_ended, key)
 
-    def _on_ended(self, result: Failure | None, key: tuple[Any, Any]) -> None:
+    def _on_ended(self, result: object, key: tuple[Any, Any]) -> None:
         del self._running[key]
-        if result is not None and not result.check(CancelledError):
+        if isinstance(result, Failure) and not result.check(CancelledError):
             _log.failure("A task failed: {chore}", result, event="chore_broke", chore=key[0])
 
     def _cancel(self) -> None:
@@ -356,23 +359,26 @@ class Coordinator:
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
 
     async def _ask_home(self, id_: TransactionId, locks: dict[AskHome, SeenLock]) -> None:
-        """Resolve the old locks of a transaction. While it is open, the answer about one of them holds for all."""
-        outcome = await self._sender.send(self._sender.gid_of(id_[0]), next(iter(locks))) if len(locks) > 1 else None
-        for lock, seen in locks.items():
-            if outcome == Done(None):
-                seen.answered_at = self._clock.seconds()
-            elif outcome is None or type(outcome) is Done:
-                self._run(self._resolve, lock, seen)
+        """Resolve the old locks of a transaction. Unless they are aborted, one at a time is enough.
 
-    async def _resolve(self, lock: AskHome, seen: SeenLock) -> None:
+        The home finishes the locks of a commit itself, which takes a while for a long transaction.
+        """
+        first, *others = locks
+        outcome = await self._resolve(first, locks[first])
+        for lock in others:
+            if outcome == Done("abort"):
+                self._run(self._resolve, lock, locks[lock])
+            else:
+                locks[lock].answered_at = max(locks[lock].answered_at, locks[first].answered_at)
+
+    async def _resolve(self, lock: AskHome, seen: SeenLock) -> Outcome:
         """Finish a lock as its home says. It is never released because of its age: the home may have committed."""
         outcome = await self._sender.send(self._sender.gid_of(lock.id[0]), lock)
         if type(outcome) is Done:
             seen.answered_at = self._clock.seconds()
-        if outcome != Done("abort") and (self._finish.__name__, lock.id) in self._running:
-            return  # this leader is the home, and is finishing the lock already
         if type(outcome) is Done and outcome.value is not None:
             await self._sender.send(self._gid, FinishPart(lock.id, ((lock.shard, lock.token),), outcome.value))
+        return outcome
 
 
 def _reason(outcome: Outcome) -> str:

@@ -84,14 +84,14 @@ def extent_of_jobs(queue: str) -> Extent:
 
 def piece_keys() -> int:
     """Return the number of keys in a piece of long work."""
-    return max(1, LONG_KEYS // 2)
+    return max(1, LONG_KEYS // 4)
 
 
 def in_pieces(items: Iterable[T], count_keys: Callable[[T], int]) -> Iterator[list[T]]:
     """Divide some work into pieces, between which other calls pass. An item that is long has a piece of its own.
 
-    >>> [*in_pieces([200, 600, 600, 5000, 1], int)]
-    [[200, 600], [600], [5000], [1]]
+    >>> [*in_pieces([100, 300, 300, 5000, 1], int)]
+    [[100, 300], [300], [5000], [1]]
     """
     piece: list[T] = []
     total = 0
