@@ -233,6 +233,13 @@ def test_the_settings_for_leaders_are_checked_and_can_be_undone():
     assert not overview.settings.leader_zone and not overview.hosts[0].no_leaders
 
 
+def test_a_new_leader_does_not_call_most_hosts_silent_before_they_could_report():
+    leader = at_leaders_level(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER))
+    assert "waits for the hosts to report" in leader.registry.overview().steps[0].text
+    leader.clock.advance(10)
+    assert "half of the hosts or more are silent" in leader.registry.overview().steps[0].text
+
+
 def test_a_maintenance_delays_the_replacement_of_one_host_for_a_bounded_time():
     others = [HostRow(id, hash_of("secret"), replace(ADDRESS, host=id)) for id in "cde"]
     leader = at_leaders_level(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER), *others)

@@ -53,6 +53,7 @@ class ModelCluster:
         self.members, self.leaders, self.applied = {}, {}, {}
         self.listening, self.caught_up = set(), set()
         self.silent, self.lost, self.failed = set(), set(), set()
+        self.applying = set()
         self.late, self.maintained, self.failed_to_lead, self.broken_links = set(), set(), set(), set()
         self.syncs, self.distances, self.chosen = {}, {}, {}
         self.sizes, self.room = {}, {}
@@ -155,6 +156,7 @@ class ModelCluster:
                 node in up,
                 int(at.split(":")[1] in self.late) if node in up and (gid, node) in self.caught_up else None,
                 is_late=at.split(":")[1] in self.late,
+                is_applying=at.split(":")[1] in self.applying,
             )
             for node, at in members.endpoints.items()
             if node != self.leaders[gid]

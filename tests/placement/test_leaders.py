@@ -80,6 +80,14 @@ def test_a_host_without_leaders_leads_only_if_no_other_one_can(cluster):
     assert leading(cluster) == {B, C}
 
 
+def test_a_server_gets_the_lead_only_when_it_has_applied_its_log(cluster):
+    cluster.applying.add(C)
+    cluster.set(leader_zone="c")
+    assert leading(cluster) == {A, B, C}
+    cluster.applying.clear()
+    assert leading(cluster) == {C}
+
+
 def test_leaders_run_in_the_preferred_zone_also_if_it_is_far_but_not_on_a_slow_disk(cluster):
     cluster.set(leader_zone="c")
     cluster.distances[C] = SLOW

@@ -11,6 +11,7 @@ from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, NotSent
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.members import ServerProgress
+from twisted_kv.state_machine.slices import SLICE_WORK
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     ANSWERS,
@@ -266,6 +267,28 @@ def test_a_member_that_lacks_a_few_entries_for_seconds_is_no_copy(changing):
     for deliver in delayed:
         deliver()
     assert "lagging" not in leader.status() and isinstance(request("promote", 4), Done)
+
+
+def test_a_leader_reports_a_member_that_has_its_entries_and_has_not_applied_them(changing):
+    group, is_busy = changing.group, True
+    slow = next(node for node in group.members if node != group.leader())
+
+    def long_work():
+        while is_busy:
+            yield SLICE_WORK
+
+    def applying():
+        progress = changing.change(changing.admin.members()).progress
+        assert all(each.has_caught_up for each in progress)
+        return [each.node for each in progress if each.is_applying]
+
+    group.members[slow].replica.run(long_work())
+    group.put(1)
+    group.advance(3)
+    assert applying() == [slow]
+    is_busy = False
+    group.advance(1)
+    assert applying() == []
 
 
 def test_a_leader_reports_that_an_administrator_has_chosen_it(changing):

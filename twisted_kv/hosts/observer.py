@@ -114,6 +114,11 @@ class ClusterObserver:
         """Return when a host has last reported, or else since when it could have."""
         return max(self.reported_at(id), self._listening_since)
 
+    def awaits_reports(self) -> bool:
+        """Return whether most hosts seem silent only because this controller has just become the leader."""
+        hosts = [*map(self._host_state, self._machine.hosts.hosts.values())]
+        return self._clock.seconds() - self._listening_since < SILENT_SECONDS and is_majority_silent(hosts)
+
     def is_majority_lost(self) -> bool:
         """Return whether half of the hosts or more have been silent for as long as it takes to replace a single one."""
         seconds, now = self._machine.hosts.header.settings.replace_seconds, self._clock.seconds()

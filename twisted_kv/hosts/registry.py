@@ -387,6 +387,8 @@ class HostRegistry(Handlers):
         steps = tuple([StepSummary(step.action, step.text, self.errors.get(step.text, "")) for step in found])
         if observer.is_majority_lost():
             steps = (replace(steps[0], action=Action.BLOCKED),)
+        elif observer.awaits_reports():
+            steps = (replace(steps[0], text="the controllers have a new leader, which waits for the hosts to report"),)
         history = tuple(table.events.values())
         tokens = tuple([TokenSummary(token_id(hash), at) for hash, at in table.header.tokens if at > self._wall()])
         links = [sorted([table.hosts[id].address.name for id in link]) for link in layout.broken_links]

@@ -106,7 +106,8 @@ class Voters:
 
     def successors(self) -> list[Placed]:
         """Return the voters that could take over the lead now."""
-        others = [self.placed[node] for node in sorted(self._state.copies - {self.leader.server.node})]
+        applying = {each.node for each in self._state.members.progress if each.is_applying}
+        others = [self.placed[node] for node in sorted(self._state.copies - applying - {self.leader.server.node})]
         ready = [each for each in others if each.host.answers and not each.host.has_failed_to_lead]
         return [each for each in ready if not self._occupancy.objection(each)]
 

@@ -19,10 +19,16 @@ class RecentCommits:
     ...     commits.add(second, index, 2.0)
     >>> commits.needed(45), RecentCommits().needed(45)
     (20, 45)
+
+    Attributes:
+        applied: the index that this member has applied, as of the last ``add``.
+        applied_by: node → the same of another member, from its last message; None: it is too old to say.
     """
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, int]] = deque()
+        self.applied = 0
+        self.applied_by: dict[int, int | None] = {}
 
     def add(self, now: float, index: int, kept_seconds: float) -> None:
         """Record the present commit index, and forget those that are older than ``kept_seconds``."""

@@ -404,6 +404,7 @@ class ServerProgress(msgspec.Struct, frozen=True):
         total_bytes: size of all keys and values; only beside ``fetched_bytes``.
         is_copy: whether it is a learner in place of a voter whose directory was lost.
         is_late: whether it lacks entries that were committed some seconds ago (replica/recent_commits).
+        is_applying: whether it has not applied all of those yet, as after a restart. It should not lead then.
     """
 
     node: int
@@ -413,6 +414,7 @@ class ServerProgress(msgspec.Struct, frozen=True):
     total_bytes: int = 0
     is_copy: bool = False
     is_late: bool = False
+    is_applying: bool = False
 
     @property
     def has_caught_up(self) -> bool:

@@ -262,6 +262,7 @@ class PeerStep(msgspec.Struct, frozen=True, array_like=True):
         epoch: of the sender's core (state_machine/members).
         level: feature level that the sender supports (state_machine/feature_level).
         capacity_bytes, limit_bytes, demanded_bytes: of the sender's memory (replica/group_memory); 0: not known.
+        applied: the index that the sender has applied; None: not known.
     """
 
     gid: int
@@ -274,6 +275,7 @@ class PeerStep(msgspec.Struct, frozen=True, array_like=True):
     capacity_bytes: int = 0
     limit_bytes: int = 0
     demanded_bytes: int = 0
+    applied: int | None = None
 
 
 class ChangeMember(msgspec.Struct, frozen=True, array_like=True):

@@ -410,9 +410,8 @@ def maintain_host(options: ConnectionOptions, name: str, seconds: float, ends: b
         else:
             if leading := [each.name for each in found.servers if each.role == "leader"]:
                 write_error(f"still leading, until the host stops: {', '.join(leading)}")
-            render.write_line(
-                f"{found.name} may stop now. It is not replaced before {_local_time(time.time() + left)}."
-            )
+            until = _local_time(time.time() + left)
+            render.write_line(f"{found.name} may stop now. It is in maintenance until {until}, or until --end.")
         return ExitStatus.NO if obstacle and not ends else ExitStatus.DONE
 
     return _with_admin(options, work)

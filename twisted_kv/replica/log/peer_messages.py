@@ -57,6 +57,7 @@ class PeerMessenger:
         self._clock = parts.clock
         self._feature_level = parts.feature_level
         self._memory = parts.memory
+        self._commits = parts.commits
         self._epoch = epoch
         self._on_later_epoch = on_later_epoch
         self._heartbeats: dict[NodeID, Any] = {}
@@ -95,6 +96,7 @@ class PeerMessenger:
             memory.own.data_bytes,
             memory.own.limit_bytes,
             memory.demanded_bytes,
+            self._commits.applied,
         )
         return self._network.send(endpoint, PEER_STEP, STEP.encode(step))
 
@@ -121,5 +123,6 @@ class PeerMessenger:
         if any(message.sender != step.sender for message in messages):
             raise Malformed("a message names another sender than its envelope")
         self.levels[abs(step.sender)] = step.level
+        self._commits.applied_by[abs(step.sender)] = step.applied
         self.from_voters += step.sender > 0
         return messages if self._memory.accepts(step) else ()

@@ -116,6 +116,7 @@ class MemberChanges:
             self._tells_lost_at = now + LOST_SECONDS
             self._greetings.ask_all(each for each in self._lost if each not in self._parts.peers.values())
         if replica.standing.leader != NOBODY:
+            self._parts.commits.applied = replica.applied
             self._parts.commits.add(now, replica.status().known_commit, CAUGHT_UP_SECONDS + self._parts.extra_seconds)
         if replica.is_leader:
             self._lead()

@@ -27,6 +27,7 @@ class MemberProgress:
         self._commit = status.commit
         self._start = start
         self._recent = commits.needed(status.commit)
+        self._applied_by = commits.applied_by
         self._needed = max(1, start, self._recent)
         self._matched = {abs(peer.node): peer.matched for peer in status.peers if peer.active}
 
@@ -37,7 +38,10 @@ class MemberProgress:
         behind = max(0, self._commit - matched) if matched else None
         is_copy = member is not None and member.returns and member in self._members.learners
         is_late = 0 < (matched or 0) < self._recent
-        return ServerProgress(node, matched is not None, behind, is_copy=is_copy, is_late=is_late)
+        is_applying = (applied := self._applied_by.get(node)) is not None and applied < self._recent
+        return ServerProgress(
+            node, matched is not None, behind, is_copy=is_copy, is_late=is_late, is_applying=is_applying
+        )
 
     @property
     def are_voters_known(self) -> bool:
