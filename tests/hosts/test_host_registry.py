@@ -235,9 +235,13 @@ def test_the_settings_for_leaders_are_checked_and_can_be_undone():
 
 def test_a_new_leader_does_not_call_most_hosts_silent_before_they_could_report():
     leader = at_leaders_level(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER))
-    assert "waits for the hosts to report" in leader.registry.overview().steps[0].text
-    leader.clock.advance(10)
-    assert "half of the hosts or more are silent" in leader.registry.overview().steps[0].text
+    leader.clock.advance(10)  # another controller leads meanwhile
+    leader.observer.note_leadership()
+    assert "waits for the hosts to report" in leader.ask("list").steps[0].text
+    for _ in range(2):
+        leader.clock.advance(4)
+        leader.observer.note_leadership()
+    assert "half of the hosts or more are silent" in leader.ask("list").steps[0].text
 
 
 def test_a_maintenance_delays_the_replacement_of_one_host_for_a_bounded_time():

@@ -121,6 +121,17 @@ def test_the_window_does_not_grow_because_one_lone_request_was_delayed():
         assert len(running) <= 2
 
 
+def test_the_window_grows_on_a_slow_disk_although_each_request_waits_for_an_earlier_save():
+    server = Server(delay=0.2)
+    server.queue.run(Share(), 40 * KIB, lambda: server.execute(0))
+    server.clock.advance(0.2)
+    server.delay = 0.4
+    server.add_caller("heavy", 40 * KIB, at_once=2)
+    server.add_caller("other", 40 * KIB, at_once=20)
+    server.run(10)
+    assert server.executed.total() > 10 * MIB
+
+
 def test_a_caller_that_was_refused_is_not_refused_for_ever():
     """Each of them waits longer than a request may. They still take turns."""
     server = Server(rate=MIB)

@@ -32,6 +32,9 @@ WINDOW_BYTES_MIN: Final = 64 * KIB
 WINDOW_BYTES_MAX: Final = 4 * MIB
 DELAY_SECONDS: Final = 0.01
 """The window shrinks if a request takes longer than one that runs alone by this time, plus half of that one's time."""
+SLOW_SECONDS: Final = 0.04
+"""Where a request takes longer than this alone, it may take that time once more, because it often waits for the end of
+an earlier save, however small the window is."""
 WAIT_SECONDS: Final = 0.5
 WAIT_BYTES_PER_SECOND: Final = 2 * MIB
 """A client's request is refused after it has waited for WAIT_SECONDS, and longer according to its size. The client
@@ -138,8 +141,9 @@ class FairQueue:
         self._running_bytes -= cost
         seconds = self._clock.seconds() - began
         # A lone request may have waited for other work, so this time rises only in steps.
-        self._alone_seconds = min(seconds, self._alone_seconds + was_alone * DELAY_SECONDS)
-        if seconds > 1.5 * self._alone_seconds + DELAY_SECONDS:
+        alone = self._alone_seconds
+        self._alone_seconds = alone = min(seconds, 1.25 * alone + DELAY_SECONDS if was_alone else alone)
+        if seconds > (1.5 if alone < SLOW_SECONDS else 2.5) * alone + DELAY_SECONDS:
             self._window = max(self._window - cost // 2, WINDOW_BYTES_MIN)
         elif self._waiting_bytes:
             self._window += cost // 2
