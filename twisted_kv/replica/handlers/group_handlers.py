@@ -302,7 +302,10 @@ class GroupHandlers(Handlers):
             return self._answer(answer(()))
         if len(passing) < len(command.operations):
             operations = tuple([command.operations[place] for place in passing])
-            body = GROUP_COMMANDS.encode(Write(operations, command.caller, command.cluster))
+            command = Write(operations, command.caller, command.cluster)
+            if (turned_away := self._machine.wrong_group_outcomes(command)) is not None:
+                return self._answer(answer(turned_away))
+            body = GROUP_COMMANDS.encode(command)
         return self._submit(body, answer, None, caller)
 
     def _find_passing(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> tuple[list[int], int | None]:
@@ -329,6 +332,8 @@ class GroupHandlers(Handlers):
         """Log a long operation, and hold its shard. If it has several, it is only begun (long_parts)."""
         operation, caller, cluster = write.command.operations[place], write.command.caller, write.command.cluster
         command, hold = Write((operation,), caller, cluster), None
+        if (turned_away := self._machine.wrong_group_outcomes(command)) is not None:
+            return self._answer(answer(turned_away))
         if operation.verb != TRANSACT_SPANNING:
             hold = Hold(frozenset(used_shards(command, len(self._machine.configuration.shards))))
         elif self._machine.level >= PIECES_LEVEL:

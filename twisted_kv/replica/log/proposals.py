@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from twisted.internet.defer import Deferred, ensureDeferred, fail
+from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
 from twisted_kv.callers import Caller
@@ -25,7 +25,7 @@ from twisted_kv.constants import KIB
 from twisted_kv.replica.log.fair_queue import SMALL_BYTES, FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.slices import Work, returning
@@ -154,13 +154,27 @@ class Proposals:
         """Log a command, or its last fragment. What waits for a hold takes no room in the queue meanwhile."""
         if self.hold is not None and (hold is not None or self._machine.uses_held(GROUP_COMMANDS.decode(command))):
             self._after_hold.append(Deferred())
-            return self._after_hold[-1].addCallback(lambda _: self._submit(logged, command, caller, hold))
+            return self._after_hold[-1].addCallback(lambda _: self._continue(logged, command, caller, hold))
         if hold is not None:
             return self._append_held(logged, hold)
         if caller is None:
             return self._append(logged)
         # A hold may begin while the command is in the queue.
-        return self._queue.run(caller.writes, len(logged), partial(self._submit, logged, command, None, None))
+        has_waited = False
+
+        def start() -> Deferred[Any]:
+            return (self._continue if has_waited else self._submit)(logged, command, None, None)
+
+        done = self._queue.run(caller.writes, len(logged), start)
+        has_waited = True
+        return done
+
+    def _continue(self, logged: bytes, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
+        """Go on with a command that has waited. A write is not logged if all its shards have left meanwhile."""
+        write = GROUP_COMMANDS.decode(command) if self._is_group and logged is command else None
+        if type(write) is Write and (turned_away := self._machine.wrong_group_outcomes(write)) is not None:
+            return succeed(turned_away)
+        return self._submit(logged, command, caller, hold)
 
     def _append(self, logged: bytes, hold: Hold | None = None) -> Deferred[Any]:
         try:
