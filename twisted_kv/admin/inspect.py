@@ -23,6 +23,7 @@ from twisted_kv.admin.import_export import to_seconds
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import CommandRefused, StartRefused
+from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
@@ -35,7 +36,14 @@ from twisted_kv.state_machine.keys.jobs import JOB_CHANGES
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.records import numbers_of, value_in
-from twisted_kv.state_machine.operations import CHANGE_JOB, EDIT, OPERATION_NAMES, TRANSACT_SPANNING, size_of
+from twisted_kv.state_machine.operations import (
+    CHANGE_JOB,
+    EDIT,
+    OPERATION_NAMES,
+    TRANSACT_SPANNING,
+    WRITE_BULK,
+    size_of,
+)
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.state_machine.sessions import COUNTER_ROW, describe_row
 from twisted_kv.state_machine.shards.migration import COPY_ROWS
@@ -69,6 +77,7 @@ _VERB_NAMES: Final = {verb: name.replace("_", "") for verb, name in OPERATION_NA
     TRANSACT_SPANNING: "transactspanning",
     CHANGE_LEASE: "lease",
     CHANGE_JOB: "job",
+    WRITE_BULK: "bulk",
     EDIT: "edit",
 }
 Report = dict[str, Any]
@@ -290,6 +299,7 @@ def _operation(operation: Any, with_values: bool) -> dict[str, Any]:
             TRANSACT_SPANNING: TRANSACTIONS,
             CHANGE_LEASE: LEASE_CHANGES,
             CHANGE_JOB: JOB_CHANGES,
+            WRITE_BULK: BULK_WRITES,
         }
         codec = codecs.get(operation.verb)
         decoded = value if codec is None else codec.decode(value)

@@ -45,6 +45,8 @@ EVICTION_LEVEL: Final = 3
 """The clock of a group ages its sessions, and the leader evicts them."""
 PIECES_LEVEL: Final = 3
 """Large commands are logged in fragments, and long transactions and mass expiry are executed in pieces."""
+BULK_LEVEL: Final = 3
+"""One operation puts or deletes many keys of a shard."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

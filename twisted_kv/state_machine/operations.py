@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.edits import apply_edit
-from twisted_kv.state_machine.feature_level import EDITS_LEVEL, JOBS_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import BULK_LEVEL, EDITS_LEVEL, JOBS_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import Work, finish
@@ -150,6 +150,8 @@ CHANGE_LEASE: Final = "l"
 """The verb of a LeaseChange (state_machine/keys/leases)."""
 CHANGE_JOB: Final = "j"
 """The verb of a TakeJob or a FinishJob (state_machine/keys/jobs)."""
+WRITE_BULK: Final = "b"
+"""The verb of a BulkWrite (state_machine/bulk_writes)."""
 
 LEVELS: Final[Mapping[str, int]] = {
     **{verb: rules.level for verb, rules in RULES.items()},
@@ -157,6 +159,7 @@ LEVELS: Final[Mapping[str, int]] = {
     TRANSACT_SPANNING: SPANNING_LEVEL,
     CHANGE_LEASE: 0,
     CHANGE_JOB: JOBS_LEVEL,
+    WRITE_BULK: BULK_LEVEL,
 }
 """All verbs of a log, each with the feature level that it needs."""
 

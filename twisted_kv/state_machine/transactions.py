@@ -17,6 +17,7 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
+from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
@@ -24,6 +25,7 @@ from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
     LEVELS,
     RULES,
+    WRITE_BULK,
 )
 from twisted_kv.state_machine.operations import TRANSACT as TRANSACT
 from twisted_kv.state_machine.operations import TRANSACT_SPANNING as TRANSACT_SPANNING
@@ -322,6 +324,8 @@ def keys_told(transaction: Transaction) -> Iterable[str]:
 
 def keys_written(operation: Operation) -> Iterable[str]:
     """Return the keys that a write can change; of a range their common prefix."""
+    if operation.verb == WRITE_BULK:
+        return BULK_WRITES.decode(operation.value).values
     if operation.verb not in TRANSACTION_VERBS:
         return [operation.key]
     parts = TRANSACTIONS.decode(operation.value).parts()

@@ -29,7 +29,7 @@ from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
-from twisted_kv.state_machine.operations import CHANGE_JOB
+from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
 
@@ -44,6 +44,8 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
 KEY_LOCKED: Final = "a transaction has locked a key"
+_REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
+"""These calls do not wait for an upgrade of the servers, since older calls can do the same."""
 _BY_NUMBER: Final = attrgetter("number")
 
 
@@ -338,9 +340,8 @@ class Batcher(ABC):
             for call in calls:
                 call.batch_calls_max = (len(calls) + 1) // 2
             self._retry(calls, failure_text(answer))
-        elif not calls[0].settled and calls[0].verb != CHANGE_JOB and is_too_new(calls[0].verb, answer):
-            # A group that has just formed, or whose servers are being upgraded, soon knows the call. A queue
-            # does not wait for that, since it can also use transactions.
+        elif not calls[0].settled and calls[0].verb not in _REPLACEABLE_VERBS and is_too_new(calls[0].verb, answer):
+            # A group that has just formed, or whose servers are being upgraded, soon knows the call.
             calls[0].in_flight, calls[0].last_failure = False, OLD_SERVERS
             self._router.retry_later(calls[0])
         elif not calls[0].settled:

@@ -18,6 +18,7 @@ from twisted_kv.constants import KIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.state_machine.operations import WRITE_BULK
 from twisted_kv.transport.protocol import KV_CLOSE
 
 SMALL_WRITE_BYTES_MAX: Final = 64 * KIB
@@ -48,7 +49,7 @@ class GroupClient:
         batcher: Batcher
         if call.verb in READ_VERBS:
             batcher, estimator = self.reads, self._read_estimator
-        elif call.size <= SMALL_WRITE_BYTES_MAX:
+        elif call.size <= SMALL_WRITE_BYTES_MAX and call.verb != WRITE_BULK:
             batcher, estimator = self.writes, self._write_estimator
         else:
             batcher, estimator = self.large_writes, self._large_estimator

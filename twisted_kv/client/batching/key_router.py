@@ -38,7 +38,7 @@ from twisted_kv.state_machine.commands import Refused, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
-from twisted_kv.state_machine.operations import CHANGE_JOB, check_key, check_write
+from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key, check_write
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.subclassable import mypyc_attr
 from twisted_kv.transport.protocol import Rejected
@@ -135,8 +135,8 @@ class KeyRouter:
         return by_group
 
     # ``Any`` stands for what the program gives: compiled code would raise a TypeError if it had another type.
-    def begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any) -> Deferred[Any]:
-        """Start a call on one key."""
+    def begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any, weight: int = 0) -> Deferred[Any]:
+        """Start a call on one key. In a batch it counts for its size, and for ``weight`` bytes more."""
         if timeout is None:
             timeout = self.default_timeout()
         refused = self._check(verb, key, value)
@@ -155,6 +155,7 @@ class KeyRouter:
         elif value is not None:
             value = bytes(memoryview(value))
         call = self.calls.begin(verb, key, value, default, float(timeout))
+        call.size += weight
         self.route(call)
         return call.deferred
 
@@ -236,7 +237,7 @@ class KeyRouter:
         return ensureDeferred(self._controllers.sleep(seconds * self.random.random()))
 
     def _check(self, verb: str, key: Any, value: Any) -> Refused | None:
-        if verb in TRANSACTION_VERBS or verb in (CHANGE_LEASE, CHANGE_JOB):  # checked when it was encoded
+        if verb in TRANSACTION_VERBS or verb in (CHANGE_LEASE, CHANGE_JOB, WRITE_BULK):  # checked when it was encoded
             return None
         return check_key(key) if verb in READ_VERBS else check_write(verb, key, value, self.value_bytes_max)
 

@@ -42,7 +42,7 @@ from twisted_kv.state_machine.keys.jobs import (
     TakenJob,
 )
 from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limits
-from twisted_kv.state_machine.operations import CHANGE_JOB
+from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import (
     OLD_SERVERS,
@@ -57,6 +57,8 @@ from twisted_kv.state_machine.transactions import (
 
 OLD_GROUP_SECONDS: Final = 1.0
 """After a group has rejected the operation for jobs, the Clerk uses transactions for so long."""
+BULK_KEY_WEIGHT: Final = 280
+"""Each key of a write of many keys counts for so many further bytes. So no batch is long work for the leader."""
 _SECONDS_LEFT_MIN: Final = 1e-3
 
 
@@ -110,6 +112,10 @@ class Router(KeyRouter):
         deadline = self.deadline_after(timeout)
         await self.count_shards(deadline)
         return await self.send_transaction(key, transaction, encoded, self.seconds_until(deadline))
+
+    def write_bulk(self, key: str, encoded: bytes, count: int, timeout: float | None) -> Deferred[int]:
+        """Send an encoded BulkWrite with so many keys."""
+        return self.begin(WRITE_BULK, key, encoded, None, timeout, count * BULK_KEY_WEIGHT)
 
     def seconds_until(self, deadline: float) -> float:
         """Return the timeout for a call that must end then."""

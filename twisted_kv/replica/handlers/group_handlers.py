@@ -34,6 +34,7 @@ from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns, never
+from twisted_kv.state_machine.bulk_writes import check_bulk_write
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     GROUP_COMMANDS,
@@ -76,8 +77,8 @@ from twisted_kv.state_machine.move_commands import (
     PullAnswer,
     PullRows,
 )
-from twisted_kv.state_machine.operations import CHANGE_JOB, check_key
-from twisted_kv.state_machine.slices import SLICE_WORK, Work, finish, one_slice
+from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key
+from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, Work, finish, one_slice
 from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
@@ -101,7 +102,7 @@ _CHUNK_WORK: Final = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
 """The transactions of a longer request are checked in slices, and its keys are read in a job of the replica."""
-_COMPOSITE_VERBS: Final = TRANSACTION_VERBS | {CHANGE_JOB, CHANGE_LEASE}
+_COMPOSITE_VERBS: Final = TRANSACTION_VERBS | {CHANGE_JOB, CHANGE_LEASE, WRITE_BULK}
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
 """A command without an effect. A long read holds its shards from this place in the log on."""
 
@@ -264,6 +265,12 @@ class GroupHandlers(Handlers):
             elif operation.verb == CHANGE_LEASE:
                 if (change := LEASE_CHANGES.decode(operation.value)).action == "revoke":
                     write.extents[place] = Extent(self._machine.count_leased(operation.key, change.lease), [])
+            elif operation.verb == WRITE_BULK:
+                bulk = check_bulk_write(operation, value_bytes_max, shards)
+                if isinstance(bulk, Refused):
+                    return bulk
+                write.extents[place] = Extent(len(bulk.values), [])
+                yield len(bulk.values) * KEY_WORK + len(operation.value or "")
             elif operation.verb in TRANSACTION_VERBS:
                 key = operation.key if operation.verb == TRANSACT else None
                 checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from twisted_kv.simulation.checkers.linearizability import fnv1a
+from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import Done, Operation, Refused
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 from twisted_kv.state_machine.users import Users
@@ -86,6 +87,9 @@ def parts_of(operation: Operation) -> Iterator[Part]:
     """Yield everything that an operation does; reads and conditions have the verb "r", and "h" reads and writes."""
     if operation.verb in ("t", "x"):
         yield from _parts_of_transaction(TRANSACTIONS.decode(operation.value))
+    elif operation.verb == "b":
+        for key, value in BULK_WRITES.decode(operation.value).values.items():
+            yield "d" if value is None else "p", key, None
     elif operation.verb == "j":  # the key is the prefix of a queue, which ends with a slash
         yield "j", operation.key, operation.key[:-1] + "0"
     else:

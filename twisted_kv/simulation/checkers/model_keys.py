@@ -15,6 +15,7 @@ import msgspec
 from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
+from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import LOCKED, Done, Refused, SetFull, WrongGroup
 from twisted_kv.state_machine.keys.jobs import (
     JOB_CHANGES,
@@ -219,6 +220,8 @@ class ModelKeys:
         self, verb: str, key: str, value: Any, value_bytes_max: int, caller: str = "", full: SetFull | None = None
     ) -> Done | Refused:
         """Execute an operation, and return its outcome. ``full``: given if the group refuses growth."""
+        if verb == "b":
+            return self._execute_singly(BULK_WRITES.decode(value), value_bytes_max, full)
         before = self.begin()
         try:
             if full and verb == "l" and not full.has_reserve and LEASE_CHANGES.decode(value).action == "grant":
@@ -242,6 +245,20 @@ class ModelKeys:
         self.conclude(before)
         return outcome
 
+    def _execute_singly(self, bulk: BulkWrite, value_bytes_max: int, full: SetFull | None) -> Done | Refused:
+        """A write of many keys is a sequence of single writes. A full group accepts only deletions in this form."""
+        self.changed, existed = set(), len([key for key in self.present if bulk.values.get(key, "") is None])
+        if full and {*bulk.values.values()} - {None}:
+            return FULL
+        for place, (key, value) in enumerate(bulk.values.items()):
+            before = self.begin()
+            self._change("d" if value is None else "p", key, value, value_bytes_max)
+            if bulk.ttls_ms and value is not None:
+                self.present[key] = self.present[key]._replace(ttl_ms=bulk.ttls_ms[place])
+            self.conclude(before)
+        self.changed = {*bulk.values}
+        return Done(existed)
+
     def growth(self, before: dict[str, ModelKey], parts: Iterable[Condition | Step], has_reserve: bool) -> int:
         """Return how much more room the keys that these steps name need than before the command."""
         steps = [part for part in parts if isinstance(part, Step)]
@@ -257,6 +274,8 @@ class ModelKeys:
         if verb == "l":
             change = LEASE_CHANGES.decode(value)
             return change.action != "renew" and self.must_wait((), [change.lease])
+        if verb == "b":
+            return self.must_wait([Step("d", each) for each in BULK_WRITES.decode(value).values])
         if verb == "j":
             job = JOB_CHANGES.decode(value)
             return self.must_wait(_job_steps(key, job.name) if isinstance(job, FinishJob) else (), [job.lease])

@@ -159,6 +159,8 @@ class SimulatedClerk(clerk.Clerk):
         self._history = history
         self._is_recorded = False
 
+    _overrides_keep_arguments = True
+
     get = recorded("get", clerk.Clerk.get)
     put = recorded("put", clerk.Clerk.put)
     append = recorded("append", clerk.Clerk.append)
@@ -187,8 +189,8 @@ class _ObservedRouter(Router):
         super().__init__(*arguments)
         self._on_write = on_write
 
-    def begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any) -> Deferred[Any]:
-        begun = super().begin(verb, key, value, default, timeout)
+    def begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any, weight: int = 0) -> Deferred[Any]:
+        begun = super().begin(verb, key, value, default, timeout, weight)
         if not (verb in READ_VERBS or begun.called):  # An invalid call has failed already.
             self._on_write(Operation(verb, key, value, 0, 0, 0))
         return begun

@@ -2,8 +2,8 @@
 
 As in the public Raft courses, a ``SingleWriterClient`` is the only writer of its key, so it knows what each read must
 return; a ``RandomClient`` uses shared keys, and only the linearizability checker can check its results. Further clients
-add large values, deletions, expiry, scans and transactions. Those derived from ``Client`` may share a Clerk, which may
-be closed and replaced during their calls.
+add large values, deletions, expiry, scans, calls on many keys and transactions. Those derived from ``Client`` may share
+a Clerk, which may be closed and replaced during their calls.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -56,6 +57,9 @@ EXPIRING_PUTS_MAX: Final = 4
 
 KEYS_PER_PAGE: Final = 3
 SCAN_PAUSE_SECONDS: Final = (0.0, 0.2)
+
+BULK_PREFIX: Final = "bulk/"
+BULK_KEYS: Final = 4
 
 TRANSACTION_KEYS: Final = "abcd"
 TRANSACTION_TTL_MS: Final = (100, 1000, 3000)
@@ -416,6 +420,55 @@ class ScanningClient(ClerkOwner):
             else:
                 self._history.succeeded(call, found.get(call.key))
         await deferLater(self._clock, between(self._random, *SCAN_PAUSE_SECONDS))
+
+
+class BulkClient(ClerkOwner):
+    """Writes, deletes and reads many keys in one call.
+
+    The shared keys among them are in the history. The others, of which most are in the same shards, are checked by the
+    reference model.
+    """
+
+    def __init__(self, context: ClientContext, history: CallHistory, keys: SharedKeys) -> None:
+        super().__init__(context)
+        self._clerk = self._make_clerk()
+        self._history = history
+        self._keys = keys
+        self._count = 0
+
+    async def _act(self) -> None:
+        kind = one_of(self._random, ("put", "get", "expire", "delete"))
+        shared = sorted({self._keys.pick(self._random) for _ in range(2)})
+        own = [f"{BULK_PREFIX}{key.partition('/')[0]}/{number}" for key in shared for number in range(BULK_KEYS)]
+        self._count += 1
+        value, timeout = f"<{self._name}.{self._count}>", self._timeout
+        with suppress(KVError):
+            if kind == "put":
+                values = dict.fromkeys(own + shared, value)
+                await self._record("put", shared, value, partial(self._clerk.put_many, values, timeout=timeout))
+            elif kind == "get":
+                await self._record("get", shared, None, partial(self._clerk.get_many, own + shared, timeout=timeout))
+            elif kind == "expire":
+                ttl = one_of(self._random, KEY_TTL_SECONDS)
+                await self._clerk.put_many(dict.fromkeys(own[1:], value), ttl=ttl, timeout=timeout)
+            else:
+                await self._clerk.delete_many(own[:-1], timeout=timeout)
+        await deferLater(self._clock, between(self._random, *TRANSACTION_PAUSE_SECONDS))
+
+    async def _record(self, verb: Verb, keys: list[str], value: str | None, ask: Callable[[], Deferred[Any]]) -> None:
+        calls = [self._history.begin(self._name, verb, key, value, self._clock.seconds()) for key in keys]
+        try:
+            found = await ask() or {}
+        except KVError as error:
+            for call in calls:
+                if verb == "get" or error.definite:
+                    self._history.failed(call)
+                else:
+                    self._history.unknown(call)
+                    self._keys.unsettled(call.key)
+        else:
+            for call in calls:
+                self._history.succeeded(call, found.get(call.key))
 
 
 class TransactionClient(ClerkOwner):

@@ -49,7 +49,7 @@ from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.keys.records import entry_of
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
-from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS
+from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, WRITE_BULK
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
@@ -368,7 +368,7 @@ def _doubtful(
     may: Callable[[str, str], bool], caller: str, keys_of: Callable[[Operation], Iterable[str]], operation: Operation
 ) -> Iterable[str]:
     """Return the keys of an operation, or none if one right covers them all. A right is a prefix."""
-    if operation.verb not in TRANSACTION_VERBS:
+    if operation.verb not in TRANSACTION_VERBS and operation.verb != WRITE_BULK:
         return keys_of(operation)
     keys = [] if may(caller, "") else [*keys_of(operation)]
     return () if not keys or may(caller, common_prefix(min(keys), max(keys) + "\0")) else keys

@@ -9,7 +9,7 @@ from twisted_kv.state_machine.commands import KeyRange, Operation
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, FinishJob, job_keys
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
-from twisted_kv.state_machine.operations import CHANGE_JOB
+from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import (
     READ_LEASE,
     READ_VERBS,
@@ -17,6 +17,7 @@ from twisted_kv.state_machine.transactions import (
     TRANSACTIONS,
     Condition,
     Step,
+    keys_written,
 )
 
 
@@ -76,6 +77,8 @@ def access_of_write(operation: Operation) -> Access:
     elif operation.verb == CHANGE_JOB:
         job = JOB_CHANGES.decode(operation.value)
         names = (job.lease, *(job_keys(operation.key, job.name) if isinstance(job, FinishJob) else ()))
+    elif operation.verb == WRITE_BULK:
+        names = tuple(keys_written(operation))
     return Access.exclusive(Footprint(names))
 
 

@@ -21,6 +21,7 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
     LEVELS,
+    WRITE_BULK,
     check_key,
     check_numbers,
     check_operation,
@@ -63,12 +64,12 @@ _Parts = Sequence[Condition | Step]
 def check_request(operation: Operation, value_bytes_max: int, shards: int, level: int) -> Refused | None:
     """Return why an operation must not be logged by a group of this feature level, or None if it may.
 
-    The value of a transaction is left to ``check_steps``.
+    The value of a transaction is left to ``check_steps``, and that of a write of many keys to ``check_bulk_write``.
     """
     if operation.verb in NEW_VERBS:
         if level < LEVELS[operation.verb]:
             return _TOO_NEW
-        if operation.verb in TRANSACTION_VERBS:
+        if operation.verb in TRANSACTION_VERBS or operation.verb == WRITE_BULK:
             return check_key(operation.key) or check_numbers(operation)
         if operation.verb == CHANGE_LEASE:
             return check_lease_change(operation)

@@ -8,10 +8,11 @@ from __future__ import annotations
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Final
 
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
+from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import LOCKED, Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
 from twisted_kv.state_machine.commit_commands import Branch, TransactionId
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
@@ -26,7 +27,7 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, En
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.operations import CHANGE_JOB, RULES, size_of
+from twisted_kv.state_machine.operations import CHANGE_JOB, RULES, WRITE_BULK, size_of
 from twisted_kv.state_machine.rows import Batch, Rows, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
@@ -194,6 +195,8 @@ class Shard:
             outcome = yield from self._change_lease(operation, caller, full)
         elif operation.verb == CHANGE_JOB:
             outcome = yield from self._change_job(operation, caller, full)
+        elif operation.verb == WRITE_BULK:
+            outcome = yield from self._write_bulk(operation, full)
         else:
             outcome = yield from self._change_key(operation, value_bytes_max, full)
         if outcome is not TOO_MANY_RESULTS:
@@ -247,6 +250,25 @@ class Shard:
             self._record_change(key, old, new)
             self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
         return outcome
+
+    def _write_bulk(self, operation: Operation, full: FullGroup | None) -> Work[Outcome]:
+        """Change many keys, each in a revision of its own. Their number is limited, so this needs no pause."""
+        bulk, keys, deleted = BULK_WRITES.decode(operation.value), self.keys, 0
+        if full is not None and any(value is not None for value in bulk.values.values()):
+            return full.refusal
+        is_observed = self._change_log is not None or self._hash_job is not None
+        for (key, value), ttl_ms in zip(bulk.values.items(), bulk.ttls_ms or repeat(0), strict=False):
+            if value is None:
+                if key not in keys:
+                    continue
+                deleted += 1
+            if is_observed:
+                self._record_change(key, keys.get(key), value)
+            keys.change(key, value)
+            if ttl_ms and value is not None:
+                keys.expiries.set(key, ttl_ms)
+        yield len(bulk.values) * (STEP_WORK if is_observed or bulk.ttls_ms else KEY_WORK)
+        return Done(deleted)
 
     def _transact(
         self, operation: Operation, value_bytes_max: int, caller: str, full: FullGroup | None

@@ -1,0 +1,294 @@
+"""Reads and writes many keys, with as little work for each key as possible.
+
+Writes go in *rounds*. The keys of a round are divided by their shards into *pieces*, and each piece is one operation
+(state_machine/bulk_writes). Several pieces are in flight, but so few that other clients hardly wait for them. Reads
+send a request with many keys to the leader of each group.
+
+Whatever this short way cannot do is repeated with the calls on single keys. That covers older servers, missing rights
+and full groups, and for reads also locks, moving shards and lost leaders. So these cases have one set of rules.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
+
+from twisted_kv.client.batching.pending_calls import ENTRY, READ, plain_text
+from twisted_kv.client.calls.leases import to_ms
+from twisted_kv.client.calls.router import Router
+from twisted_kv.client.calls.transactions import Put
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import KIB, MIB
+from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, by_name
+from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
+from twisted_kv.state_machine.commands import READS, Done, Read
+from twisted_kv.state_machine.feature_level import BULK_LEVEL
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.operations import check_key, check_write
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.rows import Batch, Value
+from twisted_kv.state_machine.transactions import OLD_SERVERS
+from twisted_kv.transport.protocol import KV_READ, Outcomes
+from twisted_kv.waiting import wait_for_all
+
+ROUND_KEYS = 16_000
+"""The reactor of the client waits while a round is divided. No constant: tests use small rounds."""
+ROUND_BYTES: Final = 32 * MIB
+PIECE_KEYS = 500
+PIECE_BYTES: Final = 256 * KIB
+PIECE_KEYS_MIN: Final = 3
+"""Fewer keys cost less in single calls."""
+KEYS_IN_FLIGHT: Final = 3000
+READ_KEYS: Final = 250
+READS_IN_FLIGHT: Final = 4
+
+T = TypeVar("T")
+Changes = dict[str, Value | None]
+"""Key → its new value; None deletes the key."""
+SingleCall = Callable[[str], Deferred[Any]]
+
+
+class BulkWriter:
+    """Writes many keys, each exactly once.
+
+    Args:
+        timeout: of each piece, in seconds.
+        single: changes one key; if it is given, no other calls are made.
+
+    Attributes:
+        written: the number of keys that were put or deleted so far.
+        deleted: so many of the deleted keys existed.
+        failed: key → why it was not written, or perhaps not. Later keys of a round may have been written.
+    """
+
+    def __init__(self, router: Router, timeout: float | None, single: SingleCall | None = None) -> None:
+        self._router = router
+        self._timeout = timeout
+        self._single = single
+        self._ttls: Mapping[str, float] = {}
+        self._outage: KVError | None = None
+        self.written = self.deleted = 0
+        self.failed: dict[str, KVError] = {}
+
+    async def write_all(self, changes: Changes, ttl: float | None = None) -> int:
+        """Write any number of valid keys, and return how many were deleted.
+
+        Raises:
+            KVError: the text says how many keys were written. It is ``definite`` only if none was, or ever will be.
+        """
+        for part in _in_parts(changes, ROUND_KEYS, ROUND_BYTES):
+            try:
+                await self.write(part, {} if ttl is None else dict.fromkeys(part, ttl))
+            except KVError as error:
+                self.failed = dict.fromkeys(part, error)
+            if self.failed:
+                raise self._partial_error(len(changes))
+        return self.deleted
+
+    async def write(self, changes: Changes, ttls: Mapping[str, float], in_order: bool = False) -> None:
+        """Write one round. The errors of its keys are added to ``failed``.
+
+        Args:
+            ttls: the seconds until some of the keys expire.
+            in_order: whether the keys of each shard must get their revisions in the given order.
+        Raises:
+            KVError: the cluster cannot be reached; nothing was sent.
+        """
+        if not changes:
+            return
+        count = await self._router.count_shards(self._router.deadline_after(self._timeout))
+        self._ttls = ttls
+        # The pieces of a lane are sent one after the other. A piece without a shard consists of single calls.
+        lanes: list[Sequence[tuple[int | None, Changes]]] = []
+        singles: Changes = {} if self._single is None else changes
+        for shard, own in _by_shard(changes, count).items() if self._single is None else ():
+            pieces = [*_in_parts(own, PIECE_KEYS, PIECE_BYTES)] if len(own) >= PIECE_KEYS_MIN else []
+            if in_order and pieces:
+                lanes.append([(shard, piece) for piece in pieces])
+            elif pieces and len(own) >= PIECE_KEYS_MIN * len(pieces):
+                lanes += [[(shard, piece)] for piece in pieces]
+            else:
+                singles.update(own)
+        lanes += [[(None, piece)] for piece in _in_parts(singles, PIECE_KEYS, ROUND_BYTES)]
+        workers = KEYS_IN_FLIGHT * sum(map(len, lanes)) // len(changes)
+        await _side_by_side(lanes, self._write_lane, workers)
+
+    async def _write_lane(self, pieces: Sequence[tuple[int | None, Changes]]) -> None:
+        for shard, piece in pieces:
+            if shard is not None and not self._level_of(shard):  # each answer of a group contains its level
+                first = next(iter(piece))
+                await self._write_singly({first: piece[first]})
+                piece = dict(islice(piece.items(), 1, None))
+            is_short_way = shard is not None and len(piece) > 1 and self._level_of(shard) >= BULK_LEVEL
+            if not (is_short_way and self._outage is None and await self._write_together(piece)):
+                await self._write_singly(piece)
+
+    def _level_of(self, shard: int) -> int:
+        leader = self._router.leader_of(shard)
+        return 0 if leader is None else leader.feature_level
+
+    async def _write_together(self, piece: Changes) -> bool:
+        """Send one operation; return False if it was refused, so that the keys must be written singly."""
+        ttls = self._ttls
+        ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
+        encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
+        try:
+            deleted = await self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
+        except KVError as error:
+            if isinstance(error, BadRequest | NotAuthorized | GroupFull) or error.text == OLD_SERVERS:
+                return False
+            self._fail(piece, error)
+        else:
+            self.written += len(piece)
+            self.deleted += deleted
+        return True
+
+    async def _write_singly(self, piece: Changes) -> None:
+        if self._outage is not None:  # each further call would wait for its own timeout
+            self.failed.update(dict.fromkeys(piece, self._outage))
+            return
+        single = self._single
+        calls = [self._begin(key, value) if single is None else single(key) for key, value in piece.items()]
+        ended: Any = await DeferredList(calls, consumeErrors=True)
+        for key, (succeeded, result) in zip(piece, ended, strict=True):
+            if succeeded:
+                self.written += 1
+                self.deleted += result is True
+            elif isinstance(result.value, KVError):
+                self._fail([key], result.value)
+            else:
+                result.raiseException()
+
+    def _begin(self, key: str, value: Value | None) -> Deferred[Any]:
+        if value is not None and key in self._ttls:
+            return self._router.transact((), (Put(key, value, self._ttls[key]),), (), self._timeout)
+        return self._router.begin("d" if value is None else "p", key, value, None, self._timeout)
+
+    def _fail(self, keys: Iterable[str], error: KVError) -> None:
+        self.failed.update(dict.fromkeys(keys, error))
+        if error.retryable or not error.definite:
+            self._outage = error
+
+    def _partial_error(self, total: int) -> KVError:
+        # After an unknown outcome the program has more to do than after any other error.
+        error = min(self.failed.values(), key=lambda error: error.definite)
+        if self.written:
+            more = "" if error.definite else "at least "
+            error.args = (f"{error.text}; {more}{self.written} of the {total} keys were written",)
+            error.definite = False  # type: ignore[misc]
+        return error
+
+
+async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str, timeout: float | None) -> Changes:
+    """Return puts (verb "p") or deletions ("d") with plain keys and values, if all of them are valid.
+
+    Raises:
+        BadRequest: one of them is not.
+    """
+    limit, checked, items = router.value_bytes_max, dict[str, Any](), iter(changes.items())
+    while some := dict(islice(items, ROUND_KEYS)):
+        if checked:
+            await router.pause(0)
+        for key, value in some.items():
+            if refused := check_write(verb, key, value, limit):
+                named = f" (the key is {quote(key)})" if check_key(key) is None else ""
+                raise by_name(refused.error, refused.text + named)
+        if not {*map(type, some), *map(type, some.values())} <= {str, bytes, type(None)}:
+            some = {plain_text(key): _plain_value(value) for key, value in some.items()}
+        checked.update(some)
+    if checked and not router.known_shards:  # the limit of values comes with the first configuration
+        await router.count_shards(router.deadline_after(timeout))
+        if max(map(len, filter(None, checked.values())), default=0) > router.value_bytes_max // 4:
+            return await checked_changes(router, checked, verb, timeout)
+    return checked
+
+
+def _plain_value(value: Any) -> Any:
+    return bytes(memoryview(value)) if isinstance(value, bytes) else plain_text(value)
+
+
+async def read_many(
+    router: Router, keys: Sequence[str], timeout: float | None, as_entries: bool = False
+) -> dict[str, Any]:
+    """Return key → value of those of these different, plain keys that exist; ``as_entries``: the fields of an Entry.
+
+    ``timeout`` is that of each request. A value is linearizable, but the values are not of one moment.
+    """
+    for key in keys:
+        if refused := check_key(key):
+            raise by_name(refused.error, refused.text)
+    found: dict[str, Any] = dict.fromkeys(keys)
+    errors: list[KVError] = []
+
+    async def read(request: tuple[LeaderClient | None, Sequence[str]]) -> None:
+        leader, wanted = request
+        deadline = router.deadline_after(timeout)
+        if leader is not None and leader.leader_known and not errors:
+            body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
+            answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline) / 2)
+            outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
+            values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
+            found.update(values)
+            wanted = [key for key in wanted if key not in values] if len(values) < len(wanted) else []
+        if wanted and not errors:
+            verb, seconds = ENTRY if as_entries else READ, router.seconds_until(deadline)
+            try:
+                results = await wait_for_all([router.begin(verb, key, None, None, seconds) for key in wanted])
+                found.update(zip(wanted, results, strict=True))
+            except KVError as error:
+                errors.append(error)
+
+    for first in range(0, len(keys), ROUND_KEYS):
+        count = await router.count_shards(router.deadline_after(timeout))
+        some = keys[first : first + ROUND_KEYS]
+        shards = shards_of(some, count)
+        leaders = {shard: router.leader_of(shard) for shard in {*shards}}
+        by_leader: defaultdict[LeaderClient | None, list[str]] = defaultdict(list)
+        for key, shard in zip(some, shards, strict=True):
+            by_leader[leaders[shard]].append(key)
+        starts = range(0, len(some), READ_KEYS)
+        requests = [(leader, own[at : at + READ_KEYS]) for at in starts for leader, own in by_leader.items()]
+        await _side_by_side([request for request in requests if request[1]], read, READS_IN_FLIGHT * len(by_leader))
+        if errors:
+            raise errors[0]
+    return {key: value for key, value in found.items() if value is not None}
+
+
+def _by_shard(changes: Changes, count: int) -> Mapping[int, Changes]:
+    by_shard: defaultdict[int, Changes] = defaultdict(dict)
+    for (key, value), shard in zip(changes.items(), shards_of([*changes], count), strict=True):
+        by_shard[shard][key] = value
+    return by_shard
+
+
+def _in_parts(changes: Changes, keys_max: int, bytes_max: int) -> Iterator[Changes]:
+    """Divide changes into parts within these limits, in their order. A key that is larger has a part of its own."""
+    items = iter(changes.items())
+    while part := dict(islice(items, keys_max)):
+        size = _size(part)
+        if size > bytes_max and len(part) > 1:
+            yield from _in_parts(part, max(1, min(len(part) * bytes_max // size, len(part) - 1)), bytes_max)
+        else:
+            yield part
+
+
+def _size(changes: Changes) -> int:
+    try:
+        return Batch(0, 0, "", changes).size
+    except TypeError:  # the method of a subclass may accept other types
+        return 0
+
+
+async def _side_by_side(items: Sequence[T], handle: Callable[[T], Awaitable[None]], workers: int) -> None:
+    """Handle all items in their order, with so many at a time."""
+    left = iter(items)
+
+    async def work() -> None:
+        for item in left:
+            await handle(item)
+
+    await wait_for_all([ensureDeferred(work()) for _ in range(max(1, min(workers, len(items))))])

@@ -1,0 +1,54 @@
+"""The operation that puts or deletes many keys of one shard, with one sequence number and one result.
+
+It has the effect of single puts and deletions in its order: each changed key gets a revision of its own, so watches and
+the order of jobs see no difference. It is executed or refused as a whole. A client that gets a refusal repeats the keys
+one by one (client/calls/bulk), so the rules for rights and for a full group need not be finer here.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from twisted_kv.codec import Codec, Malformed
+from twisted_kv.constants import MIB
+from twisted_kv.state_machine.commands import Operation, Refused
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
+from twisted_kv.state_machine.operations import check_write
+
+BULK_KEYS_MAX: Final = 1000
+BULK_BYTES_MAX: Final = 2 * MIB
+
+
+class BulkWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Changes of keys in the shard of the operation's key. Result: the number of keys that existed and were deleted.
+
+    Attributes:
+        values: key → its new value; None deletes the key.
+        ttls_ms: the time to live of each key, in the same order, and 0 for none. Empty if no key expires.
+    """
+
+    values: Annotated[dict[str, Any], msgspec.Meta(max_length=BULK_KEYS_MAX)]
+    ttls_ms: tuple[Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)], ...] = ()
+
+
+BULK_WRITES: Final[Codec[BulkWrite]] = Codec(BulkWrite, BULK_BYTES_MAX)
+"""The value of an operation with the verb WRITE_BULK."""
+
+
+def check_bulk_write(operation: Operation, value_bytes_max: int, shards: int) -> BulkWrite | Refused:
+    """Return the decoded changes of an operation, or why it must not be logged. ``shards`` is 0 if it is unknown."""
+    try:
+        bulk = BULK_WRITES.decode(operation.value)
+    except Malformed as error:
+        return Refused("BadRequest", f"not a write of many keys: {error}")
+    if bulk.ttls_ms and len(bulk.ttls_ms) != len(bulk.values):
+        return Refused("BadRequest", "a write of many keys has a time to live for each key, or for none")
+    for key, value in bulk.values.items():
+        if refused := check_write("d" if value is None else "p", key, value, value_bytes_max):
+            return refused
+    if shards and len({*shards_of([operation.key, *bulk.values], shards)}) > 1:
+        return Refused("BadRequest", "the keys of a write of many keys must be in one shard")
+    return bulk
