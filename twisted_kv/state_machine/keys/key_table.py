@@ -96,6 +96,7 @@ class KeyTable:
         bytes: size of all keys and values; text is measured in UTF-8.
         wide_bytes: the memory that keys beyond ASCII need in addition to their size.
         databases: the number of keys in each database of Redis.
+        may_have_queues: False if it has had no key of a queue. This is no part of the stored state.
     """
 
     __slots__ = (
@@ -111,6 +112,7 @@ class KeyTable:
         "homed",
         "leases",
         "locks",
+        "may_have_queues",
         "records",
         "revision",
         "tables",
@@ -122,6 +124,7 @@ class KeyTable:
         self.revision = FIRST_REVISION
         self.bytes = self.wide_bytes = 0
         self.databases = DatabaseCounts()
+        self.may_have_queues = False
         self.expiries = ExpiryTable()
         self.leases = ExpiryTable()
         self.history = History()
@@ -216,6 +219,8 @@ class KeyTable:
                 self.wide_bytes += sign * (memory_size(key) - size_of(key))
             if "redis:" in key:  # faster than the call
                 self.databases.add(key, sign)
+            if "queue/{" in key:
+                self.may_have_queues = True
             if self._order is not None:
                 self._order.record(key)
             if self.group_order is not None:
@@ -375,6 +380,7 @@ class KeyTable:
         self.bytes += sign * (size_of(names) + sum(map(len, values)) - sum(map(line_length, values)))
         if not names.isascii():
             self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
+        self.may_have_queues |= "queue/{" in names
         if "redis:" in names and count_alike(records):  # faster
             self.databases.add(next(iter(records)), sign * len(records))
         elif "redis:" in names:
