@@ -12,7 +12,7 @@ from twisted.internet.defer import DeferredList, gatherResults
 from twisted_kv import Delete, Increment, Put
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter
-from twisted_kv.client.batching import pending_calls
+from twisted_kv.client.batching import batcher, pending_calls
 from twisted_kv.client.calls import attempts, key_scans
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
@@ -20,7 +20,7 @@ from twisted_kv.replica.handlers import turns
 from twisted_kv.replica.log import proposals
 from twisted_kv.replica.tasks import coordinator
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
-from twisted_kv.state_machine.commit_commands import COMMIT_STEPS
+from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, HeldRequest
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import SHARD_FINISH, SHARD_LOCK
@@ -311,6 +311,49 @@ def test_the_turn_of_a_function_that_hangs_ends_by_itself(bank):
     assert 0.1 < bank.cluster.now - began < 0.5
     with pytest.raises(Conflict):
         bank.cluster.run(hanging, 30.0)
+
+
+def begin_second_run(bank, seconds):
+    """Start a slow function on the account of Bob, and return its result when it has a turn."""
+    runs = []
+
+    async def slowly(tx):
+        runs.append(await tx.get(bank.bob))
+        if len(runs) == 1:
+            await bank.clerk.increment(bank.bob)
+        await bank.cluster.sleep(seconds)
+        tx.increment(bank.bob, 100)
+        return len(runs)
+
+    running = bank.cluster.start(bank.clerk.transaction(slowly, timeout=30.0))
+    bank.cluster.pass_time(seconds)
+    bank.wait_until(lambda: len(runs) == 2)
+    return running
+
+
+@pytest.mark.parametrize("writer", ["plain", "spanning", "update", "0.2.0", "c818954e"])
+def test_a_write_with_a_short_timeout_ends_the_turn_of_a_slow_function(bank, monkeypatch, writer):
+    running, other, began = begin_second_run(bank, 3.0), bank.cluster.clerk(), bank.cluster.now
+    if writer == "0.2.0":
+        monkeypatch.setattr(batcher, "HeldRequest", lambda *fields: HeldRequest(*fields[:4]))
+    if writer == "c818954e":
+        monkeypatch.setattr(batcher.Batcher, "_hold", lambda self, calls, reason, *_: self._retry(calls, reason))
+    if writer == "spanning":
+        writing = bank.transfer(bank.ann, bank.bob, other, timeout=2.0)
+    elif writer == "update":
+        other.router.hot_keys.find = lambda _, keys: dict.fromkeys(keys, 0.0)
+        writing = other.update(bank.bob, lambda old: str(int(old) + 1), timeout=2.0)
+    else:
+        writing = other.increment(bank.bob, timeout=2.0)
+    bank.cluster.run(writing)
+    assert bank.cluster.now - began < 1.0
+    assert bank.cluster.run(running, 30.0) == 3 and bank.balances()[1] == 112
+
+
+def test_a_write_that_has_time_waits_for_a_slow_function(bank):
+    running = begin_second_run(bank, 2.0)
+    assert bank.cluster.run(bank.cluster.clerk().increment(bank.bob)) == 112
+    assert bank.cluster.run(running) == 2
 
 
 def test_a_turn_behind_a_write_that_is_never_committed_does_not_stay_at_a_former_leader():

@@ -215,12 +215,14 @@ class HeldRequest(msgspec.Struct, frozen=True, array_like=True):
         body: an encoded Write, Read, ReadDecisions, TakeTurn or query of KV_SCAN, as ``kind`` says.
         seconds: it is held so long at most, and at most for LOCK_HELD_SECONDS.
         caller: replaces the caller in the body.
+        seconds_left: until the first of its calls times out; 0: the client is too old to say.
     """
 
     kind: HeldKind
     body: bytes
     seconds: float
     caller: str = ""
+    seconds_left: float = 0.0
 
 
 COMMIT_STEPS: Codec[CommitSteps] = Codec(CommitSteps, COMMAND_BYTES_MAX)

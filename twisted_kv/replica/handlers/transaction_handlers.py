@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import compress
+from math import inf
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -60,6 +61,8 @@ from twisted_kv.transport.protocol import KV_WAIT, SHARD_ASK, SHARD_FINISH, SHAR
 
 STEP_VERBS: Final[Mapping[type, str]] = {LockPart: SHARD_LOCK, FinishPart: SHARD_FINISH, AskHome: SHARD_ASK}
 """The steps that other groups may send. Only the home's own leader logs the others."""
+LOCK_SECONDS_LEFT: Final = 2.0
+"""Assumed for a lock that waits for a turn, since the timeout of its client is not known."""
 
 
 class TransactionHandlers(Handlers):
@@ -109,7 +112,7 @@ class TransactionHandlers(Handlers):
             query = replace(DECISION_READS.decode(held.body), caller=held.caller)
             return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds)
         if held.kind == "turn":
-            return ensureDeferred(self._take_turn(TURNS.decode(held.body), held.caller, seconds))
+            return ensureDeferred(self._take_turn(TURNS.decode(held.body), held.caller, held.seconds))
         if held.kind == "read":
             read = replace(READS.decode(held.body), caller=held.caller)
             calls = [self._located(QueuedCall(Access(Footprint((key,))))) for key in read.keys]
@@ -119,11 +122,14 @@ class TransactionHandlers(Handlers):
             call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))
             return self._queue.run([call], seconds, partial(self._keys.scan, SCANS.encode(scan)))
         write = replace(decode_write(held.body), caller=held.caller)
-        return self._keys.check_write(write, GROUP_COMMANDS.encode(write), partial(self._queue_write, seconds))
+        # An older Clerk asks to be held for half of its time, up to the limit.
+        seconds_left = held.seconds_left or (2 * seconds if seconds < LOCK_HELD_SECONDS else inf)
+        queue = partial(self._queue_write, seconds, seconds_left)
+        return self._keys.check_write(write, GROUP_COMMANDS.encode(write), queue)
 
-    def _queue_write(self, seconds: float, write: CheckedWrite) -> Deferred[Any]:
+    def _queue_write(self, seconds: float, seconds_left: float, write: CheckedWrite) -> Deferred[Any]:
         calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.command.operations]
-        return self._queue.run(calls, seconds, partial(self._keys.submit_write, write, calls))
+        return self._turns.hold(calls, seconds, seconds_left, partial(self._keys.submit_write, write, calls))
 
     def _located(self, call: QueuedCall, *keys: str) -> QueuedCall:
         """Set the shards of a call to those of its keys and of further ones; return it."""
@@ -138,7 +144,7 @@ class TransactionHandlers(Handlers):
             call.access = Access.exclusive(call.access.used)
         return self._turns.mark(self._located(call, *keys))
 
-    async def _take_turn(self, request: TakeTurn, caller: str, seconds: float) -> Any:
+    async def _take_turn(self, request: TakeTurn, caller: str, seconds_left: float) -> Any:
         if referred := self._refer_to_leader():
             return await referred
         if not request.seconds > 0 or not request.age >= 0:
@@ -147,7 +153,8 @@ class TransactionHandlers(Handlers):
         call = await in_turns(self._call_of_turn(request, caller), self._clock)
         if call is None:
             return self._outcomes((Done(None),))
-        outcome = await self._turns.take(request, call.access, call.shards, seconds, self._after_commands)
+        seconds = _limited(seconds_left)
+        outcome = await self._turns.take(request, call.access, call.shards, seconds, seconds_left, self._after_commands)
         return self._outcomes((outcome,))
 
     def _call_of_turn(self, request: TakeTurn, caller: str) -> Work[QueuedCall | None]:
@@ -287,7 +294,8 @@ class TransactionHandlers(Handlers):
                 return self._submit(GROUP_COMMANDS.encode(CommitSteps(needed)), lambda _: self._run(vote(), never))
             return self._refer_to_leader() or self._run(vote(), never)
 
-        return await self._queue.run(calls, _limited(command.seconds), log).addCallback(end_turns)
+        seconds_left = LOCK_SECONDS_LEFT if command.seconds else inf
+        return await self._turns.hold(calls, _limited(command.seconds), seconds_left, log).addCallback(end_turns)
 
 
 def _limited(seconds: float) -> float:

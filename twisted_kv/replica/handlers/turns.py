@@ -2,13 +2,14 @@
 
 While an attempt has its turn, the leader delays the writes of others to its keys, so the attempt is likely to commit.
 Turns are in the memory of the leader only, and end after a time. A turn that is lost costs another attempt, and never
-a wrong result: every commit checks what its function has read. See docs/internals/two-phase-commit.md, "Turns".
+a wrong result: every commit checks what its function has read. So a turn is ended before another call would time out
+because of it. See docs/internals/two-phase-commit.md, "Turns".
 """
 
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final
@@ -24,6 +25,10 @@ from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprin
 
 TURNS_MAX = 2000
 """Further requests get no turn. Tests lower it."""
+PATIENCE: Final = 1 / 3
+"""A waiting call ends a turn that has lasted this part of the time that the call has left."""
+UNHELD_SECONDS: Final = 0.25
+"""The same time for a client that is too old to send held requests, and whose timeout is therefore unknown."""
 _NO_TURN: Final = Done(None)
 
 
@@ -34,7 +39,9 @@ class _Turn:
     Attributes:
         since: when its call began.
         read: the part of its keys that the attempt reads.
-        has_delayed: whether a write has waited for it. Readers then no longer join it, so that the write gets through.
+        reserved_at: since when it delays others.
+        delayed_at: when a write first met it. Readers then no longer join it, so that the write gets through.
+        has_held: whether a held request has waited for it.
     """
 
     request: TakeTurn
@@ -43,7 +50,9 @@ class _Turn:
     keys: AccessSet = field(init=False)
     read: FootprintSet = field(default_factory=FootprintSet)
     is_reserved: bool = False
-    has_delayed: bool = False
+    reserved_at: float = 0.0
+    delayed_at: float | None = None
+    has_held: bool = False
     has_ended: bool = False
 
     def __post_init__(self) -> None:
@@ -61,7 +70,9 @@ class _Turn:
     def excludes(self, other: _Turn) -> bool:
         if other.request.number == self.request.number:
             return False
-        return self.keys.used.overlaps(other.access.used) if self.has_delayed else self.keys.excludes(other.access)
+        if self.delayed_at is None:
+            return self.keys.excludes(other.access)
+        return self.keys.used.overlaps(other.access.used)
 
 
 class Turns:
@@ -84,11 +95,38 @@ class Turns:
     def mark(self, call: QueuedCall) -> QueuedCall:
         """Note in a write or a lock that arrives now for which turns it must wait; return it."""
         if call.turn not in self.reserved and self._reserved_keys.excludes(call.access):
+            now = self._long_polls.clock.seconds()
             call.behind = turns = [turn for turn in self._all_reserved() if turn.delays(call)]
             for turn in turns:
-                turn.has_delayed = True
+                if turn.delayed_at is None:
+                    turn.delayed_at = now
+                elif not turn.has_held and now - turn.delayed_at > UNHELD_SECONDS:
+                    self._end([turn])
         call.has_turn = call.turn != 0 and not call.behind
         return call
+
+    def hold(
+        self, calls: Sequence[QueuedCall], seconds: float, seconds_left: float, execute: Callable[[], Deferred[Any]]
+    ) -> Deferred[Any]:
+        """Run marked calls as LockQueue.run does, and end the turns for which they have too little time left."""
+        turns: dict[Any, None] = {turn: None for call in calls for turn in call.behind}
+        for turn in turns:
+            turn.has_held |= seconds > 0
+        return self._end_while(self._queue.run(calls, seconds, execute), turns, seconds_left)
+
+    def _end_while(self, waiting: Deferred[Any], turns: Iterable[_Turn], seconds_left: float) -> Deferred[Any]:
+        """End each turn when it has lasted too long for a call, unless the call no longer waits then."""
+        clock = self._long_polls.clock
+        ends = [(turn.reserved_at + PATIENCE * seconds_left - clock.seconds(), turn) for turn in turns]
+        timers = [clock.callLater(max(0.0, wait), self._end, [turn]) for wait, turn in ends if wait < TURN_SECONDS_MAX]
+
+        def cancel(result: Any) -> Any:
+            for timer in timers:
+                if timer.active():
+                    timer.cancel()
+            return result
+
+        return waiting.addBoth(cancel) if timers else waiting
 
     async def take(
         self,
@@ -96,11 +134,14 @@ class Turns:
         access: Access,
         shards: Collection[int],
         seconds: float,
+        seconds_left: float,
         after_commands: Callable[[], Deferred[Any]],
     ) -> Outcome:
         """Wait for a turn for at most ``seconds``, and return the outcome of the request.
 
         Args:
+            seconds_left: until the call times out. It ends only much longer turns, or slow functions would disturb
+                each other until none commits.
             after_commands: fires when the commands that are in the log now have been applied.
         """
         if self._count >= TURNS_MAX or self._ages.is_behind_old_lock(access):
@@ -112,8 +153,11 @@ class Turns:
         insort(self._waiting, turn, key=attrgetter("since"))
         self._reserve()
         has_waited = not turn.is_reserved
+        others = self._all_reserved() if has_waited else []
+        longer = [each for each in others if each.request.seconds > 2 * request.seconds and each.excludes(turn)]
         try:
-            await polls.wait_until(lambda: turn.is_reserved or not self._is_leader(), seconds)
+            reserved = polls.wait_until(lambda: turn.is_reserved or not self._is_leader(), seconds)
+            await self._end_while(reserved, longer, seconds_left)
             if turn.is_reserved:
                 # The writes that came earlier must be over before the attempt reads.
                 await self._queue.run([call], began + seconds - polls.clock.seconds(), after_commands)
@@ -156,7 +200,7 @@ class Turns:
             # An attempt that has a turn may be the reason why the older ones wait.
             is_first = turn.request.number in self.reserved or not older.excludes(turn.access)
             if is_first and not self._is_excluded(turn):
-                turn.is_reserved = True
+                turn.is_reserved, turn.reserved_at = True, self._long_polls.clock.seconds()
                 self._reserved_keys.add(turn.access)
                 self.reserved.setdefault(turn.request.number, []).append(turn)
             else:
