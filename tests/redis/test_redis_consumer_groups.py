@@ -6,6 +6,8 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis.commands import group_commands
+from twisted_kv.redis.commands.streams import Stream
+from twisted_kv.redis.execution import commits
 from twisted_kv.redis_values.paged_values import owner_of_page
 from twisted_kv.state_machine.keys import transaction_checks
 
@@ -99,3 +101,27 @@ def test_groups_wait_until_all_servers_are_upgraded(
         assert "upgraded" in client.ask("XGROUP CREATE s g 0")
     replies = client.ask_all("MULTI", "XGROUP CREATE s g 0", "MSET a 1 b 1 c 1 d 1", "EXEC")
     assert replies[-1] == ["OK", "OK"]
+
+
+@pytest.mark.parametrize("others", [[], ["MSET a 1 b 1 c 1 d 1"]])
+def test_a_listener_that_knows_no_groups_cannot_erase_them(
+    client: Connection, monkeypatch: pytest.MonkeyPatch, others: list[str]
+) -> None:
+    fill(client)
+    with monkeypatch.context() as as_087eefe5:
+        as_087eefe5.setattr(Stream, "roots", lambda self: (self.tree.root,))
+        as_087eefe5.setattr(commits, "_has_groups", lambda _: False)
+        as_087eefe5.setattr(commits, "EDITED_BYTES_MAX", 0)
+        for command in ("XADD s * f v", "XDEL s 1", "XTRIM s MAXLEN 1"):
+            assert "too old to keep" in str(client.ask_all("MULTI", command, *others, "EXEC")[-1])
+    assert client.ask("XPENDING s g")[0] == 29
+
+
+@pytest.mark.parametrize("commands", [["XGROUP DESTROY s g"], ["RENAME t s"], ["DEL s", "XADD s 1 f v"]])
+def test_a_stream_loses_its_groups_on_purpose_also_without_an_edit(
+    client: Connection, monkeypatch: pytest.MonkeyPatch, commands: list[str]
+) -> None:
+    monkeypatch.setattr(commits, "EDITED_BYTES_MAX", 0)
+    fill(client)
+    client.ask_all("XADD t 1 f v", "MULTI", *commands, "EXEC")
+    assert client.ask("XINFO GROUPS s") == []

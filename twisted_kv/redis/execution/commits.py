@@ -134,6 +134,10 @@ def _condition(key: str, version: Version) -> Condition:
     return Condition(key, "revision", "=", version)
 
 
+def _has_groups(item: Item | None) -> bool:
+    return item is not None and item.kind == "stream" and len(item.roots) > 1
+
+
 def _gates_for(key: str) -> list[Condition]:
     """Return a condition that always holds, in the shard of a key; none for a key with stray braces."""
     start = prefix_of_pages(key) + "x"
@@ -192,7 +196,7 @@ class ViewChanges:
         old = view.found[key][1] if key in view.used else None
         if item is not None and item.roots:
             item = self._add_pages(key, PageChanges(view, key, old, item))
-            if item.kind == "stream" and len(item.roots) > 1 and (old is None or len(old.roots) < 2):
+            if _has_groups(item) and not _has_groups(old):
                 self.gates += _gates_for(key)
         elif old is not None and old.pages:
             self.abandoned.append(key)
@@ -204,6 +208,8 @@ class ViewChanges:
                     spend(PAGE_WORK)
                     self._put(key, make_edit(before, stored), 0, EDIT)
                     return
+            if item.kind == "stream" and len(item.roots) == 1 and (key not in view.used or _has_groups(old)):
+                self.steps.append(Step("d", key))  # state_machine/keys/older_listeners
             ttl_ms = item.deadline and item.deadline - view.now + 1
             self._put(key, stored, ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
         elif old is not None or key not in view.used:

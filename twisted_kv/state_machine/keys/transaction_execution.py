@@ -14,7 +14,7 @@ from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.commit_commands import BranchResults
-from twisted_kv.state_machine.keys import key_table
+from twisted_kv.state_machine.keys import key_table, older_listeners
 from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
@@ -102,10 +102,10 @@ def _results_too_large() -> _StepRefused:
 
 
 def execute_transaction(
-    transaction: Transaction, keys: KeyTable, value_bytes_max: int, caller: str = ""
+    transaction: Transaction, keys: KeyTable, value_bytes_max: int, caller: str = "", level: int = 0
 ) -> Work[Effect]:
-    """Return the effect of a transaction of this caller."""
-    execution = _Execution(keys, value_bytes_max, caller)
+    """Return the effect of a transaction of this caller. A part that is decided is executed without a level."""
+    execution = _Execution(keys, value_bytes_max, caller, level)
     try:
         branch = yield from execution.choose(transaction)
         result = yield from execution.execute(branch)
@@ -121,10 +121,10 @@ def execute_spanning(
     transaction: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
 ) -> Work[Effect]:
     """Return the effect of a transaction in several shards. ``tables``: the table of each of its keys."""
-    execution = _Execution(next(iter(tables.values())), value_bytes_max, caller)
+    execution = _Execution(next(iter(tables.values())), value_bytes_max, caller, level)
     holds = yield from execution.hold_in(tables, transaction.when)
     steps = transaction.then if holds else transaction.otherwise
-    results, refusal = yield from execution.execute_in(tables, steps, level)
+    results, refusal = yield from execution.execute_in(tables, steps)
     outcome = refusal or spanning_outcome(holds, results, level)
     return Effect(execution.changed, execution.ends, outcome) if type(outcome) is Done else Effect({}, {}, outcome)
 
@@ -137,10 +137,10 @@ def try_part(
     One answer carries the results of both branches, so they share the largest size.
     """
     keys = next(iter(tables.values()))
-    holds = yield from _Execution(keys, value_bytes_max, caller).hold_in(tables, part.when)
+    holds = yield from _Execution(keys, value_bytes_max, caller, level).hold_in(tables, part.when)
     branches, bytes_left = [], VALUE_BYTES_CEILING
     for steps in (part.then if holds else (), part.otherwise):
-        results, refusal = yield from _Execution(keys, value_bytes_max, caller).execute_in(tables, steps, level)
+        results, refusal = yield from _Execution(keys, value_bytes_max, caller, level).execute_in(tables, steps)
         size = len(_pack(results)) if results else 0
         if size > min(bytes_left, spanning_bytes_max(level)):
             results, refusal, size = [], spanning_too_large(level), 0
@@ -168,8 +168,9 @@ class _Execution:
         changed, ends: as in Effect.
     """
 
-    def __init__(self, keys: KeyTable, value_bytes_max: int, caller: str) -> None:
+    def __init__(self, keys: KeyTable, value_bytes_max: int, caller: str, level: int) -> None:
         self._keys = keys
+        self._level = level
         self._value_bytes_max = value_bytes_max
         self._caller = caller
         self._revision = keys.revision + 1
@@ -212,7 +213,7 @@ class _Execution:
         return True
 
     def execute_in(
-        self, tables: Mapping[str, KeyTable], steps: Sequence[Step], level: int
+        self, tables: Mapping[str, KeyTable], steps: Sequence[Step]
     ) -> Work[tuple[list[Any], Refused | None]]:
         """Execute each step in the table of its key; return the results up to the first refusal, and that."""
         results: list[Any] = []
@@ -223,7 +224,8 @@ class _Execution:
                 result = yield from self._execute_step(step)
                 results.append(result)
         except _StepRefused as refused:
-            return results, spanning_too_large(level) if refused.refusal.text == RESULTS_TOO_LARGE else refused.refusal
+            is_too_large = refused.refusal.text == RESULTS_TOO_LARGE
+            return results, spanning_too_large(self._level) if is_too_large else refused.refusal
         return results, None
 
     def _execute_step(self, step: Step) -> Work[Any]:
@@ -302,6 +304,9 @@ class _Execution:
         if not isinstance(outcome, Done):
             assert isinstance(outcome, Refused)
             raise _StepRefused(outcome.error, f"{quote(step.key)}: {outcome.text}")
+        is_checked = step.verb == "p" and self._level >= older_listeners.LEVEL
+        if is_checked and record and step.data and older_listeners.erases_consumer_groups(step.key, record, step.data):
+            raise _StepRefused("BadRequest", f"{quote(step.key)}: {older_listeners.REFUSAL}")
         if step.lease:
             self._check_lease(step.lease, step.key)
         if old is not None or new is not None:

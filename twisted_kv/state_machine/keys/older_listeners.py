@@ -1,0 +1,39 @@
+"""Keeps the Redis listeners of commit 087eefe5 from erasing the consumer groups of a stream.
+
+They know only the first tree of a stream (redis_values/stored_keys), and store it alone after each change. No feature
+level covers them, since a listener can run where the group has no member. So the group refuses such a put. A newer
+listener that removes the second tree sends an edit, or deletes the key first.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from twisted_kv.constants import REDIS_PREFIXES
+from twisted_kv.state_machine.keys.records import value_in
+from twisted_kv.state_machine.rows import Value
+
+LEVEL: Final = 3
+"""The feature level of this rule."""
+REFUSAL: Final = "this stream has consumer groups, which this server is too old to keep: upgrade it, or use another one"
+
+_FIRST_LINE: Final = re.compile(rb"\0expires=[0-9]{1,19} stream\n")
+_STREAMS: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, list[msgspec.Raw], msgspec.Raw])
+
+
+def erases_consumer_groups(key: str, record: Value, value: bytes) -> bool:
+    """Return whether a put would replace a stream that has consumer groups by one that has none."""
+    return key.startswith(REDIS_PREFIXES) and _count_trees(value) == 1 and _count_trees(value_in(record)) > 1
+
+
+def _count_trees(value: Value) -> int:
+    """Return the number of trees of a stream; 0 for any other value."""
+    if not isinstance(value, bytes) or (line := _FIRST_LINE.match(value)) is None:
+        return 0
+    try:
+        return len(_STREAMS.decode(value[line.end() :])[1])
+    except (msgspec.DecodeError, RecursionError):
+        return 0
