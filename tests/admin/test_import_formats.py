@@ -141,6 +141,7 @@ def test_the_first_line_may_be_indented() -> None:
         (b"key,value,note\n", 'line 1: the header may have key, value, value_base64, ttl, each once: remove "note"'),
         (b'key,value\na,"b\nc"\n\nd,e,f\n', "line 5: the row has more cells than the header"),
         (b'key,value\na,"b\nc,d\n', "line 2: not CSV (unexpected end of data)"),
+        (b",key,value\nfirst,a,b\n", "line 2: column 1 has no name in the header"),
         (b"key,value\na\n", 'line 2: no "value"'),
         (b"key;value;ttl\na;b;1,5\n", 'line 2: "ttl" is "1,5", not the seconds'),
         (b"key,value\na,gr\xfc\n", "line 2: the byte 0xfc is not UTF-8"),
@@ -254,6 +255,63 @@ def test_any_text_below_a_header_is_read_or_refused_with_its_line(rows: str) -> 
 )
 def test_csv_as_people_save_it(content: bytes) -> None:
     assert read(content) == {"k": 'a 12" pizza'}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "key     , value\nhost    , db1  \ntimeout , 30\n",
+        "key, value\nhost   , db1\ntimeout, 30 \n",
+        "key    ;value\nhost   ;db1\ntimeout;30\n",
+        '"key"     , "value"\n"host"    , "db1"  \n"timeout" , "30"',
+        "key    \tvalue\nhost   \tdb1\ntimeout\t30\n",
+        "| key     | value |\n| host    | db1   |\n| timeout | 30    |\n",
+        ",key,value\n0,host,db1\n1,timeout,30\n",
+        '"","key","value"\n"1","host","db1"\n"2","timeout","30"\n',
+    ],
+)
+def test_padding_and_the_numbers_of_rows_are_not_stored(content: str) -> None:
+    assert read(content.encode()) == {"host": "db1", "timeout": "30"}
+
+
+def test_quotes_keep_their_spaces_in_padded_columns() -> None:
+    assert read(b'key  , value\n" a " , "b,""c""\n d " \ne    ,\n') == {" a ": 'b,"c"\n d ', "e": ""}
+    assert refused(b'key , value\na , "b\nc" \nd , "e" f\n').startswith("line 4: not CSV")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "| key | value |\n|---|:-:|\n| a | b |\n",
+        "key | value\n--- | ---\na | b\n",
+        "+-----+-------+\n| key | value |\n+-----+-------+\n| a   | b     |\n+-----+-------+\n",
+        " key | value \n-----+-------\n a   | b\n(1 row)\n",
+        "key,value\n---,-----\na,b\n",
+        "key  value\na    b\n",
+        "┌─────┬───────┐\n│ key │ value │\n├─────┼───────┤\n│ a   │ b     │\n",
+    ],
+)
+def test_a_printed_table_is_refused_before_its_first_row(content: str) -> None:
+    with pytest.raises(BadEntry, match="a table as it is printed"):
+        next(iter(EntryReader(content.splitlines(keepends=True))))
+
+
+@pytest.mark.parametrize(
+    ("content", "pairs", "note"),
+    [
+        ("key,value\na,1\nvalue,Key\nb,2\n", "a=1;value=Key;b=2", "line 3: read as a row"),
+        ("key,value\na,1\nvalue,key\n2,b\n", "a=1;b=2", "line 3: read as the header"),
+        ("key,value\na,1\nKey,Value\nb,2\n", "a=1;b=2", "line 3: read as the header"),
+        ("a,1\nb,2\nkey,value\nc,3\n", "c=3", "line 1 and 1 more: skipped"),
+        ("Title,\nkey,value\nc,3\nTitle,\n", "c=3", "line 4: skipped"),
+        ("key,value\na,1\nb  ,2\nc, 3\n", "a=1;b  =2;c= 3", "line 3 and 1 more: stored with the spaces"),
+        ('sep=,\nkey,value\n"a ","b"\n\ufeffvalue,key\n2,b\n', "a =b;b=2", ""),
+    ],
+)
+def test_a_line_that_may_be_meant_otherwise_gets_a_note(content: str, pairs: str, note: str) -> None:
+    entries = EntryReader(content.splitlines(keepends=True))
+    assert ";".join(f"{entry.key}={entry.value}" for entry in entries) == pairs
+    assert entries.notes[-1].startswith(note) if note else not entries.notes
 
 
 def test_the_key_of_a_lock_in_an_old_dump_has_a_lease() -> None:

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import base64
 import binascii
-import csv
 import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, BinaryIO, Final, NamedTuple
 
+import msgspec
+
+from twisted_kv.admin.csv_table import CsvTable
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
@@ -63,6 +65,16 @@ class KeyEntry(NamedTuple):
     has_lease: bool = False
 
 
+class _PlainLine(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The most frequent line of a dump."""
+
+    key: str
+    value: str
+
+
+_PLAIN_LINES: Final = msgspec.json.Decoder(_PlainLine)
+
+
 class BadEntry(ValueError):
     """An entry is invalid.
 
@@ -91,6 +103,16 @@ class EntryReader:
         self._count = 0
         self.noun = "line"
         self.problems: list[str] = []
+        # What was done → with which line first, and with how many.
+        self._notes: dict[str, list[int]] = {}
+
+    @property
+    def notes(self) -> list[str]:
+        """A sentence for each kind of line so far that may have been meant otherwise than it was read."""
+        return [
+            f"line {first}{f' and {count - 1} more' if count > 1 else ''}: {text}"
+            for text, (first, count) in self._notes.items()
+        ]
 
     def __iter__(self) -> Iterator[KeyEntry]:
         """Iterate once; raises BadEntry."""
@@ -101,13 +123,18 @@ class EntryReader:
         if first.lstrip()[0] not in "{[":
             yield from self._parse_table(first, lines)
             return
-        unmarked = (line.removeprefix("\ufeff") for line in chain([first], lines))  # files may have been joined
-        numbered = ((self._count, line.rstrip("\r\n") + "\n") for line in unmarked if line.strip())
+        lines = chain([first], lines)
         if _starts_document(first):
             self.noun = "entry"
-            yield from _parse_document(next(numbered)[1], numbered, self.problems)
-        for number, line in numbered:
-            yield _parse_numbered(number, line)
+            yield from _parse_document(filter(str.strip, map(_unmarked, lines)), self.problems)
+        for line in lines:
+            try:
+                plain = _PLAIN_LINES.decode(line)
+            except (ValueError, RecursionError):
+                if (line := _unmarked(line)).strip():
+                    yield _parse_numbered(self._count, line)
+            else:
+                yield _plain_entry(self._count, plain.key, plain.value)
 
     def _decoded_lines(self) -> Iterator[str]:
         try:
@@ -120,20 +147,32 @@ class EntryReader:
 
     def _parse_table(self, first: str, lines: Iterator[str]) -> Iterator[KeyEntry]:
         number = self._count
+        table = CsvTable(chain([first], lines), number, self._note)
         try:
-            table = CsvTable.find(chain([first], lines))
+            if (header := table.find_header()) is None:
+                raise BadEntry(number, _unknown_format_text(first))
+            for row in table.rows(header):
+                if isinstance(row, tuple):
+                    yield _plain_entry(table.number, *row)
+                else:
+                    yield KeyEntry(table.number, *_parse_own_entry(row))
+        except BadEntry:
+            raise
         except ValueError as error:
-            raise error if isinstance(error, BadEntry) else BadEntry(1, str(error)) from None
-        if table is None:
-            raise BadEntry(number, _unknown_format_text(first))
-        number = self._count + 1
-        try:
-            for fields in table:
-                if (byte := first_invalid_byte("".join(map(str, fields.values())))) is not None:
-                    raise ValueError(not_utf8_message(byte))
-                yield KeyEntry(number + table.lines_read, *_parse_own_entry(fields))
-        except ValueError as error:
-            raise BadEntry(number + table.lines_read, str(error)) from None
+            raise BadEntry(table.number, str(error)) from None
+
+    def _note(self, number: int, text: str) -> None:
+        self._notes.setdefault(text, [number, 0])[1] += 1
+
+
+def _plain_entry(number: int, key: str, value: str) -> KeyEntry:
+    has_lease = "{" in key and _KEY_OF_LOCK.fullmatch(key) is not None
+    return tuple.__new__(KeyEntry, (number, key, value, None, has_lease))  # faster
+
+
+def _unmarked(line: str) -> str:
+    """Return a line with a plain line end, and without the byte-order mark of a file that was joined to another."""
+    return line.removeprefix("\ufeff").rstrip("\r\n") + "\n"
 
 
 def _unknown_format_text(line: str) -> str:
@@ -335,10 +374,10 @@ def _is_etcd_export(value: Any) -> bool:
     return isinstance(value, dict) and "key" not in value and "header" in value
 
 
-def _parse_document(line: str, following: Iterable[tuple[int, str]], problems: list[str]) -> Iterator[KeyEntry]:
-    """Yield the entries of all JSON values from this line on; add to ``problems`` what the exports lack."""
-    lines, size = [line], len(line)
-    for _, text in following:
+def _parse_document(following: Iterable[str], problems: list[str]) -> Iterator[KeyEntry]:
+    """Yield the entries of all JSON values in these lines; add to ``problems`` what the exports lack."""
+    lines, size = [], 0
+    for text in following:
         lines.append(text)
         size += len(text)
         if size > LINE_BYTES_MAX:
@@ -422,129 +461,3 @@ def _too_long_text(text: str) -> str:
         f"more than {LINE_BYTES_MAX} bytes that have to be read as a whole: write one entry per line, with "
         f"jq -c '{jq_filter}' FILE | twisted-kv load -"
     )
-
-
-DELIMITERS: Final = ",;\t|"
-COLUMNS: Final = ("key", "value", "value_base64", "ttl")
-LINES_ABOVE_HEADER_MAX: Final = 20
-FIELD_CHARACTERS_MAX: Final = 32 * MIB
-"""The largest value fits, also in base64."""
-_GROUPED_NUMBER: Final = re.compile(r"\+?[1-9][0-9]{0,2}\.[0-9]{3}")
-"""In many countries this point separates thousands."""
-
-
-# ── CSV and TSV ────────────────────────────────────────────────────────────────────────────────────
-
-
-class CsvTable:
-    """The rows below the header of a CSV or TSV file, with the quoting of RFC 4180.
-
-    Nothing is guessed from the values. The header decides the delimiter: it is the first line that has a column ``key``
-    and a column for the value. Spreadsheets may put a title or a line ``sep=;`` above it. Files that were joined have a
-    header each, which applies to the rows below it.
-
-    Args:
-        above: the lines above the header.
-        lines: the following lines, each with its line end.
-
-    Attributes:
-        lines_read: how many of these lines the rows so far had.
-    """
-
-    def __init__(self, header: _Header, above: Iterable[str], lines: Iterator[str]) -> None:
-        csv.field_size_limit(FIELD_CHARACTERS_MAX)
-        self._header = header
-        self._above = {line.strip() for line in above}
-        self._lines = lines
-        self.lines_read = 0
-
-    @classmethod
-    def find(cls, lines: Iterator[str]) -> CsvTable | None:
-        """Read the lines up to the header; return None if there is none.
-
-        Raises:
-            ValueError: the header has a column that cannot be stored.
-        """
-        above: list[str] = []
-        for line in islice(lines, LINES_ABOVE_HEADER_MAX + 1):
-            if (header := _parse_header(line)) is not None:
-                if header.others:
-                    raise ValueError(
-                        f'the header may have {", ".join(COLUMNS)}, each once: remove "{header.others[0]}"'
-                    )
-                return cls(header, above, lines)
-            above.append(line)
-        return None
-
-    def __iter__(self) -> Iterator[dict[str, Any]]:
-        """Yield the fields of each row that is not empty, as a line of ``dump`` has them.
-
-        Raises:
-            ValueError: the row after ``lines_read`` is invalid; the message says why.
-        """
-        for line in self._lines:
-            unmarked = line.removeprefix("\ufeff")
-            header = _parse_header(unmarked)
-            if header is not None and not header.others:
-                self._header = header
-            elif unmarked.strip() and unmarked.strip() not in self._above:
-                if unmarked != line:
-                    raise ValueError("another file begins here, but not with a header such as key,value: load it alone")
-                yield from self._read_row(line)
-                continue
-            self.lines_read += 1
-
-    def _read_row(self, line: str) -> Iterator[dict[str, Any]]:
-        delimiter, has_spaces = self._header.delimiter, self._header.has_spaces
-        rows = csv.reader(chain([line], self._lines), delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
-        try:
-            cells = next(rows)
-        except csv.Error as error:
-            raise ValueError(
-                f"not CSV ({error}): a value that begins with a quote must end with one, and have those inside doubled"
-            ) from None
-        if any(cell.strip() for cell in cells):
-            yield self._fields_of(cells)
-        self.lines_read += rows.line_num
-
-    def _fields_of(self, cells: list[str]) -> dict[str, Any]:
-        names, delimiter, _ = self._header
-        if any(cell.strip() for place, cell in enumerate(cells) if not any(names[place : place + 1])):
-            raise ValueError(f"the row has more cells than the header: write values with {delimiter!r} in quotes")
-        fields: dict[str, Any] = {name: cell for name, cell in zip(names, cells, strict=False) if name}
-        if {"value", "value_base64"} <= fields.keys() and not (fields["value"] and fields["value_base64"]):
-            del fields["value" if fields["value_base64"] else "value_base64"]
-        ttl = fields.pop("ttl", "").strip()
-        # Where commas separate the cells, a point is a decimal one, unless a spreadsheet has added it with zeros.
-        if _GROUPED_NUMBER.fullmatch(ttl) and (delimiter != "," or ttl.endswith("0")):
-            raise ValueError(f'"ttl" is {ttl}, which can mean two numbers: write {ttl.replace(".", "")} or {ttl}0')
-        try:
-            return fields | ({"ttl": float(ttl)} if ttl else {})
-        except ValueError:
-            return fields | {"ttl": ttl}
-
-
-class _Header(NamedTuple):
-    """The header of a table.
-
-    Attributes:
-        has_spaces: a person who types a space after each delimiter does not mean it as a part of the values.
-    """
-
-    names: list[str]
-    delimiter: str
-    has_spaces: bool
-
-    @property
-    def others(self) -> list[str]:
-        """The columns that cannot be stored."""
-        return [name for name in self.names if name and (name not in COLUMNS or self.names.count(name) > 1)]
-
-
-def _parse_header(line: str) -> _Header | None:
-    """Return the header, if the line has a column ``key`` and a column for the value."""
-    for delimiter in DELIMITERS if "value" in line.lower() else "":
-        names = [cell.strip().strip('"').strip().lower() for cell in line.split(delimiter)]
-        if "key" in names and {"value", "value_base64"} & {*names}:
-            return _Header(names, delimiter, f"{delimiter} " in line)
-    return None

@@ -1,0 +1,233 @@
+"""Parses the CSV and TSV files for ``load``, with the quoting of RFC 4180.
+
+Nothing is guessed from the values. The header decides the delimiter, and whether the columns are padded. It is the
+first line that has a column ``key`` and a column for the value. Spreadsheets may put a title or a line ``sep=;`` above
+it. Files that were joined have a header each, which applies to the rows below it.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple
+
+from twisted_kv.constants import MIB
+from twisted_kv.storage.text_files import first_invalid_byte, not_utf8_message
+
+DELIMITERS: Final = ",;\t|"
+COLUMNS: Final = ("key", "value", "value_base64", "ttl")
+LINES_ABOVE_HEADER_MAX: Final = 20
+FIELD_CHARACTERS_MAX: Final = 32 * MIB
+"""The largest value fits, also in base64."""
+PRINTED_TABLE: Final = (
+    "this is a table as it is printed for people, whose values may be cut or escaped: export it as CSV"
+)
+
+_GROUPED_NUMBER: Final = re.compile(r"\+?[1-9][0-9]{0,2}\.[0-9]{3}")
+"""In many countries this point separates thousands."""
+_RULE: Final = re.compile(r"[\s|+:]*+(?:[-=]++[\s|+:]*+)++|(?:[-=]{2,}+[\s,;]*+){2,}")
+"""The line below the header of a table in Markdown, or from a client of a database."""
+_NO_KEYS: Final = frozenset(("", *COLUMNS))
+"""A line that begins so may be empty, or a header."""
+_SPACES_KEPT: Final = "stored with the spaces around its cells; to remove them, put spaces into the header too"
+_QUOTE_ADVICE: Final = "a value that begins with a quote must end with one, and have those inside doubled"
+
+Row = tuple[str, str] | dict[str, Any]
+"""A key with its value, or the fields that a line of ``dump`` would have."""
+
+
+class Header(NamedTuple):
+    """The header of a table.
+
+    Attributes:
+        spelled: its names, with their capital letters.
+        is_padded: whether it has spaces around its names. A person who types those does not mean them as a part of the
+            values either.
+    """
+
+    names: list[str]
+    spelled: list[str]
+    delimiter: str
+    is_padded: bool
+
+    @property
+    def others(self) -> list[str]:
+        """The columns that cannot be stored."""
+        return [name for name in self.names if name and (name not in COLUMNS or self.names.count(name) > 1)]
+
+    def plain_rows(self) -> re.Pattern[str] | None:
+        """Return a pattern for the rows of a key and a value that need no rule but the removal of their quotes."""
+        never = r'"\r\n\0\ufeff\ud800-\udfff'
+        cell = rf'(?:"([^{never}]++)"|((?!\s)[^{self.delimiter}{never}]++(?<!\s)))'
+        is_plain = self.names == ["key", "value"] and not self.is_padded
+        return re.compile(rf"{cell}[{self.delimiter}]{cell}?\r?\n?") if is_plain else None
+
+
+class CsvTable:
+    """The rows of a file.
+
+    Args:
+        lines: each with its line end.
+        number: that of the first of them.
+        note: called with the number of a line, and what was done with it, if it may have been meant otherwise.
+
+    Attributes:
+        number: of the line at which the last row began, or at which the error is.
+    """
+
+    def __init__(self, lines: Iterator[str], number: int, note: Callable[[int, str], None]) -> None:
+        csv.field_size_limit(FIELD_CHARACTERS_MAX)
+        self._lines = lines
+        self._note = note
+        self._above: set[str] = set()
+        self.number = self._next_number = number
+
+    def find_header(self) -> Header | None:
+        """Read the lines up to the header; return None if there is none.
+
+        Raises:
+            ValueError: the header has a column that cannot be stored, or is that of a printed table.
+        """
+        for line in islice(self._lines, LINES_ABOVE_HEADER_MAX + 1):
+            self._begin_row()
+            if (header := _parse_header(line)) is not None:
+                if header.others:
+                    raise ValueError(
+                        f'the header may have {", ".join(COLUMNS)}, each once: remove "{header.others[0]}"'
+                    )
+                return header
+            words = re.split(r"[\s\u2500-\u257f]+", line.lower())
+            if {"key", "value"} <= {*words} <= {"", *COLUMNS}:
+                raise ValueError(PRINTED_TABLE)
+            self._above.add(line.strip())
+            if line.strip(DELIMITERS + " \r\n") and not line.startswith("sep="):
+                self._note(self.number, "skipped, since it is above the header")
+        return None
+
+    def rows(self, header: Header) -> Iterator[Row]:
+        """Yield each row below the header that is not empty.
+
+        Raises:
+            ValueError: a row is invalid; the message says why.
+        """
+        is_first, plain = True, None
+        for line in self._lines:
+            self._begin_row()
+            if plain is not None and (found := plain.fullmatch(line)):  # as below, faster
+                key = found[1] or found[2]
+                if key.strip().lower() not in _NO_KEYS:
+                    yield key, found[3] or found[4] or ""
+                    continue
+            text = line.removeprefix("\ufeff").strip()
+            if is_first and _RULE.fullmatch(text):
+                raise ValueError(PRINTED_TABLE)
+            if (later := self._later_header(header, line)) is not None:
+                header, is_first, plain = later, True, None
+            elif text and text in self._above:
+                self._note(self.number, "skipped, since it repeats a line above the header")
+            elif text and line[0] == "\ufeff":
+                raise ValueError("another file begins here, but not with a header such as key,value: load it alone")
+            elif text and any(map(str.strip, cells := self._cells_of(header, line))):
+                if is_first and not any(header.delimiter in each for each in self._above):
+                    plain = header.plain_rows()
+                is_first = False
+                yield _fields_of(header, cells)
+
+    def _begin_row(self) -> None:
+        self.number = self._next_number
+        self._next_number += 1
+
+    def _later_header(self, header: Header, line: str) -> Header | None:
+        """Return the header of a further file, if the line is one."""
+        later = _parse_header(line.removeprefix("\ufeff"))
+        if later is None or later.others:
+            return None
+        if line[0] == "\ufeff" or later.delimiter != header.delimiter or len(later.names) > len(header.names):
+            return later
+        # The line is a valid row too. A header spells all its names in one way.
+        names = " ".join(later.spelled).replace("_", "")
+        if sorted(later.spelled) == sorted(header.spelled) or names in (names.lower(), names.upper(), names.title()):
+            self._note(self.number, "read as the header of the rows below it; if it is a row, write the file as JSON")
+            return later
+        self._note(self.number, "read as a row; if it is a header, load the rows below it as a file of their own")
+        return None
+
+    def _cells_of(self, header: Header, line: str) -> list[str]:
+        """Return the cells of the row that begins with a line."""
+        lines = [line]
+
+        def following() -> Iterator[str]:
+            for further in self._lines:
+                lines.append(further)
+                self._next_number += 1
+                yield further
+
+        delimiter, is_padded = header.delimiter, header.is_padded
+        rows = csv.reader(
+            chain([line], following()), delimiter=delimiter, skipinitialspace=is_padded, strict=not is_padded
+        )
+        try:
+            cells = next(rows)
+        except csv.Error as error:
+            raise ValueError(f"not CSV ({error}): {_QUOTE_ADVICE}") from None
+        text = "".join(lines)
+        if (byte := first_invalid_byte(text)) is not None:
+            raise ValueError(not_utf8_message(byte))
+        if is_padded:
+            return _padded_cells(text, delimiter)
+        if any(cell.strip() not in ("", cell) and '"' + cell.replace('"', '""') not in text for cell in cells):
+            self._note(self.number, _SPACES_KEPT)
+        return cells
+
+
+def _padded_cells(text: str, delimiter: str) -> list[str]:
+    """Return the cells of a row, without the spaces that are outside quotes."""
+    end = re.escape(delimiter)
+    spaces = rf"[^\S{end}]*+"
+    cell = re.compile(rf'{spaces}(?:"((?:[^"]++|"")*+)"{spaces}|(?!")([^{end}]*+))({end}|\Z)')
+    cells: list[str] = []
+    position = 0
+    while found := cell.match(text, position):
+        cells.append(found[2].strip() if found[1] is None else found[1].replace('""', '"'))
+        if not found[3]:
+            return cells
+        position = found.end()
+    raise ValueError(f"not CSV: {_QUOTE_ADVICE}")
+
+
+def _fields_of(header: Header, cells: list[str]) -> dict[str, Any]:
+    names, delimiter = header.names, header.delimiter
+    if any(cell.strip() for cell in cells[len(names) :]):
+        raise ValueError(
+            f"the row has more cells than the header: write values with {delimiter!r} in quotes, and no row names"
+        )
+    fields: dict[str, Any] = {}
+    for place, (name, cell) in enumerate(zip(names, cells, strict=False)):
+        if name:
+            fields[name] = cell
+        elif cell.strip() and not (place == 0 and cell.isdecimal()):  # pandas and R number the rows
+            advice = f", or write values with {delimiter!r} in quotes" if place else ""
+            raise ValueError(f"column {place + 1} has no name in the header: remove that column{advice}")
+    if {"value", "value_base64"} <= fields.keys() and not (fields["value"] and fields["value_base64"]):
+        del fields["value" if fields["value_base64"] else "value_base64"]
+    ttl = fields.pop("ttl", "").strip()
+    # Where commas separate the cells, a point is a decimal one, unless a spreadsheet has added it with zeros.
+    if _GROUPED_NUMBER.fullmatch(ttl) and (delimiter != "," or ttl.endswith("0")):
+        raise ValueError(f'"ttl" is {ttl}, which can mean two numbers: write {ttl.replace(".", "")} or {ttl}0')
+    try:
+        return fields | ({"ttl": float(ttl)} if ttl else {})
+    except ValueError:
+        return fields | {"ttl": ttl}
+
+
+def _parse_header(line: str) -> Header | None:
+    """Return the header, if the line has a column ``key`` and a column for the value."""
+    for delimiter in DELIMITERS if "value" in line.lower() else "":
+        cells = line.rstrip("\r\n").split(delimiter)
+        spelled = [cell.strip().strip('"').strip() for cell in cells]
+        names = [name.lower() for name in spelled]
+        if "key" in names and {"value", "value_base64"} & {*names}:
+            return Header(names, spelled, delimiter, any(cell != cell.strip() for cell in cells))
+    return None
