@@ -48,6 +48,7 @@ ENTRY_POINTS = (
     "twisted_kv.adapters.deferred",
     "twisted_kv.cli.__main__",
     "twisted_kv.cli.all_commands",
+    "twisted_kv.cli.regular_backup",
     "twisted_kv.asyncio",
     "twisted_kv.blocking",
     "twisted_kv.dask",

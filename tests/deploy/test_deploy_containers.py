@@ -150,7 +150,7 @@ def test_the_image_is_built_once() -> None:
 
 def test_the_image_has_what_all_listeners_need() -> None:
     [installed] = [rest for word, rest in instructions() if word == "RUN" and "pip install" in rest]
-    assert "'.[tls,metrics,redis,grpc]'" in installed
+    assert "'.[tls,metrics,redis,grpc,s3]'" in installed
 
 
 def test_docker_compose_accepts_the_file() -> None:

@@ -62,7 +62,7 @@ def test_the_units_of_servers_differ_only_in_their_names() -> None:
 def test_the_unit_of_a_host_has_the_sandbox_of_the_others() -> None:
     host, group = (sections(UNITS / name)["Service"] for name in ("kv-host.service", "kv-group@.service"))
     different = {key for key in {*host, *group} if host.get(key) != group.get(key)}
-    assert different == {"ExecStart", "StateDirectory", "WorkingDirectory", "KillMode", "OOMPolicy"}
+    assert different == {"ExecStart", "EnvironmentFile", "StateDirectory", "WorkingDirectory", "KillMode", "OOMPolicy"}
 
 
 def test_the_settings_of_a_unit(service: Path) -> None:

@@ -75,13 +75,13 @@ def test_a_time_that_no_message_can_carry_is_refused(option):
     assert result.exit_code == ExitStatus.UNPARSED and "is out of range" in result.output
 
 
-def three_hosts(*steps, zones="abc", roles=("leader", "voter", "voter"), third="active"):
+def three_hosts(*steps, zones="abc", roles=("leader", "voter", "voter"), third="active", **fields):
     states = ("active", "active", third)
     rows = [
         HostSummary(f"kv{n}", str(n), "", zone, 1, state, 0, 0, 0, (ServerSummary(f"group-1-{n}", 1, n, "", role),))
         for n, (zone, state, role) in enumerate(zip(zones, states, roles, strict=True))
     ]
-    return Overview("c", PlacementSettings(), tuple(rows), steps, 1, len({*zones}) == 3, ())
+    return Overview("c", PlacementSettings(), tuple(rows), steps, 1, len({*zones}) == 3, (), **fields)
 
 
 def with_first(**fields):

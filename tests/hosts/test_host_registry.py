@@ -10,6 +10,7 @@ from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import BadRequest, NotAuthorized
+from twisted_kv.hosts.backup_schedule import BackupSchedule
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
     HOSTS_REQUESTS,
@@ -50,7 +51,7 @@ OTHER = replace(ADDRESS, host="kv3")
 class Leader(HostRegistry):
     """Leads a table with these rows, whose hosts are all silent, and accepts the token "t"."""
 
-    def __init__(self, *rows):
+    def __init__(self, *rows, take_backup=None):
         self.machine, clock = ControllerMachine(), Clock()
         self.machine.apply(0, CONTROLLER_COMMANDS.encode(CreateCluster("c", 4, 100)))
         self.machine.hosts.apply(HostsChange(HostsHeader(tokens=((hash_of("t"), 1e9),)), rows))
@@ -61,7 +62,8 @@ class Leader(HostRegistry):
             ClusterObserver(self.machine, dict, None, clock, clock.seconds),
             False,
         )
-        super().__init__(member, self.machine, self.observer, clock.seconds)
+        self.schedule = BackupSchedule(take_backup, clock.seconds)
+        super().__init__(member, self.machine, self.observer, self.schedule, clock.seconds)
         clock.advance(SILENT_SECONDS)
 
     async def confirm(self):

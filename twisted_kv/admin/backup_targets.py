@@ -19,10 +19,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from twisted_kv.admin.backup_directory import MANIFEST
 from twisted_kv.errors import CommandRefused
 from twisted_kv.storage.home_paths import expand_home
 
+MANIFEST: Final = "manifest.json"
+"""As in ``backup_directory``, whose imports the servers do not need."""
 CLUSTER_CHARACTERS: Final = 8
 _URL: Final = re.compile(r"([a-z][a-z0-9+]+)://([^/]*)(.*)", re.DOTALL)
 _REGULAR_NAME: Final = re.compile(r"backup-[0-9]{8}T[0-9]{6}Z-([0-9a-z]+)")
@@ -238,7 +239,8 @@ def adding_backup(folder: Target, cluster: str, now: datetime, keep: int) -> Ite
     # Runs that were killed must not fill the storage. The last one may still be running.
     for backup in earlier[:-1]:
         if MANIFEST not in backup.names():
-            backup.delete_backup()
+            with suppress(CommandRefused, OSError):  # this is tried again, and reported, after the new backup
+                backup.delete_backup()
     yield folder.child(new)
     if MANIFEST in folder.child(new).names():
         kept = [backup for backup in reversed(earlier) if MANIFEST in backup.names()][: keep - 1]

@@ -108,6 +108,18 @@ class PlacementProblem(Struct):
     text: str
 
 
+class BackupStatus(Struct):
+    """The regular backups of a cluster of hosts (hosts/backup_schedule)."""
+
+    target: str
+    interval_seconds: int
+    keep: int
+    last: str  # where the last good backup is; "" if there is none in this target
+    age_seconds: float  # since that began; without one, since the target was chosen
+    is_running: bool
+    error: str  # of the last attempt of the present leader
+
+
 class PlacementStatus(Struct):
     """The findings of the leading controller in a cluster of hosts (hosts/overview)."""
 
@@ -117,6 +129,7 @@ class PlacementStatus(Struct):
     slow_hosts: list[str] = []
     broken_links: list[list[str]] = []  # the names of two hosts each
     limited_by_links: dict[int, int] = {}  # gid → how many voters may fail, if broken links lower that number
+    backups: BackupStatus | None = None
 
 
 class MemberStatus(ServerFields):

@@ -1,4 +1,4 @@
-"""Executes the steps of placement at the leader of the controllers.
+"""Executes the steps of placement at the leader of the controllers, and lets it take the regular backups.
 
 Each round asks the groups, confirms the leadership, derives the steps anew, and executes one. A controller that was
 deposed or paused can still send one outdated step. So each step names the state from which it was derived, and is
@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import KVError
+from twisted_kv.hosts.backup_schedule import BackupSchedule, TakeBackup
 from twisted_kv.hosts.messages import SILENT_SECONDS, Overview
 from twisted_kv.hosts.observer import ClusterObserver
 from twisted_kv.hosts.overview import judge
@@ -57,12 +58,14 @@ class Arranger:
         call_leader: LeaderCall,
         wall: Callable[[], float],
         failed: Callable[[Failure], None],
+        take_backup: TakeBackup,
     ) -> None:
         self._member = member
         self._machine = machine
         self._call_leader = call_leader
         self._observer = ClusterObserver(machine, lambda: member.peers, call_leader, member.parts.clock, wall)
-        self._registry = HostRegistry(member, machine, self._observer, wall)
+        self._backups = BackupSchedule(take_backup, wall)
+        self._registry = HostRegistry(member, machine, self._observer, self._backups, wall)
         self._silent: set[str] = set()
         self._blocked: set[str] = set()
         self._is_closed = False
@@ -91,6 +94,7 @@ class Arranger:
         """Stop. A step that was sent may still take effect."""
         self._is_closed = True
         self._running.cancel()
+        self._backups.stop()
         return succeed(None)
 
     async def _run(self) -> None:
@@ -100,6 +104,8 @@ class Arranger:
             if self._is_closed:  # some calls turn a cancellation into an ordinary failure
                 raise CancelledError
             await wait_until(self._until_change(), pause)
+            if not self._is_in_charge():
+                self._backups.stop()
 
     def _is_in_charge(self) -> bool:
         replica = self._member.replica
@@ -115,6 +121,7 @@ class Arranger:
         if await self._registry.confirm():
             return PAUSE_SECONDS_MIN
         await self._record_silence(self._observer.layout())
+        await self._advance_backups()
         layout = self._observer.layout()
         steps = [*rules.steps(layout)]
         self._log_blocked({step.text for step in steps if step.action is Action.BLOCKED})
@@ -177,6 +184,12 @@ class Arranger:
                 line = text.format(", ".join(names))
                 self.log.warn("Hosts: {line}", event="hosts_changed", line=line)
                 await self._registry.commit(self._registry.command(HostsChange(self._machine.hosts.header), line))
+
+    async def _advance_backups(self) -> None:
+        """A backup that cannot be recorded now is recorded in a later round."""
+        header = self._machine.hosts.header
+        if not self._is_closed and (after := self._backups.advance(header, self._observer.cluster)) != header:
+            await self._registry.commit(self._registry.command(HostsChange(after), ""))
 
     def _log_blocked(self, blocked: set[str]) -> None:
         # The texts contain the free memory, which changes all the time.

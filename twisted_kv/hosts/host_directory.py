@@ -10,6 +10,7 @@ import fcntl
 import os
 import re
 import secrets
+import shutil
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -37,6 +38,7 @@ PAUSE_FILE: Final = "paused"
 TRASH_SUFFIX: Final = ".deleted"
 SERVER_NAME: Final = r"(controller|group-\d+)-\d+"
 _TRASH_NAME: Final = re.compile(rf"{SERVER_NAME}\.[0-9a-f]{{8}}\{TRASH_SUFFIX}")
+_STAGING_NAME: Final = re.compile(r"backup\.[0-9a-f]{8}\.unfinished")
 START_ADVICE: Final = "start one with twistd -n kv-host --data DIR, and name the same directory here"
 
 
@@ -194,6 +196,22 @@ class HostDirectory:
         for path in self.path.iterdir():
             if _TRASH_NAME.fullmatch(path.name):
                 self._delete(path)
+        self._delete_staged_backups()
+
+    @contextmanager
+    def staging_backup(self) -> Iterator[Path]:
+        """Yield a new directory for the files of a backup until they are uploaded. This blocks."""
+        self._delete_staged_backups()
+        path = self.path / f"backup.{secrets.token_hex(4)}.unfinished"
+        path.mkdir(mode=0o700)
+        try:
+            yield path
+        finally:
+            shutil.rmtree(path, ignore_errors=True)
+
+    def _delete_staged_backups(self) -> None:
+        for name in filter(_STAGING_NAME.fullmatch, os.listdir(self.path)):
+            shutil.rmtree(self.path / name, ignore_errors=True)
 
     def _delete(self, path: Path) -> None:
         try:

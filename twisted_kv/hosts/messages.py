@@ -9,12 +9,14 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 from msgspec import Struct
 
+from twisted_kv.admin.backup_targets import ObjectTarget, parse_target
+from twisted_kv.cluster_status.report import BackupStatus
 from twisted_kv.codec import Codec
-from twisted_kv.errors import BadRequest, by_name
+from twisted_kv.errors import BadRequest, CommandRefused, by_name
 from twisted_kv.placement.layout import Action, HostTimings
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
-from twisted_kv.state_machine.hosts import HostAddress, HostEvent, HostRow, PlacementSettings
+from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings
 from twisted_kv.state_machine.users import Users
 
 T = TypeVar("T")
@@ -29,6 +31,9 @@ NAMES_CHARACTERS_MAX: Final = 300
 """Of the address of a host together with its further names: a request without a login must be small."""
 MAINTENANCE_SECONDS_DEFAULT: Final = 3600
 MAINTENANCE_SECONDS_MAX: Final = 7 * 86400
+BACKUP_SECONDS_MIN: Final = 10
+BACKUPS_KEPT_MAX: Final = 1000
+TARGET_CHARACTERS_MAX: Final = 1000
 ZONES_MIN: Final = 3
 """Of two zones, one has at least half of the voters."""
 
@@ -139,6 +144,7 @@ class HostsRequest(Struct, frozen=True, array_like=True):
         leader_zone: "": none is preferred.
         no_leaders, allow_leaders: hosts, as in ``host``, for "set".
         maintenance_seconds: 0 ends the maintenance.
+        backup_target, backup_seconds, backup_keep: of the regular backups, for "set"; the target "" ends them.
     """
 
     action: Literal["list", "token", "revoke", "remove", "keep", "set", "maintain"]
@@ -154,6 +160,15 @@ class HostsRequest(Struct, frozen=True, array_like=True):
     no_leaders: str = ""
     allow_leaders: str = ""
     maintenance_seconds: float = 0.0
+    backup_target: str | None = None
+    backup_seconds: int | None = None
+    backup_keep: int | None = None
+
+    @property
+    def backup_fields(self) -> dict[str, Any]:
+        """The given fields of BackupSettings."""
+        fields = {"target": self.backup_target, "interval_seconds": self.backup_seconds, "keep": self.backup_keep}
+        return {name: value for name, value in fields.items() if value is not None}
 
 
 class ServerSummary(Struct, frozen=True):
@@ -223,6 +238,7 @@ class Overview(Struct, frozen=True):
         broken_links: the names of two hosts that answer, but of which one does not reach the other.
         limited_by_links: gid → how many voters may fail, of the groups in which broken links lower that number.
         level: the feature level of the controllers; 0 from an older version.
+        backups: None if the cluster takes no regular ones.
     """
 
     cluster: str
@@ -236,6 +252,7 @@ class Overview(Struct, frozen=True):
     broken_links: tuple[tuple[str, str], ...] = ()
     limited_by_links: dict[int, int] = {}
     level: int = 0
+    backups: BackupStatus | None = None
 
     @property
     def is_at_rest(self) -> bool:
@@ -273,11 +290,30 @@ def check_settings(settings: PlacementSettings) -> PlacementSettings:
     return settings
 
 
+def check_backups(settings: BackupSettings) -> BackupSettings:
+    """Return the settings, with the target as it is stored. Raises BadRequest if one cannot be used."""
+    try:
+        target = parse_target(settings.target)
+    except CommandRefused as refusal:
+        raise BadRequest(str(refusal)) from None
+    if not (isinstance(target, ObjectTarget) or settings.target.removeprefix("file://").startswith("/")):
+        raise BadRequest("--backup-to needs a URL such as s3://BUCKET/FOLDER, or the absolute path of a directory")
+    if len(settings.target) > TARGET_CHARACTERS_MAX or not settings.target.isprintable():
+        raise BadRequest(f"--backup-to can have at most {TARGET_CHARACTERS_MAX} characters, all of them printable")
+    if settings.interval_seconds < BACKUP_SECONDS_MIN:
+        raise BadRequest(
+            f"--backup-every {settings.interval_seconds} is too short: give {BACKUP_SECONDS_MIN} s or more"
+        )
+    if not 1 <= settings.keep <= BACKUPS_KEPT_MAX:
+        raise BadRequest(f"--backup-keep {settings.keep} is out of range: it must be 1 to {BACKUPS_KEPT_MAX}")
+    return msgspec.structs.replace(settings, target=target.location)
+
+
 def check_leaders_level(request: HostsRequest, level: int) -> None:
     """Raise BadRequest if a request needs LEADERS_LEVEL, and the controllers have a lower one."""
     is_maintenance = request.action == "maintain"
     is_about_leaders = request.leader_zone is not None or request.no_leaders or request.allow_leaders
-    if level < LEADERS_LEVEL and (is_maintenance or is_about_leaders):
+    if level < LEADERS_LEVEL and (is_maintenance or is_about_leaders or request.backup_fields):
         meanwhile = "; until then, host set --replace-after -1 keeps hosts from being replaced" * is_maintenance
         raise BadRequest(
             f"this needs feature level {LEADERS_LEVEL}, which the cluster reaches when all its controllers run "

@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator
 
+from twisted_kv.cluster_status.regular_backups import backup_problems
 from twisted_kv.cluster_status.report import PlacementProblem, PlacementStatus
 from twisted_kv.hosts.messages import SILENT_SECONDS, ZONES_MIN, HostSummary, Overview, ServerSummary, SupervisorReport
 from twisted_kv.placement.layout import Action, HostState, ObservedGroup
@@ -68,9 +69,11 @@ def judge(overview: Overview) -> PlacementStatus:
     ``status``, ``host list`` and the console add it to the status of the servers, and the metrics count it.
     """
     problems = [*_problems_of_hosts(overview), *(_lacking_redundancy(overview) if overview.is_at_rest else ())]
+    servers = [(host.name, each) for host in overview.hosts for each in host.servers if each.gid == CONTROLLERS]
+    problems += backup_problems(overview.backups, next((at for at, each in servers if each.role == "leader"), "a host"))
     slow = [host.name for host in overview.hosts if host.slow_disk or host.far_ms]
     links = [[*link] for link in overview.broken_links], overview.limited_by_links
-    return PlacementStatus(overview.hosts_survived, overview.survives_zone, problems, slow, *links)
+    return PlacementStatus(overview.hosts_survived, overview.survives_zone, problems, slow, *links, overview.backups)
 
 
 def _problems_of_hosts(overview: Overview) -> Iterator[PlacementProblem]:

@@ -18,6 +18,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted_kv.codec import Codec
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.errors import BadRequest, NotAuthorized
+from twisted_kv.hosts.backup_schedule import BackupSchedule
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
     HOSTS_REQUESTS,
@@ -32,6 +33,7 @@ from twisted_kv.hosts.messages import (
     TimedReport,
     TokenSummary,
     as_answer,
+    check_backups,
     check_leaders_level,
     check_settings,
     hash_of,
@@ -56,7 +58,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
 )
 from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, HOSTS_LEVEL
-from twisted_kv.state_machine.hosts import HostEvent, HostRow, HostsChange
+from twisted_kv.state_machine.hosts import BackupSettings, HostEvent, HostRow, HostsChange, HostsHeader
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, Busy
 
@@ -83,12 +85,18 @@ class HostRegistry(Handlers):
     """
 
     def __init__(
-        self, member: Member, machine: ControllerMachine, observer: ClusterObserver, wall: Callable[[], float]
+        self,
+        member: Member,
+        machine: ControllerMachine,
+        observer: ClusterObserver,
+        backups: BackupSchedule,
+        wall: Callable[[], float],
     ) -> None:
         super().__init__(member.context)
         self._member = member
         self._machine = machine
         self._observer = observer
+        self._backups = backups
         self._wall = wall
         self.errors: dict[str, str] = {}
         # (id, endpoint) of a host that wants the id or the address of another one → since when.
@@ -339,9 +347,21 @@ class HostRegistry(Handlers):
         rows |= {row.id: replace(row, no_leaders=True) for row in map(self._find_host, request.no_leaders.split())}
         changed = tuple([row for row in rows.values() if row != table.hosts[row.id]])
         given |= {f"no_leaders of {row.address.name}": bool(row.no_leaders) for row in changed}
+        header = self._with_backups(replace(table.header, settings=settings), request.backup_fields)
+        given |= {f"{name} of backups": value for name, value in request.backup_fields.items()}
         text = "set " + ", ".join([f"{name} to {'none' if value == '' else value}" for name, value in given.items()])
-        is_same = settings == table.header.settings and not changed
-        return (None if is_same else HostsChange(replace(table.header, settings=settings), changed)), text
+        return (None if header == table.header and not changed else HostsChange(header, changed)), text
+
+    def _with_backups(self, header: HostsHeader, given: Mapping[str, Any]) -> HostsHeader:
+        before = header.backups or BackupSettings("")
+        if not given or given.get("target") == "":
+            return replace(header, backups=UNSET, last_backup=UNSET) if given else header
+        if not (before.target or "target" in given):
+            raise BadRequest("the cluster takes no regular backups yet: name their place with --backup-to")
+        after = check_backups(replace(before, **given))
+        if after.target == before.target:
+            return replace(header, backups=after)
+        return replace(header, backups=replace(after, since=self._wall()), last_backup=UNSET)
 
     def _change_maintenance(self, row: HostRow, seconds: float) -> tuple[HostsChange | None, str]:
         """Nothing is changed for a host that may not stop. The overview tells the administrator why."""
@@ -403,4 +423,5 @@ class HostRegistry(Handlers):
             tuple(sorted([(one, other) for one, other in links])),
             limited_by_links(occupancy),
             self._machine.level,
+            self._backups.status(table.header),
         )

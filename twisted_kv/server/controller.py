@@ -61,7 +61,7 @@ def controller_server(
         )
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
-        arranger = make_arranger(member, reactor, network, failed)
+        arranger = make_arranger(member, settings.data, reactor, network, failed)
         web.set_members(lag, (settings, member), redis=redis.listener, placement=arranger.overview)
         etcd.connect(network, controllers)
         redis.connect(network, controllers)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -33,6 +34,7 @@ from twisted_kv.constants import HISTORY_BYTES_DEFAULT, LOG_BYTES_MAX_DEFAULT, S
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.hosts.arranger import Arranger
+from twisted_kv.hosts.backup_process import take_backup
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
 from twisted_kv.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
@@ -172,10 +174,11 @@ def make_controller(
     return member
 
 
-def make_arranger(controller: Member, reactor: Any, network: INetwork, failed: Failed) -> Arranger:
-    """Return the part of a controller that manages hosts."""
+def make_arranger(controller: Member, data: Path, reactor: Any, network: INetwork, failed: Failed) -> Arranger:
+    """Return the part of a controller that manages hosts. ``data`` is its directory, which lies in that of its host."""
     assert isinstance(controller.machine, ControllerMachine)
-    return Arranger(controller, controller.machine, LeaderPool(reactor, fresh_random(), network), time.time, failed)
+    call_leader, take = LeaderPool(reactor, fresh_random(), network), partial(take_backup, reactor, data.parent)
+    return Arranger(controller, controller.machine, call_leader, time.time, failed, take)
 
 
 def make_group_member(

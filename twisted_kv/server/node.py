@@ -132,7 +132,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             return {**admins.names(caller), **clerks.names(caller), **own}
 
         # It only answers that there are no hosts.
-        arranger = make_arranger(controller, reactor, network, failed)
+        arranger = make_arranger(controller, settings.data, reactor, network, failed)
         helpers = (announcement, arranger, admin, admins, clerks, lag, events)
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
         greet = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.greetings, failed)

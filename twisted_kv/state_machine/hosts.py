@@ -142,6 +142,28 @@ class PlacementSettings(msgspec.Struct, frozen=True):
     leader_zone: str | msgspec.UnsetType = msgspec.UNSET
 
 
+class BackupSettings(msgspec.Struct, frozen=True):
+    """Where and how often the cluster takes backups.
+
+    Attributes:
+        target: the path of a directory, or a URL without secrets (admin/backup_targets).
+        keep: so many of the newest backups are not deleted.
+        since: when the target was chosen, in seconds since 1970.
+    """
+
+    target: str
+    interval_seconds: int = 86400
+    keep: int = 7
+    since: float = 0.0
+
+
+class LastBackup(msgspec.Struct, frozen=True):
+    """The last complete regular backup; ``begun_at`` is in seconds since 1970."""
+
+    location: str
+    begun_at: float
+
+
 class HostsHeader(msgspec.Struct, frozen=True):
     """The part of the table that belongs to no host.
 
@@ -151,6 +173,7 @@ class HostsHeader(msgspec.Struct, frozen=True):
         tokens: (SHA-256 of the secret, end in seconds since 1970) of the tokens with which hosts can join.
         dropped: (owner of certificates, time in seconds since 1970) of the rows that were deleted lately. Until there
             is one, the field is not stored, so that versions without it store the same text.
+        backups, last_backup: they need LEADERS_LEVEL, and are likewise stored only while they are set.
     """
 
     version: int = 0
@@ -158,6 +181,8 @@ class HostsHeader(msgspec.Struct, frozen=True):
     last_gid: int = 0
     tokens: tuple[tuple[str, float], ...] = ()
     dropped: tuple[tuple[str, float], ...] | msgspec.UnsetType = msgspec.UNSET
+    backups: BackupSettings | msgspec.UnsetType = msgspec.UNSET
+    last_backup: LastBackup | msgspec.UnsetType = msgspec.UNSET
 
     def with_dropped(self, owners: Iterable[str], now: float) -> HostsHeader:
         """Return the header with these further owners, and without those whose certificates have expired."""

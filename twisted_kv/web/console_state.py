@@ -16,6 +16,7 @@ from twisted_kv.cluster_status.memory import fill_of, fullest_member
 from twisted_kv.cluster_status.poll import StatusSample
 from twisted_kv.cluster_status.problems import Problem, ProblemKind, Severity, problems
 from twisted_kv.cluster_status.redundancy import survival_text, survived_texts
+from twisted_kv.cluster_status.regular_backups import backup_lines
 from twisted_kv.cluster_status.report import (
     ClusterReport,
     GroupName,
@@ -91,7 +92,7 @@ def placement_part(overview: Overview, report: ClusterReport) -> Parts:
         "hosts": msgspec.to_builtins([host for host in overview.hosts if host.state != "removed"]),
         "steps": msgspec.to_builtins(overview.steps),
         "history": [{"at": event.at, "text": event.text} for event in reversed(overview.history)],
-        "survives": survival_text(report),
+        "survives": " ".join([survival_text(report), *backup_lines(report)]),
         "troubles": [each.details for each in found if each.severity > Severity.NOTICE],
         "hosted_groups": [name for name, listed in groups if {*listed} - {""} <= hosted],
     }

@@ -84,6 +84,8 @@ spec:
             - --servers=1
             - --join-file=/run/twisted-kv/token
             - --web=tcp:9100
+          # For the storage of backups.
+          envFrom: [{secretRef: {name: kv-backups, optional: true}}]
           env:
             - name: TWISTED_KV_DATA
               value: /var/lib/twisted-kv/host

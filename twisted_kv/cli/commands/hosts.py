@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
+import shlex
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -27,6 +28,7 @@ from twisted_kv.cli.options import (
 )
 from twisted_kv.cluster_status.problems import Severity, problems, warning_lines, worst_severity
 from twisted_kv.cluster_status.redundancy import survival_text
+from twisted_kv.cluster_status.regular_backups import backup_lines
 from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.credentials import load_security
@@ -34,12 +36,15 @@ from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
 from twisted_kv.hosts.messages import (
+    BACKUP_SECONDS_MIN,
+    BACKUPS_KEPT_MAX,
     MAINTENANCE_SECONDS_DEFAULT,
     MAINTENANCE_SECONDS_MAX,
     REPLICAS_MAX,
     TOKEN_ID_CHARACTERS,
     HostSummary,
     Overview,
+    check_backups,
     check_settings,
     hash_of,
     is_named,
@@ -47,7 +52,7 @@ from twisted_kv.hosts.messages import (
 )
 from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT, parse_token
 from twisted_kv.placement.layout import Action
-from twisted_kv.state_machine.hosts import PlacementSettings
+from twisted_kv.state_machine.hosts import BackupSettings, PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.storage.home_paths import expand_home
@@ -60,6 +65,7 @@ PROGRESS_SECONDS: Final = 2.0
 AFTER_SECONDS_MAX: Final = 2**64 - 1
 """The largest integer that a message can carry."""
 _DEFAULTS: Final = PlacementSettings()
+_BACKUP_DEFAULTS: Final = BackupSettings("")
 
 HOSTS = cli.add_section("Hosts")
 
@@ -289,7 +295,7 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
                 render.write_line(f"{_local_time(event.at)} {event.text}")
             shown = [each for each in overview.hosts if each.state != "removed"]
             render.write_table(["host", "zone", "state", "places", "free MB", "servers"], [*map(_cells, shown)])
-            for line in dict.fromkeys([*_lines_of(overview), *warning_lines(report)]):
+            for line in dict.fromkeys([*_lines_of(overview), *backup_lines(report), *warning_lines(report)]):
                 render.write_line(line)
             if overview.is_at_rest and (idle := [each.name for each in shown if _is_in_reserve(each)]):
                 render.write_line(
@@ -422,6 +428,25 @@ def maintain_host(options: ConnectionOptions, name: str, seconds: float, ends: b
 @click.option("--leader-zone", metavar="ZONE", help="Let the hosts of this zone lead where they can; '': of any zone.")
 @click.option("--no-leaders", multiple=True, metavar="HOST", help="Let this host lead only if no other one can.")
 @click.option("--allow-leaders", multiple=True, metavar="HOST", help="Undo --no-leaders for this host.")
+@click.option(
+    "--backup-to",
+    "backup_target",
+    metavar="TARGET",
+    help="Take regular backups, into a folder such as s3://BUCKET/kv or /mnt/backups; '': take none.",
+)
+@click.option(
+    "--backup-every",
+    "backup_seconds",
+    type=IntegerRange(BACKUP_SECONDS_MIN, AFTER_SECONDS_MAX),
+    metavar="SECONDS",
+    help=f"Time between two regular backups (at first {_BACKUP_DEFAULTS.interval_seconds}).",
+)
+@click.option(
+    "--backup-keep",
+    type=IntegerRange(1, BACKUPS_KEPT_MAX),
+    metavar="N",
+    help=f"Number of regular backups that are kept (at first {_BACKUP_DEFAULTS.keep}).",
+)
 @pass_connection_options
 def set_command(
     options: ConnectionOptions, no_leaders: tuple[str, ...], allow_leaders: tuple[str, ...], **given: int | str | None
@@ -431,20 +456,29 @@ def set_command(
     \b
     twisted-kv host set --replicas 5
     twisted-kv host set --no-leaders 10.0.0.3
+    twisted-kv host set --backup-to s3://backups/kv --backup-every 3600 --backup-keep 48
     """
+    if target := given["backup_target"]:  # one with a secret must not be sent
+        check_backups(BackupSettings(str(target)))
 
     async def work(admin: HostAdmin) -> int:
         hosts = {"no_leaders": " ".join(no_leaders), "allow_leaders": " ".join(allow_leaders)}
         overview = await admin.change_settings(**given, **hosts)
-        settings = overview.settings
+        settings, backups = overview.settings, overview.backups
         kept_off = [each.name for each in overview.hosts if each.no_leaders and each.state != "removed"]
         if options.as_json:
-            render.write_json(msgspec.to_builtins(settings) | ({"no_leaders": kept_off} if kept_off else {}))
+            further = {name: value for name, value in {"no_leaders": kept_off, "backups": backups}.items() if value}
+            render.write_json(msgspec.to_builtins(settings) | msgspec.to_builtins(further))
         else:
             times = f"--replace-after {settings.replace_seconds} --balance-after {settings.balance_seconds}"
-            leaders = [f"--leader-zone {settings.leader_zone}"] if settings.leader_zone else []
-            leaders += [f"--no-leaders {name}" for name in kept_off]
-            render.write_line(" ".join([f"--replicas {settings.replicas} {times}", *leaders]))
+            words = [f"--leader-zone {settings.leader_zone}"] if settings.leader_zone else []
+            words += [f"--no-leaders {name}" for name in kept_off]
+            if backups:
+                words += [f"--backup-to {shlex.quote(backups.target)} --backup-every {backups.interval_seconds}"]
+                words += [f"--backup-keep {backups.keep}"]
+            render.write_line(" ".join([f"--replicas {settings.replicas} {times}", *words]))
+            if target and backups and not backups.last:
+                write_error("the first backup begins now: twisted-kv status shows whether it has succeeded")
         return ExitStatus.DONE
 
     return _with_admin(options, work)

@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.hosts.arranger import Arranger
+from twisted_kv.hosts.backup_schedule import BackupOutcome
 from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.messages import Assignment
 from twisted_kv.hosts.supervisor import HostRecord, ProcessState, ServerAddresses, Supervisor
@@ -40,9 +41,10 @@ from twisted_kv.simulation.world.disk import NORMAL_SECONDS
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.network import Hub
 from twisted_kv.simulation.world.world import Host, World, between
-from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings, ServerID, ServerRow
+from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostRow, PlacementSettings, ServerID, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS, Members
 
+BACKUP_SECONDS: Final = 5.0
 RESTART_SECONDS: Final = 0.5
 FREE_BYTES: Final = 1 << 40
 
@@ -280,9 +282,14 @@ class SimulatedMachine:
         if server.gid == CONTROLLERS:
             random = self._world.random_for(f"{process_name}/arranger")
             call_leader = LeaderPool(child.host.clock, random, cluster.hub.at(child.host))
-            handlers |= Arranger(child.member, child.machine, call_leader, self._world.clock.seconds, failed).handlers
+            wall, take = self._world.clock.seconds, partial(self._take_backup, child.host)
+            handlers |= Arranger(child.member, child.machine, call_leader, wall, failed, take).handlers
         cluster.hub.listen(self.address.endpoint(server.slot), child.host, handlers)
         child.host.clock.callLater(0, lambda: child.member.start().addErrback(failed))
+
+    def _take_backup(self, process: Host, settings: BackupSettings, _: str) -> Deferred[BackupOutcome]:
+        """Only the schedule is simulated: a backup takes some time, and writes nothing."""
+        return deferLater(process.clock, BACKUP_SECONDS, lambda: BackupOutcome(f"{settings.target}/{self.name}"))
 
     def _on_stopped(self, id: ServerID, process: Host, failure: Failure) -> None:
         """A server that was removed waits for its deletion, as a real one does. No other may stop by itself."""

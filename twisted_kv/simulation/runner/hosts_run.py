@@ -55,6 +55,7 @@ SHARDS: Final = 6
 VOTERS: Final = 3
 REST_SECONDS: Final = 240.0
 """A group whose founder has died is given up only after a minute."""
+BACKUP_INTERVAL_SECONDS: Final = 20
 CHECK_SECONDS: Final = 0.5
 CLIENT_PAUSE_SECONDS: Final = (0.0, 1.2)
 ROUND_TRIP_SECONDS: Final = 0.3
@@ -150,6 +151,9 @@ class HostsRun:
         self.cluster.add_machine(self._zones[0], self._places).found(settings)
         self._wait_until(lambda: self.cluster.machines["h1"].record.founding is None, "the cluster is not founded")  # type: ignore[union-attr]
         self._token = self._await(lambda: self._admin().make_token("token", 1e6, b""))
+        self._await(
+            lambda: self._admin().change_settings(backup_target="/backups", backup_seconds=BACKUP_INTERVAL_SECONDS)
+        )
         for _ in range(one_of(random, (2, 3, 3, 4))):
             self.add_host()
         self._start_clients()
@@ -182,6 +186,7 @@ class HostsRun:
         self._wait_until(lambda: all(client.idle for client in self._clients), "calls have not returned")
         self._read_all_keys()
         self._check_placement()
+        self._wait_until(self._has_recent_backup, "no regular backup was taken")
 
     # ── faults and changes ─────────────────────────────────────────────────────────────────────────
 
@@ -339,6 +344,10 @@ class HostsRun:
             self.history.succeeded(call, self._final_values[key])
 
     # ── checks ─────────────────────────────────────────────────────────────────────────────────────
+
+    def _has_recent_backup(self) -> bool:
+        last = self.cluster.controller_machine().hosts.header.last_backup
+        return bool(last and self._world.clock.seconds() - last.begun_at < 2 * BACKUP_INTERVAL_SECONDS)
 
     def _staying(self) -> list[SimulatedMachine]:
         return [each for each in self._running() if each.record is None or each.record.row.state == "active"]

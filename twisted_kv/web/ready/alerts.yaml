@@ -68,6 +68,14 @@ groups:
           summary: The cluster cannot replace or move a server without an administrator
           description: twisted-kv host list shows the reason. Usually the cluster needs a further host.
 
+      - alert: TwistedKvBackupOld
+        expr: max by (job) (twisted_kv_backup_age_seconds / twisted_kv_backup_interval_seconds) > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No regular backup has succeeded for more than two intervals
+          description: twisted-kv status shows the age of the last good backup, and why the last attempt has failed.
+
       - alert: TwistedKvZoneCritical
         expr: max by (job) (twisted_kv_placement_warnings) > 0
         for: 15m
