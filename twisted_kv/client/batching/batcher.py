@@ -303,8 +303,9 @@ class Batcher(ABC):
         elif calls:
             for call in calls:
                 call.in_flight = True
-            seconds = min([min(call.held_seconds_max, (call.deadline - now) / 2) for call in calls])
-            body = HELD_REQUESTS.encode(HeldRequest(kind, encode(calls), seconds, self._router.caller))
+            left = min([call.deadline for call in calls]) - now
+            seconds = min([left / 2, *[call.held_seconds_max for call in calls]])
+            body = HELD_REQUESTS.encode(HeldRequest(kind, encode(calls), seconds, self._router.caller, left))
             request = self._make_request(KV_WAIT, body, calls)
             attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)
             attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)

@@ -190,7 +190,7 @@ class Shard:
         if self.keys.locks.rows and self.keys.locks.blocks(access_of_write(operation), level):
             return LOCKED
         if operation.verb == TRANSACT:
-            outcome = yield from self._transact(operation, value_bytes_max, caller, full)
+            outcome = yield from self._transact(operation, value_bytes_max, caller, full, level)
         elif operation.verb == CHANGE_LEASE:
             outcome = yield from self._change_lease(operation, caller, full)
         elif operation.verb == CHANGE_JOB:
@@ -271,11 +271,11 @@ class Shard:
         return Done(deleted)
 
     def _transact(
-        self, operation: Operation, value_bytes_max: int, caller: str, full: FullGroup | None
+        self, operation: Operation, value_bytes_max: int, caller: str, full: FullGroup | None, level: int
     ) -> Work[Outcome]:
         """Execute a transaction: all of its changes have one revision."""
         transaction = TRANSACTIONS.decode(operation.value)
-        effect = yield from execute_transaction(transaction, self.keys, value_bytes_max, caller)
+        effect = yield from execute_transaction(transaction, self.keys, value_bytes_max, caller, level)
         changed, ends, outcome = effect
         if full is not None and full.refuses_changes(transaction, changed, self.keys.record):
             return full.refusal
