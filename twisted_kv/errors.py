@@ -19,6 +19,7 @@ __all__ = [
     "KVError",
     "KeyTooLong",
     "LeaseLost",
+    "LockHeld",
     "NoSuchGroup",
     "NoSuchShard",
     "NotAuthorized",
@@ -78,6 +79,10 @@ class Closed(Unavailable):
     """The client or the watch was closed, so no call of it can succeed any more; this one did not take effect."""
 
     retryable = False
+
+
+class LockHeld(Unavailable):
+    """The time to wait for a lock has passed, and the store has confirmed that others hold it or wait before."""
 
 
 FULL_TEXT: Final = (

@@ -90,7 +90,7 @@ def test_a_change_that_comes_while_the_task_is_cancelled_is_not_lost(comes_first
             self.waiting: Deferred[Any] = Deferred()
             self.given_back: list[Any] = []
 
-        def next(self) -> Deferred[Any]:
+        def next(self, wait: None) -> Deferred[Any]:
             return self.waiting
 
         def give_back(self, changes: list[Any]) -> None:
@@ -119,7 +119,7 @@ def test_a_loop_over_changes_ends_when_another_task_closes_the_watch() -> None:
         def __init__(self) -> None:
             self.waiting: Deferred[Any] = Deferred()
 
-        def next(self) -> Deferred[Any]:
+        def next(self, wait: None) -> Deferred[Any]:
             return self.waiting
 
         def close(self) -> None:

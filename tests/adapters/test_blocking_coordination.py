@@ -81,7 +81,7 @@ def test_a_change_that_comes_with_an_interrupt_is_not_lost() -> None:
         def __init__(self) -> None:
             self.changes = ["first", "second"]
 
-        def next(self) -> Deferred[Any]:
+        def next(self, wait: None) -> Deferred[Any]:
             return succeed(self.changes.pop(0))
 
         def give_back(self, changes: list[Any]) -> None:
@@ -157,7 +157,7 @@ def test_a_forked_child_leaves_locks_leases_and_watches_to_its_parent(run_in_for
         def __init__(self, *_: Any) -> None:
             self.count = 0
 
-        def do(self) -> Deferred[Any]:
+        def do(self, wait: None = None) -> Deferred[Any]:
             self.count += 1
             return succeed(self.count)
 

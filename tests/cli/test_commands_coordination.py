@@ -1,12 +1,14 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from fake_command_line import CommandLine
+from twisted.internet.defer import succeed
 
-from twisted_kv import Change, Unavailable
+from twisted_kv import Change, Holders, Unavailable
 from twisted_kv.cli.commands import coordination
 
 CHANGES = [
@@ -74,3 +76,27 @@ def test_the_timeout_is_that_of_each_call(command_line: CommandLine, monkeypatch
     assert command_line.run("--timeout", "3", "lock", "x", "--", "sh")[0] == 0
     assert command_line.run("elect", "s", "node-7", "--timeout", "4", "--", "sh")[0] == 0
     assert [call[-1]["timeout"] for call in command_line.calls] == [3, 4]
+
+
+def test_holders(command_line: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
+    found, asked = [Holders(("web:7", ""), (5, 9), 3)], []
+
+    def make(kind: str) -> Any:
+        def lock(*arguments: Any, **_: Any) -> Any:
+            asked.append((kind, *arguments))
+            return SimpleNamespace(holders=lambda: succeed(found[0]))
+
+        return lock
+
+    for kind in ("lock", "semaphore", "election"):
+        monkeypatch.setattr(command_line, kind, make(kind))
+    lines = b"held by web:7, token 5\nheld by an unnamed client, token 9\n3 waiting\n"
+    assert command_line.run("holders", "x", "--semaphore", "2") == (0, lines, "")
+    assert json.loads(command_line.run("holders", "x", "--election", "--json")[1]) == {
+        "name": "x",
+        "holders": [{"value": "web:7", "token": 5}, {"value": "", "token": 9}],
+        "waiting": 3,
+    }
+    found[0] = Holders((), (), 0)
+    assert command_line.run("holders", "x") == (1, b"not held\n", "")
+    assert asked == [("semaphore", "x", 2), ("election", "x", ""), ("lock", "x")]

@@ -145,3 +145,12 @@ def test_load_exits_with_1_after_an_incomplete_export(command_line: CommandLine,
     (file := tmp_path / "export.json").write_text(json.dumps({"header": {}, "kvs": [pair], "more": True, "count": 50}))
     status, out, errors = command_line.run("load", str(file))
     assert (status, out) == (1, b"1 keys loaded\n") and "it has 1 of 50 keys" in errors
+
+
+def test_delete_a_prefix(command_line: CommandLine) -> None:
+    command_line.answer = 3
+    status, _, errors = command_line.run("delete", "--prefix", "")
+    assert status == 1 and "--everything" in errors and not command_line.calls
+    assert command_line.run("delete", "--prefix", "a/") == (0, b"3\n", "")
+    assert command_line.run("delete", "--prefix", "", "--everything", "--json")[1] == b'{"prefix": "", "count": 3}\n'
+    assert [(call[1], call[2]["everything"]) for call in command_line.calls] == [("a/", False), ("", True)]

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from enum import StrEnum
+from itertools import chain, islice
 from typing import Any
 
 import pytest
+from limited_cluster import VALUE, limited_cluster
 
-from twisted_kv import BadRequest, KeyTooLong, OutcomeUnknown, WrongType
-from twisted_kv.client.calls import key_calls
+from twisted_kv import BadRequest, Clerk, GroupFull, KeyTooLong, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
+from twisted_kv.client.calls import bulk
+from twisted_kv.state_machine import operations
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -18,11 +23,28 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
-def test_many_keys(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(key_calls, "TOGETHER_MAX", 7)
+_names = (f"plain-{number}" for number in range(1000))
+
+
+def plain_clerk(cluster: SimulatedCluster, name: str = "") -> Clerk:
+    """Return a Clerk that overrides no method, unlike those that record their calls."""
+    return cluster._open_cluster.clerk(cluster._reserve_name(name or next(_names)))
+
+
+def count_operations(clerk: Clerk) -> list[str]:
+    """Return a list that gets the verb of each call."""
+    verbs, begin = list[str](), clerk.router.calls.begin
+    clerk.router.calls.begin = lambda verb, *arguments: verbs.append(verb) or begin(verb, *arguments)
+    return verbs
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+@pytest.mark.parametrize("round_keys", [7, 1000])
+def test_many_keys(cluster: SimulatedCluster, monkeypatch, is_recorded: bool, round_keys: int) -> None:
+    monkeypatch.setattr(bulk, "ROUND_KEYS", round_keys)
 
     async def work() -> None:
-        clerk = cluster.clerk()
+        clerk = cluster.clerk() if is_recorded else plain_clerk(cluster)
         values = {f"many/{number}": "" if number % 2 else b"\xff" for number in range(30)}
         assert await clerk.put_many(values) is None
         assert await clerk.get_many([*values, "absent", "many/1"]) == values
@@ -33,7 +55,7 @@ def test_many_keys(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_group_gets_all_its_keys_in_one_request(cluster: SimulatedCluster) -> None:
-    clerk, sent = cluster.clerk(), list[str]()
+    clerk, sent = plain_clerk(cluster), list[str]()
     cluster.run(clerk.put_many({f"{number}": "x" for number in range(100)}))
     call = clerk.router.network.call
 
@@ -49,19 +71,142 @@ def test_a_group_gets_all_its_keys_in_one_request(cluster: SimulatedCluster) -> 
     assert len(sent) == 2, "one for each group"
 
 
-def test_after_a_failure_an_unknown_outcome_is_reported_first(cluster: SimulatedCluster) -> None:
-    """It is the error after which the program has to look."""
+def test_the_keys_of_a_shard_share_an_operation_and_keep_their_order(cluster: SimulatedCluster) -> None:
+    clerk, keys = plain_clerk(cluster), [f"{{order}}/{number * 7 % 400}" for number in range(400)]
+    cluster.run(clerk.put(keys[0], "old", ttl=100))
+    watch = clerk.watch("{order}/")
+    cluster.run(watch.wait_until_started(10))
+    verbs = count_operations(clerk)
+    cluster.run(clerk.put_many(dict.fromkeys(keys, "é")))
+    assert cluster.run(clerk.delete_many([*keys[200:], "{order}/absent"])) == 200
+    assert len(cluster.run(clerk.get_many(keys))) == 200 and verbs == ["b", "b"]
+    changes = [cluster.run(watch.next()) for _ in range(600)]
+    assert [change.key for change in changes] == keys + keys[200:]
+    assert len({change.revision for change in changes}) == 600
+    entry = cluster.run(clerk.entry(keys[0]))
+    assert (entry.value, entry.version, entry.ttl) == ("é", 2, None)
+    watch.close()
+
+
+def test_many_keys_expire_or_end_with_a_lease(cluster: SimulatedCluster) -> None:
+    async def work() -> None:
+        clerk, values = plain_clerk(cluster), {f"brief/{number}": "x" for number in range(100)}
+        await clerk.put_many(values, ttl=2)
+        assert await clerk.get_many(values) == values
+        await cluster.sleep(4)
+        assert await clerk.get_many(values) == {}
+        lease = await clerk.lease(10)
+        await clerk.put_many(values, lease=lease)
+        await lease.revoke()
+        assert await clerk.get_many(values) == {}
+
+    cluster.run(work())
+
+
+def test_enumerations_are_reduced_to_their_text(cluster: SimulatedCluster) -> None:
+    clerk, names = plain_clerk(cluster), StrEnum("names", {name: "{enum}" + name for name in "abcdef"})
+    cluster.run(clerk.put_many({name: name for name in names}))
+    assert cluster.run(clerk.get_many(names)) == {name.value: name.value for name in names}
+
+
+def test_a_subclass_sees_every_key(cluster: SimulatedCluster) -> None:
+    """Its methods may accept other types."""
+
+    class Numbers(Clerk):
+        def put(self, key, value, **options):
+            return super().put(f"numbers/{key}", str(value), **options)
+
+        def get(self, key, default="", **options):
+            found = super().get(f"numbers/{key}", None, **options)
+            return found.addCallback(lambda value: default if value is None else int(value))
+
+        def delete(self, key, **options):
+            return super().delete(f"numbers/{key}", **options)
+
+    clerk, values = plain_clerk(cluster), {number: number + 1 for number in range(50)}
+    clerk.__class__ = Numbers
+    cluster.run(clerk.put_many(values))
+    assert cluster.run(clerk.get_many(range(60))) == values
+    assert cluster.run(clerk.delete_many(range(60))) == 50
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+@pytest.mark.parametrize(
+    ("invalid", "error"),
+    [
+        ({"": "x"}, KeyTooLong),
+        ({7: "x"}, WrongType),
+        ({"z": None}, WrongType),
+        ({"z": "é" * (1 << 20) + "x"}, ValueTooLarge),
+    ],
+)
+def test_an_invalid_key_or_value_stores_nothing(cluster, monkeypatch, is_recorded, invalid, error) -> None:
+    """Also if it comes in a later round, and the Clerk does not know the limit of its cluster yet."""
+    monkeypatch.setattr(bulk, "ROUND_KEYS", 10)
+    clerk = cluster.clerk() if is_recorded else plain_clerk(cluster)
+    with pytest.raises(error) as raised:
+        cluster.run(clerk.put_many({f"refused/{number}": "x" for number in range(30)} | invalid))
+    assert raised.value.definite and cluster.run(clerk.count("refused/")) == 0
+    cluster.run(clerk.put("kept", "x"))
     with pytest.raises(KeyTooLong):
-        cluster.run(cluster.clerk().put_many({"a": "1", "": "2"}))
-    assert cluster.run(cluster.clerk().get("a")) == "1"
-    clerk = cluster.clerk("cut off")
-    cluster.run(clerk.put("a", "1"))
-    writing = clerk.put_many({"a": "2", "": "3"}, timeout=2)
+        cluster.run(clerk.delete_many(["kept", ""]))
+    assert cluster.run(clerk.get("kept")) == "x"
+
+
+def test_an_outage_ends_the_call_after_one_timeout(cluster: SimulatedCluster) -> None:
+    """The unknown outcome is reported, since the program then has to look."""
+    clerk, values = plain_clerk(cluster, "cut off"), {f"outage/{number}": "x" for number in range(20_000)}
+    cluster.run(clerk.put_many({f"outage/{number}": "x" for number in range(100)}))
+    began, writing = cluster.now, clerk.put_many(values, timeout=2)
     cluster.pass_time(0.0001)
     cluster.partition(["cut off"], [*cluster.servers])
     with pytest.raises(OutcomeUnknown):
         cluster.run(writing)
+    with pytest.raises(Unavailable):
+        cluster.run(clerk.get_many(values, timeout=2))
+    assert cluster.now - began < 4.5
     cluster.heal()
+
+
+def test_a_lost_leader_doubles_no_write(cluster: SimulatedCluster) -> None:
+    clerk, values = plain_clerk(cluster), {f"once/{number}": "x" for number in range(4000)}
+    cluster.run(clerk.put_many({f"first/{number}": "x" for number in range(100)}))
+    cluster.network(loss=0.1, duplicates=0.2)
+    writing, leader = clerk.put_many(values, timeout=60), cluster.leader(100)
+    cluster.pass_time(0.01)
+    cluster.kill(leader)
+    cluster.run(writing)
+    cluster.restart(leader)
+    cluster.heal()
+    entries = cluster.run(bulk.read_many(clerk.router, [*values], None, as_entries=True))
+    assert len(entries) == 4000 and {entry[4] for entry in entries.values()} == {1}
+
+
+def test_a_partial_result_is_not_definite_and_a_full_group_still_deletes() -> None:
+    with limited_cluster() as cluster:
+        cluster.limit()
+        clerk, filler = plain_clerk(cluster), cluster.fill()
+        keys = {gid: [*islice(cluster.keys_in(gid), 30)] for gid in cluster.groups}
+        with pytest.raises(GroupFull) as raised:
+            cluster.run(clerk.put_many(dict.fromkeys(keys[100], VALUE)))
+        assert raised.value.definite
+        with pytest.raises(GroupFull, match="; 30 of the 60 keys were written") as raised:
+            cluster.run(clerk.put_many(dict.fromkeys(chain(*keys.values()), VALUE)))
+        assert not raised.value.definite and raised.value.gid == 100
+        cluster.run(clerk.put_many(dict.fromkeys(filler[:20], VALUE)))
+        assert cluster.run(clerk.delete_many(filler)) == len(filler)
+
+
+def test_groups_of_an_older_level_get_single_keys(cluster: SimulatedCluster, monkeypatch) -> None:
+    """The level that the Clerk knows can also be that of the former owner of a shard."""
+    monkeypatch.setitem(operations.LEVELS, operations.WRITE_BULK, FEATURE_LEVEL + 1)
+    for needed in (FEATURE_LEVEL, FEATURE_LEVEL + 1):
+        monkeypatch.setattr(bulk, "BULK_LEVEL", needed)
+        clerk, values = plain_clerk(cluster), {f"old/{number}": str(needed) for number in range(100)}
+        verbs = count_operations(clerk)
+        cluster.run(clerk.put_many(values))
+        assert verbs.count("p") == 100 and ("b" in verbs) == (needed == FEATURE_LEVEL)
+        assert cluster.run(clerk.get_many(values)) == values
 
 
 @pytest.mark.parametrize("call", ["get_many", "put_many", "delete_many"])

@@ -141,7 +141,7 @@ def test_a_worker_continues_after_errors(cluster: SimulatedCluster, recipes: dic
 
 def test_rate_limit(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
     clerk = cluster.clerk()
-    blocking = SimpleNamespace(transact=lambda **steps: cluster.run(SimulatedClerk.transact(clerk, **steps)))
+    blocking = SimpleNamespace(increment=lambda key, ttl: cluster.run(clerk.increment(key, ttl=ttl)))
     allowed = [recipes["is_allowed"](blocking, "ann", limit=3, seconds=10) for _ in range(5)]
     assert allowed == [True] * 3 + [False] * 2
     assert recipes["is_allowed"](blocking, "bob")

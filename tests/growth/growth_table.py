@@ -143,6 +143,17 @@ async def put_and_delete_many(c: Cluster) -> None:
     await c.clerk.delete_many([KEYS + "new", OTHER_KEY])
 
 
+async def put_and_delete_prefix(c: Cluster) -> None:
+    await c.clerk.put(KEYS + "new/1", "value")
+    await c.clerk.delete_prefix(KEYS + "new/")
+    await c.clerk.delete_prefix("absent/")
+
+
+async def wait_in_vain(c: Cluster) -> None:
+    async with c.clerk.watch(key=KEY) as watch, c.clerk.live_dict(KEY) as present:
+        await together([watch.next(wait=0.01), present.changed(wait=0.01)])
+
+
 async def transfer(tx: Any) -> None:
     await tx.get(KEY)
     tx.put(KEY, "1")
@@ -449,6 +460,7 @@ def waiters_for(name: str, make_lock: Callable[[Any], Any]) -> Dimension:
         Row("acquire: a further waiter", wait, after=pass_on),
         Row("release, acquire: first after a restart", pass_on, "-", restart_and_settle, wait),
         Row("release, acquire: after this", pass_on, after=wait),
+        Row("holders", lambda c: make_lock(c.clerk).holders()),
         Row("leader", lambda c: c.clerk.leader(NAME)),
         IDLE,
     ]
@@ -563,6 +575,9 @@ TABLE = [
             Row("transaction: ten items", lambda c: c.clerk.transaction(partial(scan_and_put, 10))),
             Row("get_many", lambda c: c.clerk.get_many([KEY, OTHER_KEY], atomic=True)),
             Row("put_many, delete_many", put_and_delete_many),
+            Row("increment: with a time to live", lambda c: c.clerk.increment(TAG + "n", ttl=LONG)),
+            Row("delete_prefix: of one key", put_and_delete_prefix),
+            Row("watch, live_dict: until a limit", wait_in_vain),
             Row("count", lambda c: c.clerk.count(KEYS)),
             Row(
                 "items, keys: ten",
@@ -609,6 +624,7 @@ TABLE = [
             RESTART,
             COMPARISON,
             BACKUP,
+            linear("delete_prefix", lambda c: c.clerk.delete_prefix(KEYS), after=lambda c: put_keys(c, range(c.size))),
             linear("leave, join, move", leave, after=join),
             linear("trimming: of the history", lambda c: c.sleep(4), before=wait_for_trimming),
             linear(

@@ -181,6 +181,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
     get_many = as_coroutine(twisted_kv.Clerk.get_many)
     put_many = as_coroutine(twisted_kv.Clerk.put_many)
     delete_many = as_coroutine(twisted_kv.Clerk.delete_many)
+    delete_prefix = as_coroutine(twisted_kv.Clerk.delete_prefix)
     exists = as_coroutine(twisted_kv.Clerk.exists)
     touch = as_coroutine(twisted_kv.Clerk.touch)
     items = as_async_iterator(twisted_kv.Clerk.items)
@@ -203,9 +204,15 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
 
     @copied_from(twisted_kv.Clerk.watch, "Watch")
     def watch(
-        self, prefix: str = "", *, start: str | None = None, end: str | None = None, after: str | None = None
+        self,
+        prefix: str = "",
+        *,
+        key: str | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        after: str | None = None,
     ) -> Watch:
-        return Watch(self._open_client().wrapped.watch(prefix, start=start, end=end, after=after), self)
+        return Watch(self._open_client().wrapped.watch(prefix, key=key, start=start, end=end, after=after), self)
 
     @copied_from(twisted_kv.Clerk.live_dict, "LiveDict")
     def live_dict(self, prefix: str = "") -> LiveDict:

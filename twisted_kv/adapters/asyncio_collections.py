@@ -21,15 +21,16 @@ class LiveDict(live_dict.LiveMapping):
         self._wrapped = wrapped
         self._clerk = clerk  # must not be dropped before
 
-    def read(self) -> live_dict.PresentValues:
-        return self._wrapped.read()
+    def _contents(self) -> live_dict.PresentValues:
+        return self._wrapped._contents()
 
-    async def changed(self) -> None:
-        """Return if a key has changed since this task called this before, else after the next change.
+    async def changed(self, *, wait: float | None = None) -> bool:
+        """Return True if a key has changed since this task called this before, else after the next change.
 
         So a loop that reads, and then calls this, misses no change. Raises Closed if there will be none.
+        After ``wait`` seconds, returns False if the servers confirm that there is no change, else raises Unavailable.
         """
-        await to_future(self._wrapped.changed(asyncio.current_task()))
+        return await to_future(self._wrapped.changed(asyncio.current_task(), wait=wait))
 
     def close(self) -> None:
         """Follow the keys no longer."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar, cast, overload
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
@@ -37,9 +37,10 @@ def to_future(deferred: Deferred[T]) -> asyncio.Future[T]:
     return future
 
 
-def keep_in(result: T, found: list[T]) -> T:
-    """Store a result, and pass it on."""
-    found.append(result)
+def keep_in(result: T, found: list[Any]) -> T:
+    """Store a result unless it is None, and pass it on."""
+    if result is not None:
+        found.append(result)
     return result
 
 
@@ -64,17 +65,29 @@ class Watch(AsyncIterator[Change]):
         """Continue with ``watch(after=position)`` after what was returned so far."""
         return self._wrapped.position
 
-    async def __anext__(self) -> Change:
+    @overload
+    async def next(self, *, wait: None = None) -> Change: ...
+    @overload
+    async def next(self, *, wait: float | None) -> Change | None: ...
+    async def next(self, *, wait: float | None = None) -> Change | None:
+        """Return the next change; None if there is none within ``wait`` seconds.
+
+        Raises Unavailable if the servers do not confirm that, and Closed if the watch is closed.
+        """
         found: list[Change] = []
         try:
-            return await to_future(self._wrapped.next().addCallback(keep_in, found))
-        except Closed:
-            if self._wrapped.is_closed:
-                raise StopAsyncIteration from None
-            raise
+            return await to_future(self._wrapped.next(wait=wait).addCallback(keep_in, found))
         except asyncio.CancelledError:
             # A change may have come at the same moment.
             self._wrapped.give_back(found)
+            raise
+
+    async def __anext__(self) -> Change:
+        try:
+            return await self.next()
+        except Closed:
+            if self._wrapped.is_closed:
+                raise StopAsyncIteration from None
             raise
 
     def close(self) -> None:
@@ -194,7 +207,7 @@ class Lock(locks.NotAwaitable):
         return to_future(self._open().lost)
 
     async def acquire(self) -> None:
-        """Wait for the lock. Raises Unavailable when the time to wait is over."""
+        """Wait for the lock. Raises LockHeld when the time to wait is over."""
         wrapped = self._open()
         try:
             await to_future(wrapped.acquire())
@@ -211,6 +224,10 @@ class Lock(locks.NotAwaitable):
             except asyncio.CancelledError:
                 await self._release_before_close(self._wrapped)
                 raise
+
+    async def holders(self) -> locks.Holders:
+        """Return the clients that hold the lock, and the number of those that wait. This does not request it."""
+        return await to_future(self._make().holders())
 
     def _open(self) -> locks.Lock:
         loop = asyncio.get_running_loop()

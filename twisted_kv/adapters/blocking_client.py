@@ -73,7 +73,10 @@ class BlockingClient(ClientBase[C_co]):
         """Start a call of the Deferred client. Cancelling the Future cancels the call."""
         future: Future[T] = Future()
         running = _Running(self, call, partial(self._settle, future))
-        self._begin(running)
+        try:
+            self._begin(running)
+        except Closed as error:  # the thread that delivers results may have ended
+            future.set_exception(error)
         future.add_done_callback(lambda done: running.cancel() if done.cancelled() else None)
         return future
 
@@ -99,11 +102,11 @@ class BlockingClient(ClientBase[C_co]):
         return result
 
     def _begin(self, running: _Running[Any]) -> None:
-        """Begin a call in the background thread."""
+        """Begin a call in the background thread. Raises Closed if that is impossible."""
         if sys.is_finalizing():  # the background thread does not run any more, and no other one can start
-            running.fail(Closed("Python is ending: call the store earlier, for example in atexit"))
-        elif self._closed or not self._acquire_thread().run(running.begin):
-            running.fail(closed_error())
+            raise Closed("Python is ending: call the store earlier, for example in atexit")
+        if self._closed or not self._acquire_thread().run(running.begin):
+            raise closed_error()
 
     def _settle(self, future: Future[T], result: T | Failure) -> None:
         """Give a Future its result, in another thread: the one that waits for it may hold its lock."""
@@ -165,14 +168,10 @@ class _Running(Generic[T]):
     def begin(self) -> None:
         """Make the call, in the background thread."""
         if self._is_cancelled:
-            self.fail(CancelledError())
+            self._on_result(Failure(CancelledError()))  # type: ignore[no-untyped-call]
             return
         self._deferred = maybeDeferred(lambda: self._call(self._client._open_client().wrapped))
         self._deferred.addBoth(self._on_result)
-
-    def fail(self, error: Exception) -> None:
-        """End the call before it has begun."""
-        self._on_result(Failure(error))  # type: ignore[no-untyped-call]
 
     def cancel(self) -> None:
         """Cancel the call, from any thread."""
@@ -328,6 +327,7 @@ class Futures:
     get_many = with_listed_keys(as_future(twisted_kv.Clerk.get_many))
     put_many = as_future(twisted_kv.Clerk.put_many)
     delete_many = with_listed_keys(as_future(twisted_kv.Clerk.delete_many))
+    delete_prefix = as_future(twisted_kv.Clerk.delete_prefix)
     exists = as_future(twisted_kv.Clerk.exists)
     touch = as_future(twisted_kv.Clerk.touch)
     items = as_list_future(twisted_kv.Clerk.items)
@@ -367,6 +367,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     get_many = with_listed_keys(as_blocking(twisted_kv.Clerk.get_many))
     put_many = as_blocking(twisted_kv.Clerk.put_many)
     delete_many = with_listed_keys(as_blocking(twisted_kv.Clerk.delete_many))
+    delete_prefix = as_blocking(twisted_kv.Clerk.delete_prefix)
     exists = as_blocking(twisted_kv.Clerk.exists)
     touch = as_blocking(twisted_kv.Clerk.touch)
     items = as_iterator(twisted_kv.Clerk.items)
@@ -390,7 +391,12 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     @copied_from(twisted_kv.Clerk.update)
     def update(self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None) -> Any:
         # In this thread. In that of the event loop, ``function`` would delay all other calls, and could make none.
-        return self._transaction(lambda tx: optimistic.store_update(tx, key, tx.get(key, None), function), timeout, key)
+        def change(tx: Tx) -> Any:
+            if getattr(self.entry, "__func__", None) is not Clerk.entry:  # a subclass has overridden it
+                tx._attempt.fetched[key] = self.entry(key, timeout=tx._attempts.timeout())
+            return optimistic.store_update(tx, key, tx.get(key, None), function)
+
+        return self._transaction(change, timeout, key)
 
     @copied_from(twisted_kv.Clerk.transaction)
     def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
@@ -414,9 +420,15 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
 
     @copied_from(twisted_kv.Clerk.watch, "Watch")
     def watch(
-        self, prefix: str = "", *, start: str | None = None, end: str | None = None, after: str | None = None
+        self,
+        prefix: str = "",
+        *,
+        key: str | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        after: str | None = None,
     ) -> Watch:
-        begin = methodcaller("watch", prefix, start=start, end=end, after=after)
+        begin = methodcaller("watch", prefix, key=key, start=start, end=end, after=after)
         return self._call(lambda client: succeed(Watch(self, client, begin(client))))
 
     @copied_from(twisted_kv.Clerk.live_dict, "LiveDict")

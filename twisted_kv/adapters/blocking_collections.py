@@ -33,20 +33,21 @@ class LiveDict(OfClient, live_dict.LiveMapping):
         self._make = make
         self._process = os.getpid()
 
-    def read(self) -> live_dict.PresentValues:
+    def _contents(self) -> live_dict.PresentValues:
         if self._process != os.getpid() and not self._wrapped.is_closed:
             complete = LiveDict(self._background, self._make).__enter__()
             vars(self).update(vars(complete))  # at once: other threads read it, too
-        return self._wrapped.read()
+        return self._wrapped._contents()
 
-    def changed(self) -> None:
-        """Return if a key has changed since this thread called this before, else after the next change.
+    def changed(self, *, wait: float | None = None) -> bool:
+        """Return True if a key has changed since this thread called this before, else after the next change.
 
         So a loop that reads, and then calls this, misses no change. Raises Closed if there will be none.
+        After ``wait`` seconds, returns False if the servers confirm that there is no change, else raises Unavailable.
         """
-        self.read()
+        self._contents()
         caller = threading.current_thread()
-        self._ask(lambda: self._wrapped.changed(caller))
+        return self._ask(lambda: self._wrapped.changed(caller, wait=wait))
 
     def close(self) -> None:
         """Follow the keys no longer."""

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Protocol, Self, TypeVar, cast
+from typing import Any, Protocol, Self, TypeVar, cast, overload
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
 
@@ -99,20 +99,32 @@ class Watch(OfClient, Iterator[Change]):
         """Continue with ``watch(after=position)`` after what was returned so far."""
         return self._background._call(lambda _: succeed(self._wrapped.position))
 
-    def __next__(self) -> Change:
+    @overload
+    def next(self, *, wait: None = None) -> Change: ...
+    @overload
+    def next(self, *, wait: float | None) -> Change | None: ...
+    def next(self, *, wait: float | None = None) -> Change | None:
+        """Return the next change; None if there is none within ``wait`` seconds.
+
+        Raises Unavailable if the servers do not confirm that, and Closed if the watch is closed.
+        """
         found: list[Change] = []
         try:
-            return self._ask(lambda: self._wrapped.next().addCallback(keep_in, found))
-        except Closed:
-            if self._wrapped.is_closed:
-                raise StopIteration from None
-            raise
+            return self._ask(lambda: self._wrapped.next(wait=wait).addCallback(keep_in, found))
         except KVError:
             raise
         except BaseException:
             # An interrupt, such as Ctrl-C. A change may have come at the same moment.
             with suppress(KVError):
                 self._do(lambda: self._wrapped.give_back([found.pop()] if found else []))
+            raise
+
+    def __next__(self) -> Change:
+        try:
+            return self.next()
+        except Closed:
+            if self._wrapped.is_closed:
+                raise StopIteration from None
             raise
 
     def close(self) -> None:
@@ -202,7 +214,7 @@ class Lock(OfClient):
         return self._wrapped is not None and self._wrapped.is_lost
 
     def acquire(self) -> None:
-        """Wait for the lock. Raises Unavailable when the time to wait is over."""
+        """Wait for the lock. Raises LockHeld when the time to wait is over."""
         try:
             self._background._call(self._acquire)
         except KVError:
@@ -216,6 +228,10 @@ class Lock(OfClient):
         """Let the next client have the lock."""
         if self._wrapped is not None:
             self._do(self._wrapped.release)
+
+    def holders(self) -> locks.Holders:
+        """Return the clients that hold the lock, and the number of those that wait. This does not request it."""
+        return self._background._call(lambda client: self._make(client).holders())
 
     def __enter__(self) -> Self:
         self.acquire()

@@ -1,6 +1,7 @@
 """The public names that ``twisted_kv``, ``twisted_kv.asyncio`` and ``twisted_kv.blocking`` have in common."""
 
 from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
+from twisted_kv.client.coordination.locks import Holders
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.credentials import Credentials
 from twisted_kv.entry import Entry
@@ -13,6 +14,7 @@ from twisted_kv.errors import (
     KeyTooLong,
     KVError,
     LeaseLost,
+    LockHeld,
     NoSuchGroup,
     NoSuchShard,
     NotAuthorized,
@@ -39,11 +41,13 @@ __all__ = [
     "Get",
     "GroupExists",
     "GroupFull",
+    "Holders",
     "Increment",
     "Is",
     "KVError",
     "KeyTooLong",
     "LeaseLost",
+    "LockHeld",
     "NoSuchGroup",
     "NoSuchShard",
     "NotAuthorized",

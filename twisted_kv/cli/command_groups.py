@@ -34,7 +34,7 @@ COMMON_OPTIONS_HELP: Final = (
 COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
     "backups": ("load", "dump", "copy-redis", "backup", "restore"),
-    "coordination": ("watch", "lock", "once", "elect"),
+    "coordination": ("watch", "lock", "once", "elect", "holders"),
     "jobs": ("mapreduce",),
     "hosts": ("host", "balance"),
     "groups": ("join", "leave", "move", "query", "readdress", "plan"),

@@ -6,15 +6,26 @@ The calls on many keys begin together, so each group gets them in one request. W
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, ClassVar, Final, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
+from twisted_kv.client.calls.bulk import BulkWriter, checked_changes, read_many
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
-from twisted_kv.client.calls.leases import RELEASE_SECONDS, AnyLease
-from twisted_kv.client.calls.optimistic import Tx, TxFunction, check_function, listed_keys, run_attempts, store_update
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, AnyLease, to_ms
+from twisted_kv.client.calls.optimistic import (
+    Tx,
+    TxFunction,
+    check_function,
+    given_keys,
+    listed_keys,
+    run_attempts,
+    store_update,
+)
+from twisted_kv.client.calls.prefix_deletion import delete_prefixes
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import (
     AnyStep,
@@ -26,7 +37,7 @@ from twisted_kv.client.calls.transactions import (
 )
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.client.coordination.live_dict import LiveDict
-from twisted_kv.client.coordination.locks import Lock, read_first
+from twisted_kv.client.coordination.locks import Lock, read_holders
 from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
@@ -72,6 +83,9 @@ class Clerk(KeyCalls):
     """
 
     _log_system: ClassVar[str] = "twisted_kv.client.clerk.Clerk"
+
+    _overrides_keep_arguments = False
+    """Whether the methods of a subclass accept only the keys and values that those of this class do."""
 
     def __init__(
         self,
@@ -210,12 +224,9 @@ class Clerk(KeyCalls):
         """Read many keys. Fires with a dict of those that exist.
 
         Each value is linearizable. With ``atomic`` all are of one moment, within the limits of ``transact``.
-        ``timeout``: for each thousand keys.
+        ``timeout``: for each request, which has up to some hundred keys.
         """
-        if atomic:
-            return ensureDeferred(self._get_together(keys, timeout))
-        found = ensureDeferred(_for_each(keys, lambda key: self.get(key, _ABSENT, timeout=timeout)))
-        return found.addCallback(lambda values: {key: values[key] for key in values if values[key] is not _ABSENT})
+        return ensureDeferred(self._get_many(keys, atomic, timeout))
 
     def put_many(
         self,
@@ -228,8 +239,9 @@ class Clerk(KeyCalls):
     ) -> Deferred[None]:
         """Store many values: ``put_many({"a": "1", "b": "2"})``. ``ttl`` and ``lease``: as for put.
 
-        Each value is stored exactly once. If the call fails, some may be stored and others not. With ``atomic`` all or
-        none are stored, within the limits of ``transact``. ``timeout``: for each thousand keys.
+        Each value is stored exactly once. If a key or a value is invalid, none is stored. After another failure some
+        may be stored: the error is then not ``definite``, and its text has their number. With ``atomic`` all or none
+        are stored, within the limits of ``transact``. ``timeout``: for each request, which has up to some hundred keys.
         """
         given: Any = values
         if not isinstance(given, Mapping):
@@ -237,17 +249,27 @@ class Clerk(KeyCalls):
         if atomic:
             stored = self._change_together(values, lambda key: Put(key, values[key], ttl, lease), timeout)
             return ensureDeferred(stored).addCallback(lambda _: None)
-        options: dict[str, Any] = {"ttl": ttl, "lease": lease, "timeout": timeout}
-        return ensureDeferred(_for_each(values, lambda key: self.put(key, values[key], **options))).addCallback(
-            lambda _: None
-        )
+        return ensureDeferred(self._put_many(dict(values), ttl, lease, timeout))
 
     def delete_many(self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None) -> Deferred[int]:
         """Delete many keys. Fires with the number of those that existed. ``atomic`` and errors: as for put_many."""
         if atomic:
             return ensureDeferred(self._change_together(keys, Delete, timeout)).addCallback(sum)
-        existed = ensureDeferred(_for_each(keys, lambda key: self.delete(key, timeout=timeout)))
-        return existed.addCallback(lambda answers: sum(answers.values()))
+        return ensureDeferred(self._delete_many(keys, timeout))
+
+    def delete_prefix(self, prefix: str, *, everything: bool = False, timeout: float | None = None) -> Deferred[int]:
+        """Delete all keys that begin with ``prefix``, without reading them. Fires with their number.
+
+        The keys of each shard are deleted at one moment, so the call is atomic if the prefix contains a whole tag.
+        Otherwise a failed call may have deleted the keys of some shards; it can be repeated.
+
+        Args:
+            everything: allows the empty prefix, which deletes all keys of the store, also those of locks and queues.
+            timeout: for each shard, until its leader has begun.
+        """
+        if prefix == "" and everything is not True:
+            return fail(BadRequest("the empty prefix would delete all keys: pass everything=True if you want that"))
+        return ensureDeferred(delete_prefixes(self, [prefix], timeout))
 
     def exists(self, key: str, *, timeout: float | None = None) -> Deferred[bool]:
         """Fire with whether there is such a key, without reading its value; linearizable."""
@@ -271,8 +293,41 @@ class Clerk(KeyCalls):
 
         return ensureDeferred(self._transaction(put_again, timeout, key))
 
-    async def _get_together(self, given: Iterable[str], timeout: float | None) -> dict[str, Any]:
-        keys = listed_keys(given)
+    def _overrides(self, name: str) -> bool:
+        """Return whether a program has replaced a method. The calls on many keys must then use it for each key."""
+        return getattr(getattr(self, name), "__func__", None) is not getattr(KeyCalls, name)
+
+    async def _get_many(self, keys: Iterable[str], atomic: bool, timeout: float | None) -> dict[str, Any]:
+        given = given_keys(keys)
+        if atomic:
+            found = await self._get_together([*given], timeout)
+        elif self._overrides("get"):
+            found = await for_each_key(given, lambda key: self.get(given[key], _ABSENT, timeout=timeout))
+        else:
+            found = await read_many(self.router, [*given], timeout)
+        return {given[key]: value for key, value in found.items() if value is not _ABSENT}
+
+    async def _put_many(
+        self, values: dict[str, Any], ttl: float | None, lease: AnyLease | None, timeout: float | None
+    ) -> None:
+        def put(key: str) -> Deferred[None]:
+            return self.put(key, values[key], ttl=ttl, lease=lease, timeout=timeout)
+
+        if self._overrides_keep_arguments or not self._overrides("put"):
+            if ttl is not None and values:
+                to_ms(ttl)
+            values = await checked_changes(self.router, values, "p", timeout)
+        single = put if lease is not None or self._overrides("put") else None
+        await BulkWriter(self.router, timeout, single).write_all(values, ttl)
+
+    async def _delete_many(self, given: Iterable[str], timeout: float | None) -> int:
+        keys: dict[str, Any] = dict.fromkeys(listed_keys(given))
+        if self._overrides_keep_arguments or not self._overrides("delete"):
+            keys = await checked_changes(self.router, keys, "d", timeout)
+        single = partial(self.delete, timeout=timeout) if self._overrides("delete") else None
+        return await BulkWriter(self.router, timeout, single).write_all(keys)
+
+    async def _get_together(self, keys: list[str], timeout: float | None) -> dict[str, Any]:
         if not keys:
             return {}
         first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self.router.value_bytes_max)
@@ -288,18 +343,31 @@ class Clerk(KeyCalls):
     # Coordination.
 
     def watch(
-        self, prefix: str = "", *, start: str | None = None, end: str | None = None, after: str | None = None
+        self,
+        prefix: str = "",
+        *,
+        key: str | None = None,
+        start: str | None = None,
+        end: str | None = None,
+        after: str | None = None,
     ) -> KeyWatch:
         """Follow the changes of keys: ``async for change in clerk.watch("jobs/")``.
 
         Args:
             prefix, start, end: as for items.
+            key: exactly this key, in place of those three.
             after: the ``position`` of a change, to continue after it; "": begin with the present state; None: with what
                 changes from now on.
 
         Each change of a key is returned once and in order, also after a change of leader or a move of its shard. If the
         servers no longer have all changes, the present state is returned (``Change.resync``).
         """
+        if key is not None:
+            if (refused := check_key(key)) is not None:
+                raise by_name(refused.error, refused.text)
+            if prefix or start is not None or end is not None:
+                raise BadRequest("a watch of one key cannot have a prefix, a start or an end")
+            prefix, end = key, key + "\0"
         return KeyWatch(self._watch_requests, prefix, start, end, after)
 
     def lock(self, name: str, *, ttl: float = 10.0, wait: float | None = None, timeout: float | None = None) -> Lock:
@@ -308,12 +376,13 @@ class Clerk(KeyCalls):
         Args:
             name: the same for all who exclude each other.
             ttl: seconds after which others get the lock if this client has died.
-            wait: seconds to wait for the others, then Unavailable; None: without a limit.
+            wait: seconds to wait for the others, then LockHeld; None: without a limit.
             timeout: of each call to the servers, in seconds.
 
-        Clients get it in the order in which they asked.
+        Clients get it in the order in which they asked. ``lock.holders()`` shows them by host and process id.
         """
-        return Lock(self, self._watch_requests, queue_prefix("lock", name), ttl, wait, timeout=timeout)
+        prefix = queue_prefix("lock", name)
+        return Lock(self, self._watch_requests, prefix, ttl, wait, self._process_name, timeout=timeout)
 
     def semaphore(
         self,
@@ -330,7 +399,8 @@ class Clerk(KeyCalls):
         """
         if not isinstance(holders_max, int) or holders_max < 1:
             raise BadRequest("a semaphore must allow at least one holder")
-        return Lock(self, self._watch_requests, queue_prefix("semaphore", name), ttl, wait, "", holders_max, timeout)
+        prefix = queue_prefix("semaphore", name)
+        return Lock(self, self._watch_requests, prefix, ttl, wait, self._process_name, holders_max, timeout)
 
     def election(
         self,
@@ -396,9 +466,4 @@ class Clerk(KeyCalls):
         return ensureDeferred(self._leader(prefix, timeout))
 
     async def _leader(self, prefix: str, timeout: float | None) -> Any:
-        first = await read_first(self.router, prefix, timeout)
-        return None if first is None else first.value
-
-
-async def _for_each(keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
-    return await for_each_key(listed_keys(keys), call)
+        return next(iter((await read_holders(self.router, prefix, 1, timeout)).values), None)

@@ -14,12 +14,12 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
+from twisted_kv.client.calls.prefix_deletion import delete_prefixes
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
 from twisted_kv.redis.commands import key_commands, string_commands
 from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, QueueName, Replies
-from twisted_kv.redis.execution.flushing import delete_prefixes
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.recent_writes import RecentWrites
@@ -108,7 +108,7 @@ class RedisStore:
 
     async def delete_prefixes(self, prefixes: Sequence[str]) -> None:
         """Delete all keys with these prefixes."""
-        await delete_prefixes(self._clerk, self._reader, self._clock, prefixes)
+        await delete_prefixes(self._clerk, prefixes)
 
     async def count(self, prefix: str) -> int:
         """Return the number of keys with a prefix, including those that have just expired."""

@@ -11,7 +11,7 @@ import click
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
-from twisted_kv.cli.options import ConnectionOptions, NumberRange, pass_connection_options, with_clerk
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, pass_connection_options, with_clerk
 from twisted_kv.cli.run_under_lock import find_program, run_once, run_under_lock
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.coordination.watched_changes import Change
@@ -196,3 +196,40 @@ async def _print_leader(options: ConnectionOptions, clerk: Any, name: str) -> in
     else:
         raise CommandRefused(f"nobody leads {name!r}")
     return ExitStatus.NO if leader is None else ExitStatus.DONE
+
+
+@COORDINATION.command()
+@click.argument("name")
+@click.option("--election", is_flag=True, help="NAME is an election.")
+@click.option("--semaphore", type=IntegerRange(1), metavar="N", help="NAME is a semaphore for N holders.")
+@pass_connection_options
+def holders(options: ConnectionOptions, name: str, election: bool, semaphore: int | None) -> int:
+    """Print the holder of the lock NAME, and how many clients wait.
+
+    A holder is shown as HOST:PID, and the leader of an election by its value. Exits with 1 if there is none.
+
+    \b
+    twisted-kv holders backup
+    twisted-kv holders scheduler --election
+    """
+    if election and semaphore:
+        raise click.UsageError("--election and --semaphore exclude each other")
+
+    async def work(clerk: Any) -> int:
+        timeout = options.timeout_seconds
+        if semaphore:
+            held_name = clerk.semaphore(name, semaphore, timeout=timeout)
+        else:
+            held_name = clerk.election(name, "", timeout=timeout) if election else clerk.lock(name, timeout=timeout)
+        found = await held_name.holders()
+        held = [*zip(found.values, found.tokens, strict=True)]
+        if options.as_json:
+            listed = [{**render.json_value(value), "token": token} for value, token in held]
+            render.write_json({"name": name, "holders": listed, "waiting": found.waiting})
+        else:
+            for value, token in held:
+                render.write_line(f"held by {render.one_line(value) or 'an unnamed client'}, token {token}")
+            render.write_line(f"{found.waiting} waiting" if held else "not held")
+        return ExitStatus.DONE if held else ExitStatus.NO
+
+    return with_clerk(options, work)

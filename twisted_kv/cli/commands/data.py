@@ -128,15 +128,29 @@ add_write_command(
 
 
 @DATA.command()
-@click.argument("key", callback=check_key)
+@click.argument("key")
 @click.option("--if-revision", type=IntegerRange(0), help="Delete only if the key has this revision.")
+@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY, and print their number.")
+@click.option("--everything", is_flag=True, help="Allow the empty prefix, which deletes all keys of the store.")
 @pass_connection_options
-def delete(options: ConnectionOptions, key: str, if_revision: int | None) -> int:
+def delete(options: ConnectionOptions, key: str, if_revision: int | None, prefix: bool, everything: bool) -> int:
     """Delete KEY; exit with 1 if it does not exist.
+
+    With --prefix, the keys of each shard are deleted at one moment, and the status is 0 also if there were none. After
+    an error, some shards may still have theirs.
 
     \b
     twisted-kv delete greeting
+    twisted-kv delete --prefix cache/
     """
+
+    async def delete_prefix(clerk: Any) -> int:
+        count = await clerk.delete_prefix(key, everything=everything, timeout=options.timeout_seconds)
+        if options.as_json:
+            render.write_json({"prefix": key, "count": count})
+        else:
+            render.write_line(str(count))
+        return ExitStatus.DONE
 
     async def work(clerk: Any) -> int:
         named = {} if if_revision is None else {"if_revision": if_revision}
@@ -147,7 +161,12 @@ def delete(options: ConnectionOptions, key: str, if_revision: int | None) -> int
             write_error(f"there is no key {key!r}")
         return ExitStatus.DONE if deleted else ExitStatus.NO
 
-    return with_clerk(options, work)
+    if prefix and if_revision is not None:
+        raise click.UsageError("--prefix and --if-revision exclude each other")
+    if not key and not (prefix and everything):
+        all_keys = "the empty prefix would delete all keys: add --everything if you want that"
+        raise CommandRefused(all_keys if prefix else import_export.EMPTY_KEY)
+    return with_clerk(options, delete_prefix if prefix else work)
 
 
 @DATA.command("incr")

@@ -20,6 +20,7 @@ from twisted_kv.client.calls.transactions import (
     Delete,
     Enqueue,
     Get,
+    Increment,
     Is,
     Put,
     Transacted,
@@ -49,6 +50,9 @@ class KeyCalls(ABC):
 
     def __init__(self, router: Router) -> None:
         self.router = router
+        # Outside a simulation, the maker of the Clerk replaces these by the time of day, and by host and process id.
+        self._unix_time: Callable[[], float] = router.clock.seconds
+        self._process_name = ""
         # While a lease is renewed, its timer refers to it.
         self._leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()
 
@@ -132,17 +136,24 @@ class KeyCalls(ABC):
             return self.router.begin("d", key, None, None, timeout)
         return self._change_if(if_revision, Delete(key), timeout)
 
-    def increment(self, key: str, by: int = 1, *, timeout: float | None = None) -> Deferred[int]:
+    def increment(
+        self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float | None = None
+    ) -> Deferred[int]:
         """Add to a number, which is stored as decimal text; an absent key counts as 0. Fires with the sum.
 
         Args:
             by: a whole number. If the value is no such number the call fails with WrongType, and if the sum has more
                 than 64 bits with BadRequest; then it changes nothing.
+            ttl: if the key is absent, it is created with this time to live. A present key keeps the one that it has.
         """
         if not isinstance(by, int) or isinstance(by, bool):
             return fail(WrongType(f"an increment must be a whole number, not {type(by).__name__}"))
         if by.bit_length() > 64:  # Python does not convert every number to text
             return fail(WrongType("an increment must be a whole number of at most 64 bits"))
+        if ttl is not None:
+            add = Increment(key, by)
+            done = self.router.transact((Is(key, exists=False),), (Put(key, str(int(by)), ttl),), (add,), timeout)
+            return done.addCallback(lambda done: int(by) if done.succeeded else done.results[0])
         return self.router.begin("i", key, str(int(by)), None, timeout).addCallback(int)
 
     def transact(

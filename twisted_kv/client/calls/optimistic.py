@@ -101,7 +101,12 @@ class Tx(TransactionWrites):
 
     def get_many(self, keys: Iterable[str]) -> Deferred[dict[str, Any]]:
         """Read many keys at once. Fires with a dict of those that exist."""
-        return self._request(lambda: self._attempts.read(self._attempt, listed_keys(keys)))
+
+        async def read() -> dict[str, Any]:
+            given = given_keys(keys)
+            return {given[key]: value for key, value in (await self._attempts.read(self._attempt, [*given])).items()}
+
+        return self._request(read)
 
     def items(
         self,
@@ -183,7 +188,12 @@ def check_function(function: object) -> None:
 
 
 def listed_keys(keys: Iterable[str]) -> list[str]:
-    """Return the different keys of an iterable.
+    """Return the different keys of an iterable, as plain text. The errors are those of ``given_keys``."""
+    return [*given_keys(keys)]
+
+
+def given_keys(keys: Iterable[str]) -> dict[str, str]:
+    """Return the plain text of each key of an iterable → the key as it was given, such as a member of an enumeration.
 
     Raises:
         WrongType: it is none, or a single key.
@@ -191,7 +201,7 @@ def listed_keys(keys: Iterable[str]) -> list[str]:
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         raise WrongType(f"keys are given as a list or another iterable, not {type(keys).__name__}")
     try:
-        return [*dict.fromkeys(map(plain_text, keys))]
+        return {plain_text(key): key for key in keys}
     except TypeError as error:
         if "unhashable" not in str(error):
             raise

@@ -53,24 +53,25 @@ class LiveMapping(Mapping[str, Any]):
     """A mapping that changes while it is used. Each loop sees the keys of one moment, also in other threads."""
 
     @abstractmethod
-    def read(self) -> PresentValues:
-        """Return the present keys and values; raise the error that has ended the watch.
+    def _contents(self) -> PresentValues:
+        """Return the present keys and values, which are changed later; raise the error that has ended the watch."""
 
-        What is returned is changed later.
-        """
+    def read(self) -> dict[str, Any]:
+        """Return the keys and values of this moment; raise the error that has ended the watch."""
+        return self._contents().copy()
 
     def copy(self) -> dict[str, Any]:
         """Return the keys and values of this moment."""
-        return self.read().copy()
+        return self.read()
 
     def __getitem__(self, key: str) -> Any:
-        return self.read()[key]
+        return self._contents()[key]
 
     def __len__(self) -> int:
-        return len(self.read())
+        return len(self._contents())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self.read())
+        return iter(self._contents())
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.copy()!r})"
@@ -113,7 +114,7 @@ class LiveDict(LiveMapping):
         watch.on_progress = self._publish
         ensureDeferred(self._follow()).addErrback(lambda failure: self._end(failure.value))
 
-    def read(self) -> PresentValues:
+    def _contents(self) -> PresentValues:
         if self._error is not None and not self.is_closed:
             raise self._error
         if not self._is_complete:
@@ -130,15 +131,19 @@ class LiveDict(LiveMapping):
         """Whether it, or its Clerk, was closed."""
         return isinstance(self._error, Closed)
 
-    def changed(self, observer: object = None) -> Deferred[None]:
-        """Fire if a key has changed since this fired before, at first since all keys were there, else after a change.
+    def changed(self, observer: object = None, *, wait: float | None = None) -> Deferred[bool]:
+        """Fire with True if a key has changed since the last call, or since all keys were there, else after a change.
 
         So a loop that reads, and then waits for this, misses no change. Fails if there will be none, since the watch
         has ended.
 
         Args:
             observer: a task or thread for which this is true, also if others wait.
+            wait: after so many seconds, fire with False if the servers confirm that there is no change. Fails with
+                Unavailable if they do not answer within the timeout of the Clerk.
         """
+        if wait is not None:
+            return self._watch.limit(lambda: self.changed(observer), wait).addCallback(bool)
         observer = observer or self._change  # this object has no hash
         if self._error is not None:
             return fail(self._error)
@@ -168,8 +173,9 @@ class LiveDict(LiveMapping):
         if self._error is not None:
             raise self._error
 
-    def _see_changes(self, _: None, observer: object) -> None:
+    def _see_changes(self, _: None, observer: object) -> bool:
         self._changes_seen[observer] = self._changes
+        return True
 
     async def _follow(self) -> None:
         async for change in self._watch:

@@ -9,20 +9,22 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
+import msgspec
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from twisted_kv.client.batching.pending_calls import SECONDS_MAX, check_timeout
+from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, SECONDS_LEFT_MIN, Lease, to_ms
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Put, encode_transaction
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
-from twisted_kv.client.coordination.watches import KeyWatch
+from twisted_kv.client.coordination.watches import KeyWatch, check_wait
 from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import VALUE_BYTES_CEILING
@@ -31,10 +33,10 @@ from twisted_kv.errors import (
     BadRequest,
     KVError,
     LeaseLost,
+    LockHeld,
     OutcomeUnknown,
     Overloaded,
     Unavailable,
-    WrongType,
 )
 from twisted_kv.state_machine.commands import ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
@@ -47,15 +49,34 @@ GUARD_AFTER_SECONDS: Final = 1.0
 """A lock that is held for longer watches its key. Short ones need no further requests."""
 REPEAT_SECONDS: Final = 0.1
 """Pause after the lease has ended before the lock was reached."""
+CONFIRM_SECONDS: Final = 2.0
+"""When its time to wait is over, a client waits at most so long for the store to confirm that others hold the lock."""
 NUMBER_MAX: Final = 2**63 - 1
 
 
-async def read_first(router: Router, prefix: str, timeout: float | None) -> Entry | None:
-    """Return the key of the holder, None if there is none."""
-    read = Step(READ_STEP, prefix, end=end_of_prefix(prefix), by_age=ByAge(keys_max=1))
-    result = await router.read_steps(prefix, Transaction((), (read,)), timeout)
-    entries = [Entry(*stored) for stored in result.results[0]]
-    return min(entries, key=lambda entry: entry.created, default=None)
+class Holders(msgspec.Struct, frozen=True):
+    """The clients that hold a lock, and the number of those that wait for it, at one moment.
+
+    Attributes:
+        values: of the holders, the oldest first: "HOST:PID" for a lock or a semaphore ("" from versions before 0.3),
+            and the given value for an election or ``once``. A dead client counts until its time to live is over.
+        tokens: of the same holders.
+        waiting: the number of other clients.
+    """
+
+    values: tuple[Any, ...]
+    tokens: tuple[int, ...]
+    waiting: int
+
+
+async def read_holders(router: Router, prefix: str, holders_max: int, timeout: float | None) -> Holders:
+    """Return the holders of the lock with this prefix."""
+    end = end_of_prefix(prefix)
+    oldest = Step(READ_STEP, prefix, end=end, by_age=ByAge(min(holders_max, NUMBER_MAX)))
+    read = Transaction((), (oldest, Step(READ_STEP, prefix, end=end, keys_max=0)))
+    found, (count, _) = (await router.read_steps(prefix, read, timeout)).results
+    first = sorted([Entry(*stored) for stored in found], key=lambda entry: entry.created)[:holders_max]
+    return Holders(tuple(each.value for each in first), tuple(each.created for each in first), count - len(first))
 
 
 class Place(NamedTuple):
@@ -131,7 +152,7 @@ class Lock(NotAwaitable):
         timeout: float | None = None,
     ) -> None:
         to_ms(ttl)
-        _check_wait(wait)
+        check_wait(wait)
         if timeout is None:
             timeout = clerk.timeout
         invalid = check_timeout(timeout)
@@ -182,8 +203,15 @@ class Lock(NotAwaitable):
         await self.release()
 
     def acquire(self) -> Deferred[None]:
-        """Wait for the lock. Fails with Unavailable when the time to wait is over, with LeaseLost after ``release``."""
+        """Wait for the lock. Fails with LockHeld when the time to wait is over, with LeaseLost after ``release``.
+
+        If the store does not answer, the error is a plain Unavailable.
+        """
         return ensureDeferred(self._acquire())
+
+    def holders(self) -> Deferred[Holders]:
+        """Fire with the clients that hold the lock, and the number of those that wait. This does not request it."""
+        return ensureDeferred(read_holders(self._router, self._prefix, self._holders_max, self._timeout))
 
     def release(self) -> Deferred[None]:
         """Let the next client have the lock. If the waiting for this was cancelled, a further call waits again.
@@ -269,9 +297,9 @@ class Lock(NotAwaitable):
                     raise
             await self._router.pause(GUARD_AFTER_SECONDS)
 
-    async def _read_place(self, lease: Lease, token: int) -> Place:
-        key = self._key_of(lease)
-        return await read_place(self._router, self._prefix, key, token, self._holders_max, self._timeout)
+    async def _read_place(self, lease: Lease, token: int, seconds_max: float = inf) -> Place:
+        key, timeout = self._key_of(lease), min(self._timeout, seconds_max)
+        return await read_place(self._router, self._prefix, key, token, self._holders_max, timeout)
 
     def _key_of(self, lease: Lease) -> str:
         return f"{self._prefix}{lease.number:016x}"
@@ -328,8 +356,11 @@ class Lock(NotAwaitable):
         """Wait in the queue; return the token, and a revision at which the lock was held."""
         token, known = await self._enter(lease, ends_at, has_waited)
 
+        def seconds_left() -> float:
+            return inf if ends_at is None else max(0.0, ends_at - self._clock.seconds())
+
         def read() -> Awaitable[Place]:
-            return self._read_place(lease, token)
+            return self._read_place(lease, token, seconds_left() + CONFIRM_SECONDS)
 
         while True:
             place = await self._repeat(read, lease, ends_at, has_waited=True) if known is None else known
@@ -337,11 +368,13 @@ class Lock(NotAwaitable):
                 raise LeaseLost("the lease has ended")
             if len(place.before) < self._holders_max:
                 return token, place.revision
-            await self._wait_for_change(place, lease, ends_at)
+            if not seconds_left():
+                raise LockHeld(f"others hold {self._prefix!r}, waited for {self._wait:g} s: try again")
+            await self._wait_for_change(place, lease, seconds_left())
             known = None
 
-    async def _wait_for_change(self, place: Place, lease: Lease, ends_at: float | None) -> None:
-        """Wait until it can be the turn of this client.
+    async def _wait_for_change(self, place: Place, lease: Lease, seconds: float) -> None:
+        """Wait until it can be the turn of this client, but at most for some seconds.
 
         That needs the deletion of one of the last keys before its own, as many as there can be holders. Only the first
         waiters for a semaphore watch the whole queue, so a change wakes a limited number of clients.
@@ -357,8 +390,8 @@ class Lock(NotAwaitable):
         awaited = {*keys}
         deletions = first_of([ensureDeferred(self._wait_for_deletion_of(watch, awaited)) for watch in watches])
         waits: list[Deferred[Any]] = [deletions, lease.lost, ending]
-        if ends_at is not None:
-            waits.append(deferLater(self._clock, max(0.0, ends_at - self._clock.seconds()), bool))
+        if seconds != inf:
+            waits.append(deferLater(self._clock, seconds, bool))
         try:
             first = await first_of(waits)
         finally:
@@ -368,11 +401,6 @@ class Lock(NotAwaitable):
                 self._ending = None
         if first in (1, 2):
             raise LeaseLost("the lease has ended")
-        if first == 3:
-            raise self._waited_too_long()
-
-    def _waited_too_long(self) -> Unavailable:
-        return Unavailable(f"others hold {self._prefix!r}, waited for {self._wait:g} s: try again")
 
     async def _wait_for_deletion_of(self, watch: KeyWatch, keys: Collection[str]) -> None:
         """Wait until one of these keys is deleted. A change without a key says that some may have been missed."""
@@ -385,15 +413,6 @@ class Lock(NotAwaitable):
         shards = await self._router.count_shards(self._clock.seconds() + self._timeout)
         after = encode_position(self._router.cluster, [ShardPosition(shard_of(self._prefix, shards), revision + 1)])
         return KeyWatch(self._watch_requests, prefix, after=after)
-
-
-def _check_wait(wait: Any) -> None:
-    if wait is None:
-        return
-    if not isinstance(wait, int | float) or isinstance(wait, bool):
-        raise WrongType(f"wait must be a number of seconds, not {type(wait).__name__}")
-    if not 0 <= wait < SECONDS_MAX:
-        raise BadRequest(f"wait must be at least 0 and below {SECONDS_MAX:,.0f} seconds, or None for no limit")
 
 
 def _ignore_timeout(failure: Failure) -> None:

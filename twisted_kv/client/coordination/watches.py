@@ -11,12 +11,14 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, overload
 from weakref import ref
 
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred, fail, succeed
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.coordination.watch_requests import (
@@ -38,12 +40,23 @@ from twisted_kv.client.coordination.watched_changes import (
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, Closed, Unavailable
+from twisted_kv.errors import BadRequest, Closed, Unavailable, WrongType
 from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.waiting import gather
 
 PAGE_SECONDS: Final = 10.0
+CONFIRM_PAUSE_SECONDS: Final = 0.05
+
+
+def check_wait(wait: Any) -> None:
+    """Raise WrongType or BadRequest unless this is a time to wait, or None for no limit."""
+    if wait is None:
+        return
+    if not isinstance(wait, int | float) or isinstance(wait, bool):
+        raise WrongType(f"wait must be a number of seconds, not {type(wait).__name__}")
+    if not 0 <= wait < SECONDS_MAX:
+        raise BadRequest(f"wait must be at least 0 and below {SECONDS_MAX:,.0f} seconds, or None for no limit")
 
 
 class KeyWatch:
@@ -165,8 +178,19 @@ class KeyWatch:
             self._take_waiting()  # Python deletes the coroutine that waits: a change must not resume it
             raise
 
-    def next(self) -> Deferred[Change]:
-        """Fire with the next change. If it is cancelled, no change is lost."""
+    @overload
+    def next(self, *, wait: None = None) -> Deferred[Change]: ...
+    @overload
+    def next(self, *, wait: float | None) -> Deferred[Change | None]: ...
+    def next(self, *, wait: float | None = None) -> Deferred[Any]:
+        """Fire with the next change. If it is cancelled, no change is lost.
+
+        Args:
+            wait: after so many seconds, fire with None if the servers confirm that there is no change. Fails with
+                Unavailable if they do not answer within the timeout of the Clerk. The watch can be used again.
+        """
+        if wait is not None:
+            return self.limit(self.next, wait)
         if self._waiting is not None:
             return fail(BadRequest("this watch is waiting for a change already"))
         if self._is_closed:
@@ -179,6 +203,56 @@ class KeyWatch:
         if not self._found:
             self._ask()
         return found
+
+    def limit(self, begin: Callable[[], Deferred[Any]], wait: float) -> Deferred[Any]:
+        """Begin a wait that a change of this watch ends, and limit it as ``next`` does."""
+        try:
+            check_wait(wait)
+        except BadRequest as error:
+            return fail(error)
+        waiting = begin()
+        if waiting.called:
+            return waiting
+        outcomes: list[Failure | None] = []
+
+        def on_confirmed(outcome: Failure | None) -> None:
+            if not waiting.called:
+                outcomes.append(outcome)
+                waiting.cancel()
+
+        def on_ended(result: Any) -> Any:
+            confirming.cancel()
+            return outcomes[0] if outcomes else result
+
+        confirming = deferLater(self._clock, wait, lambda: ensureDeferred(self._confirm_silence()))
+        confirming.addBoth(on_confirmed)
+        return waiting.addBoth(on_ended)
+
+    async def _confirm_silence(self) -> None:
+        """Return when the servers have no further change for this watch. One that they have arrives meanwhile."""
+        seconds = self._router.default_timeout()
+        try:
+            await ensureDeferred(self._ask_until_silent()).addTimeout(seconds, self._clock)
+        except TimeoutError:
+            raise Unavailable(f"no server has answered within {seconds:g} s") from None
+
+    async def _ask_until_silent(self) -> None:
+        while True:
+            if self._is_ready:
+                answers = [ensureDeferred(self._has_no_change_after(some)) for some in self._positions.values()]
+                are_silent: list[bool] = await gather(answers)
+                if all(are_silent):
+                    return
+            await self._router.pause(CONFIRM_PAUSE_SECONDS)
+
+    async def _has_no_change_after(self, known: Positions) -> bool:
+        """Ask a group. Only the request for the present positions is linearizable, so that comes first."""
+        ask = partial(next_changes, self._router, self._clock, self._bounds, seconds=AT_ONCE_SECONDS)
+        present = await ask([ShardPosition(shard, FROM_NOW_ON) for shard in known])
+        page = present if {*present.positions} == {*known.values()} else await ask([*known.values()])
+        reached = {position.shard: position.revision for position in page.positions}
+        is_complete = all(reached.get(position.shard, 0) >= position.revision for position in present.positions)
+        return is_complete and not (page.changes or page.lost or page.missing or present.missing)
 
     def give_back(self, changes: Iterable[Change]) -> None:
         """Return the last change once more, since the program has not got it."""
@@ -338,7 +412,8 @@ class KeyWatch:
         if self._is_outdated or self._cluster not in ("", self._router.cluster):
             self._begin_again()
         self._cluster = self._router.cluster
-        watched = [*shards_of_prefix(self._prefix, shards)]
+        start, end = self._bounds
+        watched = [shard_of(start, shards)] if end == start + "\0" else [*shards_of_prefix(self._prefix, shards)]
         known = self._gather_positions()
         # Until all shards have a position, no changes are requested: they would come before the present state, and
         # could not be continued in another process.

@@ -30,6 +30,7 @@ from twisted_kv.simulation.workloads.coordination import (
 from twisted_kv.simulation.workloads.keys import (
     FULL_MIX,
     LAB_MIX,
+    BulkClient,
     Client,
     ExpiringKeyClient,
     LargeValueClient,
@@ -174,9 +175,10 @@ class RunClients:
             )
 
     def _make_scanning_clients(self) -> Iterator[Actor]:
-        """Yield a client that reads pages of scans."""
+        """Yield a client that reads pages of scans, and one with calls on many keys."""
         if self._users is None:
             yield ScanningClient(self._context("scanner"), self._history, self._keys)
+            yield BulkClient(self._context("loader", 1), self._history, self._keys)
 
     def _choose(self, clients: Iterator[Actor]) -> Iterator[Actor]:
         """Yield only some of the clients in a short run, else all."""

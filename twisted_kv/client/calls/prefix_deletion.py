@@ -1,0 +1,85 @@
+"""Deletes all keys with a prefix, with one deletion of a range in each shard."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+from typing import Final
+
+from twisted.internet.defer import ensureDeferred
+
+from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
+from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.router import Router
+from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.errors import BadRequest
+from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
+from twisted_kv.state_machine.transactions import (
+    TRANSACT,
+    TRANSACTION_RESULTS,
+    TRANSACTIONS,
+    Step,
+    Transaction,
+    deletion_in_shard,
+)
+from twisted_kv.waiting import wait_for_all
+
+DELETION_SECONDS_MAX: Final = 300.0
+"""For the keys of one shard, once a leader has got the request."""
+_FIRST_KEY, _LAST_KEY = "\0", "\U0010ffff" * (KEY_BYTES_MAX // 4)
+
+
+async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: float | None = None) -> int:
+    """Return the number of deleted keys. If a group fails, the others go on, and then its error is raised."""
+    router, deleted = clerk.router, 0
+    scans = [KeyScan("keys", prefix, None, None, False, None) for prefix in prefixes]  # this also checks them
+
+    async def delete_in_group(parts: list[tuple[str, Step]]) -> None:
+        nonlocal deleted
+        for key, step in parts:  # one after the other, so that the group serves other calls in between
+            (found,) = await delete_ranges(router, key, (step,), timeout)
+            deleted += found
+
+    shard_count = await router.count_shards(router.deadline_after(timeout))
+    by_group: dict[int, list[tuple[str, Step]]] = {}
+    for prefix in map(str.__str__, prefixes):
+        step = deletion_in_shard(prefix or _FIRST_KEY, end_of_prefix(prefix) or _LAST_KEY)
+        for key in key_of_each_shard(prefix, shard_count):
+            by_group.setdefault(router.gid_of(key), []).append((key, step))
+    try:
+        await wait_for_all([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
+    except BadRequest:  # an older leader deletes only ranges with a tag
+        for scan in scans:
+            while scan.request is not None:
+                page = scan.take(await router.read_page(scan.request, timeout=timeout))
+                deleted += sum((await for_each_key(page, lambda key: clerk.delete(key, timeout=timeout))).values())
+    if any(map(_LAST_KEY.startswith, prefixes)):  # no range contains this key
+        deleted += await clerk.delete(_LAST_KEY, timeout=timeout)
+    return deleted
+
+
+async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeout: float | None) -> tuple[int, ...]:
+    """Execute deletions of ranges in the shard of a key, and return the number of keys of each.
+
+    ``timeout``: until a leader has got the request, which may then take much longer.
+    """
+    seconds = router.seconds_until(router.deadline_after(timeout))
+    encoded = TRANSACTIONS.encode(Transaction((), steps))
+    deleting = router.begin(TRANSACT, key, encoded, None, max(seconds, DELETION_SECONDS_MAX))
+    timer = router.clock.callLater(seconds, router.calls.withdraw, deleting)
+    try:
+        return TRANSACTION_RESULTS.decode(await deleting).results
+    finally:
+        if timer.active():
+            timer.cancel()
+
+
+def key_of_each_shard(prefix: str, shard_count: int) -> list[str]:
+    """Return a key with a prefix for each shard that can have such keys."""
+    keys = {shard_of(prefix, shard_count): prefix} if prefix else {}
+    numbers = count()
+    while not keys or (len(keys) < shard_count and not has_whole_tag(prefix)):
+        key = f"{prefix}{next(numbers)}"
+        keys[shard_of(key, shard_count)] = key
+    return [*keys.values()]
