@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from twisted_kv.entry import Entry
+from twisted_kv.redis_values.stored_keys import from_stored
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
@@ -105,6 +106,7 @@ class ModelKeys:
         self.leases: dict[int, ModelLease] = {}
         self.locks: dict[Any, ModelLock] = {}
         self.shares_locks = True
+        self.keeps_groups = False
         self.revision = 1
         self.changed: set[str] = set()
         self.history = ModelHistory()
@@ -451,6 +453,8 @@ class ModelKeys:
         old = self.entry(step.key)
         if step.verb == "g":
             return _without_value(old, step)
+        if self.keeps_groups and step.verb == "p" and old and _trees(old.value) > _trees(step.argument) == 1:
+            raise _OperationRefused("BadRequest")
         result = self._change(step.verb, step.key, step.argument, value_bytes_max, step.keeps_end)
         if step.lease and (step.lease not in self.leases or self.leases[step.lease].owner != caller):
             raise _OperationRefused("LeaseLost")
@@ -504,6 +508,12 @@ def _by_age(entries: Sequence[Entry | None], step: Step) -> Sequence[Entry | Non
     wanted = [entry for entry in entries if entry is not None and (not below or entry.created < below)]
     wanted.sort(key=lambda entry: (entry.created, entry.key), reverse=bool(below))
     return wanted[: step.by_age.keys_max]
+
+
+def _trees(value: Any) -> int:
+    """Return the number of trees of a stream of Redis. The second one has its consumer groups."""
+    item = from_stored("", value)
+    return len(item.roots) if item.kind == "stream" else 0
 
 
 def _without_value(entry: Entry | None, step: Step) -> Entry | None:

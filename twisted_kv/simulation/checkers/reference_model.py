@@ -196,6 +196,7 @@ class ReferenceModel:
     def _follow_level(self, shards: Iterable[int], machine: Any) -> None:
         for shard in shards:
             self._shard(shard).keys.shares_locks = machine.level >= 2
+            self._shard(shard).keys.keeps_groups = machine.level >= 3
 
     def _check_decision(self, step: Decide, outcome: Outcome, machine: Any, name: str) -> None:
         if step.id[0] in self._forgotten:
