@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred, fail, gatherResults, succeed
 from twisted.python.failure import Failure
+from twisted.spread.banana import decode
+from twisted.spread.jelly import unjelly
 
 from twisted_kv import script_api
 from twisted_kv.client.calls.transactions import Enqueue, Get, Increment, Transacted
@@ -23,7 +25,9 @@ from twisted_kv.script_api import (
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, plain_configuration
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.testing import SimulatedCluster
+from twisted_kv.transport import banana
 from twisted_kv.transport.broker import LIMITS
+from twisted_kv.transport.jelly import to_jelly
 
 CONFIGURATION = Configuration(num=3, shards=(100, 100, 0), members=(GroupEntry(100, 1, ("tcp:a:1", "tcp:b:1")),))
 PLAIN = {"num": 3, "shards": [100, 100, 0], "groups": {100: ["tcp:a:1", "tcp:b:1"]}}
@@ -193,8 +197,10 @@ def test_a_page_of_items_is_short_only_if_it_is_the_last_one(monkeypatch: pytest
         assert lengths == [7, PAGE_ITEMS, count - 1, count, count]
         with pytest.raises(BadRequest, match="a limit must be a whole number"):
             cluster.run(items("k/", None, "7"))
-        monkeypatch.setattr(script_api, "PRESENT_MAX", 20)
-        assert len(cluster.run(items("k/", None, 20))) == 20
+        monkeypatch.setattr(script_api, "PRESENT_MAX", 6)
+        monkeypatch.setattr(script_api, "ITEMS_MAX", 20)
+        sent = banana.encode(to_jelly(cluster.run(items("k/", None, 20))), {})
+        assert unjelly(decode(sent)) == sorted([f"k/{number}", ""] for number in range(count))[:20]
         for limit in (21, None):
             with pytest.raises(ValueTooLarge, match=r"more than 20 keys.*use limit=20"):
                 cluster.run(items("k/", None, limit))

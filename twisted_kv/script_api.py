@@ -25,7 +25,9 @@ from twisted_kv.errors import OutcomeUnknown, ValueTooLarge
 from twisted_kv.state_machine.configuration import plain_configuration
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.transport.banana import EncodedList
 from twisted_kv.transport.broker import LIMITS
+from twisted_kv.transport.jelly import to_jelly
 
 STRING_BYTES_MAX: Final = 640 * KIB
 """Banana transmits no longer string."""
@@ -35,7 +37,11 @@ ANSWER_BYTES_MAX: Final = LIMITS.unread_bytes_together - 1 * MIB
 """Limit for the keys and values of one answer. Beyond LIMITS, the connection would be closed."""
 WATCH_SECONDS: Final = 25.0
 PRESENT_MAX: Final = 10_000
-"""Limit for the keys in one answer of ``items`` or ``watch``: the server does nothing else while it encodes them."""
+"""Limit for the keys that are encoded at once, and so for those in one answer of ``watch``."""
+ITEMS_MAX: Final = STRING_BYTES_MAX - 1
+"""Banana has the same limit for a list, whose first item is its type."""
+ITEM_BYTES: Final = 40
+"""An encoded item has at most so many bytes beside its key and its value."""
 SETTLING_SECONDS: Final = 0.1
 SETTLING_SECONDS_MAX: Final = 5.0
 """How long ``watch`` waits for a position after keys that changed while they were read."""
@@ -68,7 +74,7 @@ def group_functions(clerk: Clerk) -> dict[str, ScriptFunction]:
 
         return clerk.transact(when, then, otherwise).addCallback(checked)
 
-    def items(prefix: str = "", start: str | None = None, limit: int | None = PAGE_ITEMS) -> Deferred[list[list[Any]]]:
+    def items(prefix: str = "", start: str | None = None, limit: int | None = PAGE_ITEMS) -> Deferred[Any]:
         return ensureDeferred(_read_items(clerk.items(prefix, start=start, limit=limit)))
 
     def watch(prefix: str = "", after: str | None = None) -> Deferred[dict[str, Any]]:
@@ -113,17 +119,23 @@ def controller_functions(clerk: ControllerClerk) -> dict[str, ScriptFunction]:
     return {name.__name__: name for name in (join, leave, move, readdress, query)}
 
 
-async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]]:
+async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]] | EncodedList:
     items: list[list[Any]] = []
-    size = 0
+    earlier, size = EncodedList(), 0
     async for key, value in found:
-        size += _size(key) + _size(value)
-        if size > ANSWER_BYTES_MAX or len(items) == PRESENT_MAX:
+        size, count = size + _size(key) + _size(value) + ITEM_BYTES, earlier.count + len(items)
+        if size > ANSWER_BYTES_MAX or count == ITEMS_MAX:
             # A shorter page would look like the last one.
-            limit = f"{ANSWER_BYTES_MAX} bytes" if size > ANSWER_BYTES_MAX else f"{PRESENT_MAX} keys"
-            raise ValueTooLarge(f"these items have more than {limit}, the limit for one answer: use limit={len(items)}")
+            limit = f"{ANSWER_BYTES_MAX} bytes" if size > ANSWER_BYTES_MAX else f"{ITEMS_MAX} keys"
+            raise ValueTooLarge(f"these items have more than {limit}, the limit for one answer: use limit={count}")
+        if len(items) == PRESENT_MAX:
+            earlier.extend([*map(to_jelly, items)])
+            items.clear()
         items.append([key, value])
-    return items
+    if not earlier.count:
+        return items
+    earlier.extend([*map(to_jelly, items)])
+    return earlier
 
 
 async def _read_changes(clerk: Clerk, prefix: str, after: str | None) -> dict[str, Any]:

@@ -46,6 +46,19 @@ class Budget(NamedTuple):
     depth_max: int
 
 
+class EncodedList:
+    """A jellied list that is encoded in parts, so that a long one does not block the reactor."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.pieces: list[bytes] = []
+
+    def extend(self, expressions: list[Expression]) -> None:
+        """Add items."""
+        self.count += len(expressions)
+        self.pieces.append(b"".join([encode(each, {}) for each in expressions]))
+
+
 DecodeFrequent = Callable[[bytes, int, Budget], tuple[int, Expression | None] | None]
 """Decodes a frequent message in one step (transport/fast_codec)."""
 
@@ -93,6 +106,11 @@ def _encode(item: Expression, words: Mapping[bytes, int], append: Callable[[byte
             append(token(-item, NEG if item >= -_INT_LIMIT else LONGNEG))
     elif kind is float:
         append(b"%c%b" % (FLOAT, struct.pack("!d", item)))
+    elif kind is EncodedList:
+        append(token(1 + item.count, LIST))
+        _encode(b"list", words, append)
+        for piece in item.pieces:
+            append(piece)
     else:
         raise BananaError(f"a {kind.__name__} is no expression")
 

@@ -16,6 +16,7 @@ from twisted.spread.jelly import SecurityOptions
 
 from twisted_kv.constants import KIB
 from twisted_kv.errors import BadRequest, ValueTooLarge, WrongType
+from twisted_kv.transport.banana import EncodedList
 from twisted_kv.transport.rate_limited_log import short_name
 
 STRING_BYTES_MAX: Final = 640 * KIB
@@ -47,7 +48,7 @@ def to_jelly(value: PlainValue, depth: int = 0) -> Jelly:
         if not -_INT_LIMIT <= value < 2 * _INT_LIMIT:
             raise WrongType("an integer beyond 64 bits cannot cross the wire")
         return value
-    if kind is float:
+    if kind is float or kind is EncodedList:
         return value
     if value is None:
         return [b"None"]
