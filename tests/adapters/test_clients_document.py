@@ -26,7 +26,7 @@ EXAMPLES = [
 PROGRAMS = [each for each in EXAMPLES if re.search(r"import .*\bClerk\b", each[0])]
 [ADMINISTRATION] = [example for example, _ in EXAMPLES if "ControllerClerk" in example]
 FRAGMENTS = [each for each in EXAMPLES if each not in PROGRAMS and each[0] != ADMINISTRATION]
-[(PLAIN_CALLS, _)] = BLOCK.findall((DOCS / "other-clients" / "perspective-broker.md").read_text())
+[(PLAIN_CALLS, _), _] = BLOCK.findall((DOCS / "other-clients" / "perspective-broker.md").read_text())
 AROUND = {
     "asyncio": """
 import asyncio

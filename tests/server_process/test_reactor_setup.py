@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from twisted.internet.base import ReactorBase
-from twisted.internet.error import AlreadyCalled
+from twisted.internet.error import AlreadyCalled, AlreadyCancelled
 from twisted.internet.protocol import Protocol
 from twisted.internet.tcp import Connection
 
@@ -63,6 +63,27 @@ def test_such_calls_can_be_postponed(is_prepared):
     assert ran == ["reset", "delayed"] and not delayed.active()
     with pytest.raises(AlreadyCalled):
         delayed.reset(1)
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_such_calls_keep_the_promises_of_the_interface(is_prepared):
+    reactor, seen = Reactor(), []
+    reactor.seconds = time.time
+    earlier = reactor.callLater(0, seen.append, "earlier")
+    if is_prepared:
+        prepare_reactor(reactor)
+    looking = reactor.callLater(delay=0, callable=lambda: seen.append(reactor.getDelayedCalls()))
+    cancelled, last = reactor.callLater(0, seen.append, "cancelled"), reactor.callLater(0, dict, function=1)
+    cancelled.cancel()
+    assert {*reactor.getDelayedCalls()} == {earlier, looking, last}
+    assert last.getTime() == pytest.approx(time.time(), abs=600)
+    while reactor.getDelayedCalls():
+        reactor.runUntilCurrent()
+    assert "earlier" in seen and any(last in each for each in seen if each != "earlier")
+    for call, error in ((cancelled, AlreadyCancelled), (last, AlreadyCalled)):
+        for use in (call.cancel, lambda call=call: call.reset(1), lambda call=call: call.delay(1)):
+            with pytest.raises(error):
+                use()
 
 
 def test_a_reactor_that_such_a_call_stops_does_not_wait():

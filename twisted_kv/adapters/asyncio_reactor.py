@@ -12,7 +12,6 @@ import asyncio
 import os
 import socket
 import sys
-import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -24,11 +23,10 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters import client_log
 from twisted_kv.client_environment import clients_without_controllers
+from twisted_kv.steady_clock import seconds_since_boot
 from twisted_kv.transport.resolver import Resolver
 from twisted_kv.undelayed_call import UndelayedCall
 
-_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Linux stops its CLOCK_MONOTONIC while the machine sleeps; macOS and BSD do not."""
 LEASES_CHECK_SECONDS: Final = 1.0
 """Interval between checks whether a client that the program has dropped still has leases."""
 
@@ -138,13 +136,13 @@ class LoopReactor(AsyncioSelectorReactor):
         self.startRunning(installSignalHandlers=False)
 
     def seconds(self) -> float:
-        return time.clock_gettime(_CLOCK)
+        return seconds_since_boot()
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         call_later: Callable[..., Any] = super().callLater
         if delay:
             return call_later(delay, callable, *args, **kwargs)
-        call = UndelayedCall((callable, args, kwargs), call_later)
+        call = UndelayedCall((callable, args, kwargs), self, call_later)
         self._loop.call_soon(call.run)
         return call
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import platform
 import sys
+import time
 import warnings
 from asyncio import _get_running_loop
 from collections.abc import Sequence
@@ -15,6 +17,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
+from twisted.python.runtime import seconds as wall_clock
 
 from twisted_kv.client import clerk, controller_clerk
 from twisted_kv.client.batching.pending_calls import check_timeout
@@ -22,6 +25,7 @@ from twisted_kv.client_environment import clients_without_controllers, find_cont
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
+from twisted_kv.steady_clock import seconds_since_boot, use_steady_clock
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 
@@ -70,6 +74,7 @@ class Clerk(clerk.Clerk):
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
         self._own_network, self.timeout, self.router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
+        self._unix_time, self._process_name = time.time, f"{platform.node()}:{os.getpid()}"
         _close_sessions_at_shutdown(parts[1], self)
         if controllers is None:
             clients_without_controllers[self] = None
@@ -135,6 +140,8 @@ def _make_parts(
     invalid = check_timeout(timeout)
     if invalid is not None:
         raise invalid
+    if reactor.seconds is wall_clock:  # after a step back, the timers that renew leases would be late
+        use_steady_clock(reactor, seconds_since_boot)
     network = PBNetwork(reactor, security=security, login=make_login(credentials))
     if _must_be_started(reactor):
         _warn_unless_started(reactor, network)

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from twisted.internet.base import ReactorBase
 
+from twisted_kv.steady_clock import use_steady_clock
 from twisted_kv.undelayed_call import UndelayedCall
 
 QUIET_POLLS: Final = 8
@@ -18,13 +19,13 @@ _USED_BY_POLL: Final = ("_poller", "_selectables", "_doReadOrWrite")
 
 
 def prepare_reactor(reactor: Any) -> None:
-    """To be called before the first ``callLater``: timers must not follow the wall clock, which can be set."""
-    reactor.seconds = time.monotonic
+    """Prepare a reactor, which a program that embeds the service may be using already."""
+    use_steady_clock(reactor, time.monotonic)
     # Other reactors, such as that for asyncio, have their own loop.
     if type(reactor).callLater is ReactorBase.callLater and "callLater" not in vars(reactor):
         loop = ServerLoop(reactor)
         reactor.callLater, reactor.runUntilCurrent, reactor.timeout = loop.call_later, loop.run, loop.timeout
-        reactor.stop = loop.stop
+        reactor.stop, reactor.getDelayedCalls = loop.stop, loop.delayed_calls
         # These names are private to Twisted. Without one of them, its own method is used.
         if type(reactor).__name__ == "EPollReactor" and all(hasattr(reactor, name) for name in _USED_BY_POLL):
             reactor.doIteration = loop.poll
@@ -43,16 +44,22 @@ class ServerLoop:
         self._run_timers = reactor.runUntilCurrent
         self._timeout = reactor.timeout
         self._stop = reactor.stop
+        self._timers = reactor.getDelayedCalls
         self._calls: list[UndelayedCall] = []
+        self._running: list[UndelayedCall] = []
         self._quiet_polls = 0
 
-    def call_later(self, delay: float, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    def call_later(self, delay: float, callable: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Replaces ``callLater``."""
         if delay:
-            return self._call_later(delay, function, *arguments, **keywords)
-        call = UndelayedCall((function, arguments, keywords), self._call_later)
+            return self._call_later(delay, callable, *arguments, **keywords)
+        call = UndelayedCall((callable, arguments, keywords), self._reactor, self._call_later)
         self._calls.append(call)
         return call
+
+    def delayed_calls(self) -> list[Any]:
+        """Replaces ``getDelayedCalls``."""
+        return [*self._timers(), *[call for call in self._running + self._calls if call.is_due]]
 
     def poll(self, timeout: float | None) -> None:
         """Replaces ``doIteration``, which sets up a context of Twisted's old log for each event."""
@@ -66,15 +73,15 @@ class ServerLoop:
 
     def run(self) -> None:
         """Replaces ``runUntilCurrent``."""
-        calls, self._calls = self._calls, []
-        until = time.monotonic() + CHAINED_SECONDS_MAX if calls and self._quiet_polls >= QUIET_POLLS else 0.0
+        self._running, self._calls = self._calls, []
+        until = time.monotonic() + CHAINED_SECONDS_MAX if self._running and self._quiet_polls >= QUIET_POLLS else 0.0
         self._run_timers()
-        while calls:
-            for each in calls:
+        while self._running:
+            for each in self._running:
                 each.run()
             if not until or time.monotonic() > until:
                 break
-            calls, self._calls = self._calls, []
+            self._running, self._calls = self._calls, []
 
     def timeout(self) -> float | None:
         """Replaces ``timeout``."""
