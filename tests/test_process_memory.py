@@ -63,6 +63,17 @@ def memory_with(tmp_path, limits):
             1000,
         ),
         (V1 | {"sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes": "9223372036854771712\n"}, 8192, 6144),
+        *[
+            (
+                V2 | {SERVICE + "memory.max": GIB, SERVICE + "memory.stat": f"{STAT}sock {200 * MIB}\n{kernel}"},
+                1024,
+                674,
+            )
+            for kernel in (
+                f"kernel {80 * MIB}\nslab {70 * MIB}\nslab_reclaimable {30 * MIB}\n",
+                f"pagetables {10 * MIB}\nslab {70 * MIB}\nslab_reclaimable {30 * MIB}\n",
+            )
+        ],
         ({"proc/self/cgroup": "no such format\n"}, 8192, 6144),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Iterable
 from typing import Final
 
 _M_ARENA_MAX: Final = -8
@@ -19,6 +20,13 @@ def use_one_arena() -> None:
 def return_free_memory() -> None:
     """Give the free pages of the heap back to the system. By itself, glibc returns only those at the end."""
     _call("malloc_trim", ctypes.c_size_t(0))
+
+
+def hide_from_collector(lists: Iterable[list[str]]) -> None:
+    """Spare the garbage collector the visit of some lists, which can be in no cycle. They are freed as before."""
+    untrack = ctypes.pythonapi.PyObject_GC_UnTrack
+    for each in lists:
+        untrack(ctypes.py_object(each))
 
 
 def _call(name: str, *arguments: object) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import os
 import resource
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -167,13 +168,20 @@ class ProcessMemory:
             return _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES"), 0
 
     def _of_cgroups(self) -> Iterator[tuple[int, int]]:
-        """Yield each limit with its use. The cache of files is not counted, since the kernel gives it up."""
+        """Yield each limit with its use. Caches are not counted, since the kernel gives them up."""
         for file in self._cgroups:
             with suppress(*_UNREADABLE):  # version 2 writes "max" for no limit
                 if (limit := int(file.read_text())) < 1 << 62:
-                    used = _figures(file.with_name("memory.stat"))
-                    names = ("anon", "shmem") if "anon" in used else ("total_rss", "total_shmem")
-                    yield limit, sum(used.get(name, 0) for name in names)
+                    yield limit, _used_by_cgroup(Counter(_figures(file.with_name("memory.stat"))))
+
+
+def _used_by_cgroup(stat: Counter[str]) -> int:
+    """Version 1 does not say how much of the kernel's memory is a cache, and does not charge sockets to its limit."""
+    if "anon" not in stat:
+        return stat["total_rss"] + stat["total_shmem"]
+    # Linux has the sum since 5.18.
+    kernel = stat["kernel"] or sum(stat[name] for name in ("kernel_stack", "pagetables", "percpu", "slab"))
+    return stat["anon"] + stat["shmem"] + stat["sock"] + max(0, kernel - stat["slab_reclaimable"])
 
 
 def find_cgroup_files(

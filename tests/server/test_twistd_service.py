@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import os
 import time
 import weakref
@@ -11,11 +12,12 @@ import pytest
 from twisted.application.service import Application
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
-from twisted.logger import ILogObserver, globalLogPublisher
+from twisted.logger import ILogObserver, Logger, globalLogPublisher
 from twisted.python.failure import Failure
 from twisted.scripts._twistd_unix import UnixApplicationRunner
 
 from twisted_kv.errors import StartRefused
+from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.server import twistd_service
 from twisted_kv.server.twistd_service import STOP_SECONDS, ServerService, StartFailed, error_text
 from twisted_kv.server_process import garbage
@@ -225,18 +227,30 @@ def test_a_stop_has_a_time_limit(logged_errors: list[dict[str, Any]]) -> None:
     stopping.callback(None)
 
 
-@pytest.mark.parametrize(("blocks", "is_freed"), [(garbage.BLOCKS_MAX, True), (garbage.BLOCKS_MAX + 1, False)])
-def test_a_quiet_server_frees_old_cycles_unless_it_has_many_objects(monkeypatch, request, blocks, is_freed):
-    monkeypatch.setattr(garbage.sys, "getallocatedblocks", lambda: blocks)
+@pytest.mark.parametrize(("seconds", "minutes"), [(0.001, 1), (0.1, 9)])
+def test_a_quiet_server_frees_old_cycles_less_often_if_that_takes_long(monkeypatch, request, seconds, minutes):
+    times = itertools.count(step=seconds)
+    monkeypatch.setattr(garbage, "thread_time", lambda: next(times))
     gc.disable()
     request.addfinalizer(gc.enable)
     env, connection = Env(), Clock()
     env.service.startService()
+    env.reactor.advance(garbage.COLLECT_SECONDS)
     connection.itself, closed = connection, weakref.ref(connection)
     gc.collect(1)  # it is old now
     del connection
-    env.reactor.advance(garbage.COLLECT_SECONDS)
-    assert (closed() is None) is is_freed
+    for _ in range(minutes):
+        assert closed() is not None
+        env.reactor.advance(garbage.COLLECT_SECONDS)
+    assert closed() is None
+
+
+def test_a_server_warns_if_it_cannot_see_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ProcessMemory, "private_bytes", lambda *_: 0)
+    env, events = Env(), list[dict]()
+    env.service.log = Logger(observer=events.append)
+    env.service.startService()
+    assert "memory_unknown" in [event["event"] for event in events]
 
 
 def test_a_failure_while_stopping_is_ignored() -> None:
@@ -302,7 +316,7 @@ def test_errors_become_one_line() -> None:
     assert error_text(ValueError()) == "ValueError"
 
 
-def test_monotonic_time_is_what_services_run_on() -> None:
+def test_monotonic_time_is_what_services_run_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is set before the first callLater, but not when the module is imported."""
     from twisted.internet import reactor
 
@@ -322,8 +336,12 @@ def test_monotonic_time_is_what_services_run_on() -> None:
             assert reactor.seconds is before  # type: ignore[attr-defined]
             options = module.Options()  # type: ignore[attr-defined]
             options.parseOptions(arguments.split())
-            module.makeService(options)  # type: ignore[attr-defined]
-            assert reactor.seconds is time.monotonic  # type: ignore[attr-defined]
+            with monkeypatch.context() as patch:
+                steady = [5.0]
+                patch.setattr(time, "monotonic", lambda steady=steady: steady[0])
+                module.makeService(options)  # type: ignore[attr-defined]
+            steady[0] += 10_000
+            assert reactor.seconds() == pytest.approx(before() + 10_000, abs=600)  # type: ignore[attr-defined]
             reactor.seconds = before  # type: ignore[attr-defined]
     finally:
         reactor.seconds = before  # type: ignore[attr-defined]

@@ -10,7 +10,7 @@ PROGRAM = """
 import mmap
 import sys
 from pathlib import Path
-from twisted_kv.server_process.garbage import collect_if_quick
+from twisted_kv.server_process.garbage import Collector
 
 def resident_bytes():
     return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
@@ -18,7 +18,7 @@ def resident_bytes():
 buffers = [b"x" * (100_000 + number) for number in range(int(sys.argv[1]))]
 del buffers[::2]
 before = resident_bytes()
-collect_if_quick()
+Collector().tick()
 print(before - resident_bytes())
 """
 

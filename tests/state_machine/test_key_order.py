@@ -82,15 +82,14 @@ def test_an_order_that_nobody_uses_takes_no_more_memory() -> None:
 @pytest.mark.pure
 def test_the_keys_of_a_large_order_are_left_out_of_garbage_collections(monkeypatch: pytest.MonkeyPatch) -> None:
     """These would visit all of them. An unused order is still freed."""
-    monkeypatch.setattr(key_order, "FROZEN_KEYS", 2 * STEP_KEYS)
+    monkeypatch.setattr(key_order, "HIDDEN_KEYS", 2 * STEP_KEYS)
     names = [f"{number:06}" for number in range(RUN_KEYS + 1)]
-    frozen = gc.get_freeze_count()
-    try:
-        order = KeyOrder([names], names.__contains__)
-        assert [*order.range("", None)] == names
-        assert gc.get_freeze_count() > frozen
-        sorted_keys = ref(order._sorted)
-        del order
-        assert sorted_keys() is None
-    finally:
-        gc.unfreeze()
+    order, connection = KeyOrder([names], names.__contains__), KeyOrder([], bool)
+    connection.itself, closed = connection, ref(connection)
+    assert [*order.range("", None)] == names
+    assert not any(map(gc.is_tracked, order._sorted._lists[:-1]))
+    sorted_keys = ref(order._sorted)
+    del order, connection
+    assert sorted_keys() is None
+    gc.collect()
+    assert closed() is None, "other cycles are still collected"

@@ -27,8 +27,9 @@ from twisted.python.failure import Failure
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 from twisted_kv.heap import use_one_arena
+from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.server.server import IRunnable
-from twisted_kv.server_process.garbage import COLLECT_SECONDS, collect_if_quick
+from twisted_kv.server_process.garbage import COLLECT_SECONDS, Collector
 from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from
 
 STOP_SECONDS = 8.0
@@ -105,7 +106,7 @@ class ServerService(Service):
         self._starting = False
         self._start_error: Failure | None = None
         self._ended = False
-        self._collections = LoopingCall(collect_if_quick)
+        self._collections = LoopingCall(Collector().tick)
         self._collections.clock = reactor
 
     def setServiceParent(self, parent: Any) -> None:
@@ -130,6 +131,12 @@ class ServerService(Service):
                 "Running as root, which is not needed: a vulnerability would expose the whole machine. Start it as "
                 "another user, or with twistd --uid NAME",
                 event="runs_as_root",
+            )
+        if not ProcessMemory().private_bytes("self"):
+            self.log.warn(
+                "Without /proc, this server cannot see how much memory is free, and limits its data only by their "
+                "estimated size. Set --memory-max well below what is free",
+                event="memory_unknown",
             )
         self._starting = True
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-import sys
+from time import thread_time
 from typing import Final
 
 from twisted_kv.constants import MIB
@@ -11,8 +11,8 @@ from twisted_kv.heap import return_free_memory
 from twisted_kv.process_memory import ProcessMemory
 
 COLLECT_SECONDS: Final = 60.0
-BLOCKS_MAX: Final = 750_000
-"""About twice the objects of a server without data."""
+COLLECT_SHARE: Final = 0.0002
+"""Of the time. A collection blocks the reactor, so a server with many objects collects less often."""
 TRIMMED_BYTES_MAX: Final = 128 * MIB
 """A larger process keeps the gaps in its heap: each gap takes a system call, also if it was returned before."""
 _YOUNG_OBJECTS_MAX: Final = 10_000
@@ -29,14 +29,23 @@ def freeze_gc() -> None:
     gc.set_threshold(_YOUNG_OBJECTS_MAX)
 
 
-def collect_if_quick() -> None:
-    """Collect all garbage, unless the process has so many objects that this could block the reactor for long.
+class Collector:
+    """Collects all garbage from time to time.
 
     A closed connection is a cycle of references. Python collects old objects only after many new ones, so the memory of
     a quiet server would rise for hours, as if it had a leak. The gaps that freed buffers leave in the heap add up too,
     so a small process returns them to the system.
     """
-    if sys.getallocatedblocks() <= BLOCKS_MAX:
-        gc.collect()
-    if ProcessMemory().private_bytes("self") <= TRIMMED_BYTES_MAX:
-        return_free_memory()
+
+    def __init__(self) -> None:
+        self._pause_seconds = 0.0
+
+    def tick(self) -> None:
+        """To be called every COLLECT_SECONDS."""
+        self._pause_seconds -= COLLECT_SECONDS
+        if self._pause_seconds <= 0:
+            began = thread_time()
+            gc.collect()
+            self._pause_seconds = (thread_time() - began) / COLLECT_SHARE
+        if ProcessMemory().private_bytes("self") <= TRIMMED_BYTES_MAX:
+            return_free_memory()

@@ -7,10 +7,10 @@ changes may be named repeatedly and in any order, also those of shards that leav
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
+from twisted_kv.heap import hide_from_collector
 from twisted_kv.state_machine.large_dict import Parts, large_sorted_list
 from twisted_kv.state_machine.rows import merge_names, sort_names
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
@@ -19,9 +19,8 @@ RUN_KEYS: Final = 20_000
 """Keys of one run, which are sorted at once. Sorted runs are then merged."""
 STEP_KEYS: Final = 1000
 """Keys that are merged at once."""
-FROZEN_KEYS: Final = 200_000
-"""After each so many keys, an order is excluded from garbage collections, which would visit a million keys for 0.1 s.
-It is still freed when nobody refers to it."""
+HIDDEN_KEYS: Final = 200_000
+"""After each so many keys, an order is excluded from garbage collections, which would visit all its keys."""
 CHANGES_MIN: Final = 250
 CHANGED_SHARE: Final = 4
 """An order is outdated when more changes wait than CHANGES_MIN and this share of its keys (a quarter): probably nobody
@@ -109,12 +108,12 @@ class KeyOrder:
         for run in sort_names(tables, RUN_KEYS):
             runs.append(run)
             yield len(run) * KEY_WORK // 2
-        frozen = 0
+        hidden = 0
         for names in merge_names(runs, STEP_KEYS):
             self._sorted.update(names)
-            if len(self._sorted) // FROZEN_KEYS > frozen:
-                frozen += 1
-                gc.freeze()
+            if len(self._sorted) // HIDDEN_KEYS > hidden:
+                hidden += 1
+                hide_from_collector(self._sorted._lists)
             yield len(names) * 2 * KEY_WORK
 
     def _carry_out(self, key: str) -> None:
