@@ -1,4 +1,6 @@
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from twisted.internet.task import Clock
 
 from twisted_kv.deadlines import Deadlines
@@ -70,3 +72,37 @@ def test_stop_cancels_the_timer_until_the_next_item(clock, late, deadlines):
     deadlines.add("b", 3.0)
     clock.advance(1.0)
     assert late == ["a", "b"]
+
+
+def test_an_expiry_does_not_look_at_the_other_items(clock, late, deadlines):
+    class Counted(float):
+        comparisons = 0
+
+        def __le__(self, other):
+            Counted.comparisons += 1
+            return float(self) <= other
+
+    for number in range(500):
+        deadlines.add(number, Counted(number))
+    for number in range(500, 1000):
+        clock.advance(1)
+        deadlines.add(number, Counted(number))
+    clock.pump([1] * 500)
+    assert late == [*range(1000)] and Counted.comparisons < 5000
+
+
+@given(st.lists(st.tuples(st.sampled_from(["add", "add", "drop", "wait"]), st.integers(0, 5), st.integers(1, 9))))
+def test_each_item_expires_at_its_last_deadline(steps):
+    clock, late, expected = Clock(), [], {}
+    deadlines = Deadlines(clock, late.append)
+    for action, item, seconds in [*steps, ("wait", 0, 9)]:
+        if action == "add":
+            expected[item] = clock.seconds() + seconds
+            deadlines.add(item, expected[item])
+        elif action == "drop":
+            assert deadlines.drop(item) == (expected.pop(item, None) is not None)
+        else:
+            clock.advance(seconds)
+        assert sorted(late) == sorted(item for item, deadline in expected.items() if deadline <= clock.seconds())
+        while late:
+            del expected[late.pop()]

@@ -1,11 +1,14 @@
 """Many deadlines with one timer of the reactor.
 
-Most items are removed before their deadline, which then costs a change of a dictionary only.
+Most items are removed before their deadline, which then costs a change of a dictionary only. So the items are put into
+a heap only when the timer fires, and the heap is given up when most of its items are gone.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from heapq import heapify, heappop, heappush
+from operator import itemgetter
 from typing import Generic, TypeVar
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -28,17 +31,26 @@ class Deadlines(Generic[T]):
         self._on_expired = on_expired
         self._timer: IDelayedCall | None = None
         self._due = 0.0
+        # Deadline, number of arrival and item. Unless it is empty, it has all that wait, and some that were removed.
+        self._heap: list[tuple[float, int, T]] = []
+        self._count = 0
         self.waiting: dict[T, float] = {}
 
     def add(self, item: T, deadline: float) -> None:
         """Add an item or change its deadline."""
         self.waiting[item] = deadline
+        if self._heap:
+            self._count += 1
+            heappush(self._heap, (deadline, self._count, item))
         if self._timer is None or deadline < self._due:
             self._schedule(deadline)
 
     def drop(self, item: T) -> bool:
         """Remove an item; return whether it was present."""
-        return self.waiting.pop(item, None) is not None
+        was_present = self.waiting.pop(item, None) is not None
+        if self._heap and len(self._heap) > 2 * len(self.waiting):
+            self._heap = []
+        return was_present
 
     def stop(self) -> None:
         """Cancel the timer. Deadlines have no effect until the next ``add``."""
@@ -54,9 +66,20 @@ class Deadlines(Generic[T]):
     def _expire(self) -> None:
         """Remove the expired items; the timer may also fire for an item that was removed long ago."""
         self._timer = None
-        now = self._clock.seconds()
-        for item in [item for item, deadline in self.waiting.items() if deadline <= now]:
-            if self.drop(item):
+        now, waiting, heap = self._clock.seconds(), self.waiting, self._heap
+        if not heap or len(heap) > 2 * len(waiting):
+            heap = self._heap = [(deadline, number, item) for number, (item, deadline) in enumerate(waiting.items())]
+            self._count = len(heap)
+            heapify(heap)
+        expired = []
+        while heap and (heap[0][0] <= now or waiting.get(heap[0][2]) != heap[0][0]):
+            expired.append(heappop(heap))
+        due = heap[0][0] if heap else None
+        for deadline, _, item in sorted(expired, key=itemgetter(1)):
+            if waiting.get(item) == deadline and self.drop(item):
                 self._on_expired(item)
-        if self.waiting:
-            self._schedule(min(self.waiting.values()))
+        if due is not None and waiting and not self._is_scheduled_by(due):
+            self._schedule(due)
+
+    def _is_scheduled_by(self, due: float) -> bool:
+        return self._timer is not None and self._due <= due
