@@ -3,7 +3,8 @@ import stat
 
 import pytest
 
-from twisted_kv.admin.atomic_file import write_atomically
+from twisted_kv.admin.atomic_file import write_atomically, write_durably
+from twisted_kv.admin.certs import Authority
 
 
 def test_the_old_file_stays_until_the_new_one_is_complete(tmp_path):
@@ -87,3 +88,25 @@ def test_a_pipe_of_the_shell_is_written_directly(tmp_path):
     finally:
         os.close(reading)
         os.close(writing)
+
+
+def write_text(directory):
+    with write_atomically(str(directory / "dump")) as file:
+        file.write("text")
+
+
+@pytest.mark.parametrize(
+    "write", [write_text, lambda path: write_durably(path / "key", b"k"), lambda path: Authority(path, "prod", 1)]
+)
+def test_a_file_is_synced_before_it_gets_its_name_and_the_directory_afterwards(tmp_path, monkeypatch, write):
+    synced, replace = [], os.replace
+
+    def replace_synced(source, target):
+        assert os.stat(source).st_ino in synced
+        replace(source, target)
+        synced.append("renamed")
+
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    monkeypatch.setattr(os, "replace", replace_synced)
+    write(tmp_path)
+    assert synced[-2:] == ["renamed", tmp_path.stat().st_ino]

@@ -1,21 +1,72 @@
-"""Replaces a text file atomically: writes a temporary file, syncs it and renames it."""
+"""Replaces a file atomically: writes a temporary file, syncs it, renames it, and syncs the directory."""
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
-import shutil
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 
 TEMPORARY_SUFFIX: Final = ".unfinished"
 
 
 @contextmanager
+def replacing(path: Path, mode: int, encoding: str | None = None, unfinished: Path | None = None) -> Iterator[IO[Any]]:
+    """Yield a new file, which replaces ``path`` when the block has ended without an error.
+
+    Args:
+        mode: with which it is created, less the umask.
+        encoding: None: it takes bytes.
+        unfinished: its name until then. The default is random, since another command may write the same file.
+    """
+    unfinished = unfinished or path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY_SUFFIX}")
+    descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        with open(descriptor, "w" if encoding else "wb", encoding=encoding) as file:
+            yield file
+            sync_file(file)
+        os.replace(unfinished, path)
+    except BaseException:
+        unfinished.unlink(missing_ok=True)
+        raise
+    sync_directory(path.parent)
+
+
+def sync_file(file: IO[Any]) -> None:
+    """Write all that an open file has got to the disk."""
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def sync_directory(directory: Path) -> None:
+    """Make new names in a directory survive a power failure, if the user may read it and its file system can do so."""
+    try:
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EINVAL):
+            raise
+
+
+def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
+    """Replace a file that no other process writes, with exactly this mode. Crashes leave at most one temporary file."""
+    unfinished = path.with_name(f".{path.name}{TEMPORARY_SUFFIX}")
+    unfinished.unlink(missing_ok=True)
+    with replacing(path, mode, unfinished=unfinished) as file:
+        os.fchmod(file.fileno(), mode)
+        file.write(content)
+
+
+@contextmanager
 def write_atomically(path: str) -> Iterator[IO[str]]:
-    """Yield a file to write to, which replaces ``path`` when the block has ended without an error.
+    """As ``replacing``, for the text file of a user. It keeps its owner and its mode.
 
     Pipes, terminals and devices are written to directly.
 
@@ -28,19 +79,10 @@ def write_atomically(path: str) -> Iterator[IO[str]]:
             yield stream
         return
     target = Path(os.path.realpath(path))
-    # Another command may write the same file at the same time.
-    unfinished = target.with_name(f"{target.name}.{secrets.token_hex(4)}{TEMPORARY_SUFFIX}")
-    try:
-        with open(unfinished, "x", encoding="utf-8") as file:
-            if target.exists():
-                old = target.stat()
-                with suppress(PermissionError):  # only root can give a file away
-                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
-                shutil.copymode(target, unfinished)
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(unfinished, target)
-    except BaseException:
-        unfinished.unlink(missing_ok=True)
-        raise
+    with replacing(target, 0o666, "utf-8") as file:
+        if target.exists():
+            old = target.stat()
+            with suppress(PermissionError):  # only root can give a file away
+                os.fchown(file.fileno(), old.st_uid, old.st_gid)
+            os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
+        yield file

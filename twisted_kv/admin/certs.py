@@ -11,7 +11,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from twisted_kv.admin.atomic_file import replacing, sync_file
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.transport.tls import HOST_ATTRIBUTE, HOST_PREFIX, Identity, identity_of, is_issued_by
@@ -277,30 +278,23 @@ class Authority:
         # The key first: the next run would not replace a certificate whose key is missing.
         self._write_files([(f"{name}.key", private_pem(key), 0o600), (f"{name}.pem", _pem(certificates), 0o644)])
 
-    def _write_files(self, files: Iterable[tuple[str, bytes, int]]) -> None:
+    def _write_files(self, files: Sequence[tuple[str, bytes, int]]) -> None:
         """Write files, given by name, contents and mode; replaced ones keep their owner, group and mode.
 
         Nothing is replaced if one of them cannot be written.
         """
-        unfinished: dict[Path, Path] = {}
-        try:
-            for name, contents, mode in files:
+        with ExitStack() as stack:
+            for name, contents, mode in reversed(files):  # the stack replaces the last one first
                 path = self._directory / name
-                unfinished[path] = self._directory / f".{name}.{os.getpid()}"
-                with open(os.open(unfinished[path], os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-                    file.write(contents)
-                    with suppress(FileNotFoundError, PermissionError):
-                        old = path.stat()
-                        os.fchown(file.fileno(), old.st_uid, old.st_gid)
-                        # A server may read a key owned by root through its group (``credentials.is_private``).
-                        os.fchmod(file.fileno(), old.st_mode & (mode if old.st_uid else mode | 0o040))
-            for path, written in unfinished.items():
-                os.replace(written, path)
-                self.written_files.append(path)
-        except OSError:
-            for written in unfinished.values():
-                written.unlink(missing_ok=True)
-            raise
+                file = stack.enter_context(replacing(path, mode))
+                file.write(contents)
+                with suppress(FileNotFoundError, PermissionError):
+                    old = path.stat()
+                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
+                    # A server may read a key owned by root through its group (``credentials.is_private``).
+                    os.fchmod(file.fileno(), old.st_mode & (mode if old.st_uid else mode | 0o040))
+                sync_file(file)
+        self.written_files += [self._directory / name for name, _, _ in files]
 
 
 def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
