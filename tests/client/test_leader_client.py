@@ -377,6 +377,22 @@ def test_a_server_of_another_group_is_skipped(cluster: FakeCluster, client: Lead
     assert isinstance(answers[-1], Rejected) and answers[-1].error == "BadRequest"
 
 
+def test_new_endpoints_do_not_inherit_the_faults_of_old_ones(cluster: FakeCluster, client: LeaderClient):
+    stranger = fake.answering(WrongServer(1, 7, 1))
+    for _ in range(2):
+        attempt(cluster, client, stranger)
+    client.replace_endpoints(["g1c", "g1b"])
+    assert isinstance(attempt(cluster, client, stranger), NotReached)
+
+
+def test_the_answer_of_a_replaced_endpoint_says_nothing_about_the_new_one(cluster: FakeCluster, client: LeaderClient):
+    def replace_and_answer(*arguments):
+        client.replace_endpoints(["g1c"])
+        return fake.answering(WrongServer(1, 7, 1))(*arguments)
+
+    assert isinstance(attempt(cluster, client, replace_and_answer), NoAnswer)
+
+
 def test_a_server_without_a_configuration_is_not_taken_for_the_leader(cluster: FakeCluster, client: LeaderClient):
     """It may be a new group of one with this gid, at the address of a member."""
     unconfigured = Outcomes(1, (WrongGroup(0, 0),))

@@ -130,6 +130,8 @@ class LeaderClient:
         self.feature_level = 0
         self._retry_at = 0.0
         self._last_number = 0
+        # Requests up to this number went to endpoints that were replaced, so their indexes mean nothing.
+        self._last_replaced = 0
         self._in_flight: dict[int, Deferred[Any]] = {}
         # Requests that a server may hold for long, and the index of this server.
         self._held: dict[int, int] = {}
@@ -299,6 +301,9 @@ class LeaderClient:
     ) -> Any:
         del self._in_flight[number]
         is_outdated = self._held.pop(number, index) == NO_INDEX
+        if number <= self._last_replaced:
+            is_cancelled = isinstance(result, Failure) and result.check(CancelledError) and not is_outdated
+            return self._decode(result, 0) if is_cancelled else NoAnswer("the client now uses other servers")
         answer: Any = NoAnswer("another server leads") if is_outdated else self._decode(result, index % RELAYED)
         kind = type(answer)
         if kind is Failure:
@@ -444,6 +449,8 @@ class LeaderClient:
         """Use other servers from now on."""
         self._endpoints, self._current, self.leader_known = tuple(endpoints), 0, False
         self._tried, self._unreachable, self._node_at, self._foreign_clusters = set(), set(), {}, {}
+        self._asked_last, self._timeouts, self._wrong_servers = set(), {}, {}
+        self._leader_index, self._last_replaced = NO_INDEX, self._last_number
         self._search.cancel()
 
     def _set_leader(self, index: int) -> None:
