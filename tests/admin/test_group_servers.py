@@ -133,3 +133,40 @@ def test_a_controller_is_removed_when_all_groups_know_another_one(known_after: i
     actions = [action for _, action, _ in clerk.asked]
     assert actions.index("remove") > actions.index("controllers")
     assert len(clerk.reports) == (known_after is None)
+
+
+class Contended(Clerk):
+    """Just before each change of the endpoints of group 7, another command sets the next of some lists."""
+
+    def __init__(self, *others: tuple[str, ...], has_effect: bool = True) -> None:
+        super().__init__()
+        self.history, self.others, self.has_effect = [("e1", "e2")], [*others], has_effect
+
+    def query(self, num: int = -1, *, timeout: float) -> Deferred[Any]:
+        return succeed(Configuration(num % len(self.history), members=(GroupEntry(7, 1, self.history[num]),)))
+
+    def owner(self, gid: int, *, timeout: float) -> Deferred[Owner]:
+        return succeed(Owner("ours", "x", self.history[-1 if self.has_effect else 0]))
+
+    def readdress(self, gid: int, endpoints: Any, *, timeout: float) -> Deferred[Any]:
+        self.history += [*self.others[:1], tuple(endpoints)]
+        del self.others[:1]
+        return self.query(timeout=timeout)
+
+    def list_new_server(self) -> Any:
+        async def work() -> None:
+            facts: Any = (self, 7, ["c1"], self.call_leader, Clock(), 5.0, print)
+            await (await open_group(*facts))._list(4, "e4")
+
+        ensureDeferred(work()).addBoth((ended := list[Any]()).append)
+        return ended[0]
+
+
+def test_a_concurrent_change_of_the_endpoints_is_kept() -> None:
+    clerk = Contended(("e1", "e5"), ("e1", "e2", "e4", "e6"))
+    assert clerk.list_new_server() is None
+    assert {*clerk.history[-1]} == {"e1", "e4", "e5", "e6"}
+
+
+def test_a_server_that_cannot_be_listed_is_not_promoted() -> None:
+    assert "keep changing the endpoints" in Contended(has_effect=False).list_new_server().value.text

@@ -15,7 +15,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.controller_clerk import ControllerClerk, Owner
-from twisted_kv.errors import BadRequest, KVError, NoSuchGroup
+from twisted_kv.errors import BadRequest, KVError, NoSuchGroup, Unavailable
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.state_machine.members import ADDRESS_IN_USE, Members, MembersReport, ServerChange
 from twisted_kv.transport.protocol import KV_CONTROLLERS, WHO_REQUEST, Who
@@ -142,7 +142,26 @@ class GroupServers:
             listed = await self._newest_endpoints()
             if endpoint in listed or node in (await self._numbers()).values():
                 return
-            await self._clerk.readdress(self._gid, (*listed, endpoint), timeout=self._seconds)
+            await self._change_endpoints(listed, (*listed, endpoint))
+        raise self._contention_error()
+
+    async def _change_endpoints(self, before: Sequence[str], after: Sequence[str]) -> None:
+        """Change the endpoints of the group, and keep what another command has changed since ``before`` was read.
+
+        The controllers have no conditional change. But the preceding configuration shows what was overwritten.
+        """
+        for _ in range(LISTING_ATTEMPTS):
+            made = await self._clerk.readdress(self._gid, after, timeout=self._seconds)
+            replaced = (await self._clerk.query(made.num - 1, timeout=self._seconds)).groups.get(self._gid, before)
+            kept = [each for each in after if each in replaced or each not in before]
+            merged = [*kept, *[each for each in replaced if each not in before and each not in after]]
+            if {*merged} == {*after} or not merged:
+                return
+            before, after = after, merged
+        raise self._contention_error()
+
+    def _contention_error(self) -> KVError:
+        return Unavailable(f"other commands keep changing the endpoints of group {self._gid}: run this one again")
 
     async def _wait_until_known(self, staying: Sequence[str]) -> None:
         """Wait until each group knows a controller that stays: the removed one may be the last that it knows."""
@@ -172,7 +191,9 @@ class GroupServers:
             after = endpoints_after(listed, await self._numbers(), members, change.added, change.removed)
             if after.endpoints == listed:
                 break
-            await self._clerk.readdress(self._gid, after.endpoints, timeout=self._seconds)
+            await self._change_endpoints(listed, after.endpoints)
+        else:
+            raise self._contention_error()
         if after.unclear:
             self._report(
                 f"warning: node {change.removed} was removed, but its address is still in the configuration: one of "
