@@ -66,6 +66,16 @@ def test_progress_follows_all_changes_up_to_its_revision(server: EtcdTestServer,
     assert changes(stream) == [(1, [5]), (0, [6])]
 
 
+def test_no_progress_is_sent_before_the_start_of_a_watch(server: EtcdTestServer, client: GrpcClient) -> None:
+    """A client that continues from it would get earlier changes."""
+    stream = client.begin("Watch").send(create(b"a", start_revision=3, progress_notify=True))
+    stream.take()
+    server.clock.pump([0.5] * 120)
+    assert stream.send(PROGRESS).take() == []
+    server.put("other")
+    assert stream.send(PROGRESS).take()[-1] == {"revision": 2, "watch_id": -1}
+
+
 def test_progress_precedes_all_later_changes(server: EtcdTestServer, client: GrpcClient) -> None:
     """A client that continues from it would get them twice."""
     stream, clerk = client.begin("Watch").send(create(b"a")), server.clerk_of("")

@@ -59,6 +59,10 @@ class EtcdWatch:
         self._revision, self._key = request.number("start_revision"), ""
         self._begun: list[bytes] = []
 
+    def begins_after(self, revision: int) -> bool:
+        """Return whether a client that continues after a revision would get changes from before its start."""
+        return self._revision > revision + 1
+
     async def create(self, refused: str = "") -> bool:
         """Send the first message; return whether the watch begins. ``refused``: a reason why it does not."""
         start, end = self._bounds
@@ -111,9 +115,16 @@ class EtcdWatch:
                 finally:
                     if not events.is_encoded:  # it was cancelled, and nothing was sent
                         self._revision, self._key, self._begun = before
-            elif complete or (self._sends_progress and not page.changes and not self._begun and last is None):
+            elif complete:
                 await self.send(self._revision - 1, events=[*self._events(complete)])
+            elif self._sends_progress and not page.changes and not self._begun and last is None:
+                await self._notify()
         return True
+
+    async def _notify(self) -> None:
+        if self.begins_after(self._store.known_revision) and self.begins_after(await self._store.read_revision()):
+            return
+        await self.send(self._revision - 1, events=[])
 
     def _is_wanted(self, change: ShardChange, last: int | None) -> bool:
         is_filtered = ("NODELETE" if change.new is None else "NOPUT") in self._filters
@@ -204,13 +215,15 @@ class WatchStream:
     async def _send_progress(self) -> None:
         """Send a revision up to which all watches have sent their changes, and after which none has.
 
-        Clients continue from it if they lose the connection, so they would miss changes, or get them twice.
+        Clients continue from it if they lose the connection, so they would miss changes, or get them twice. Like etcd,
+        it sends nothing while a watch begins in the future.
         """
         self._stop_all()
         present = await self._store.read_revision()
         for watch in [*self._watches.values()]:
             await self._run(watch, present)
-        await self._send({"header": self._header(present), "watch_id": NO_WATCH})
+        if not any(watch.begins_after(present) for watch in self._watches.values()):
+            await self._send({"header": self._header(present), "watch_id": NO_WATCH})
         for watch in [*self._watches.values()]:
             self._start(watch)
 
