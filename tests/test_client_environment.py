@@ -50,7 +50,8 @@ import asyncio, twisted_kv.asyncio, twisted_kv.blocking
 
 clerk, admin = twisted_kv.blocking.Clerk(), twisted_kv.blocking.ControllerClerk()
 queue, loop, other = clerk.queue("mail"), asyncio.new_event_loop(), twisted_kv.asyncio.Clerk()
-assert clerk.get("colour") == loop.run_until_complete(other.get("colour")) == "red" and admin.query()
+clerk.append("colour", "blue")
+assert clerk.get("colour") == loop.run_until_complete(other.get("colour")) == "blue" and admin.query()
 
 def use_the_store():
     queue.put("job")

@@ -8,6 +8,11 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
+
+from twisted_kv.blocking import Clerk
+from twisted_kv.testing import RealStore
+
 ROOT = Path(__file__).resolve().parent.parent
 
 APPLICATION_TESTS = """
@@ -60,3 +65,19 @@ def test_the_fixture_needs_no_setup(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": ""}
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert (ended.returncode, "4 passed" in ended.stdout) == (0, True), ended.stdout + ended.stderr
+
+
+@pytest.mark.parametrize("importer", ["conftest.py", "test_a.py"])
+@pytest.mark.parametrize("fixture", ["kv_store", "tmp_path"])
+def test_calls_at_import_do_not_reach_the_real_store_if_fixtures_are_used(
+    tmp_path: Path, importer: str, fixture: str
+) -> None:
+    (tmp_path / "shop.py").write_text("from twisted_kv.blocking import Clerk\nclerk = Clerk()\nclerk.put('k', 'v')\n")
+    (tmp_path / importer).write_text("import shop\n")
+    (tmp_path / "test_b.py").write_text(f"def test_it({fixture}):\n    import shop\n    shop.clerk.put('k', 'w')\n")
+    command = [sys.executable, "-m", "pytest", "-p", "twisted_kv.pytest_plugin", "-p", "no:cacheprovider"]
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": ""}
+    with RealStore() as real, Clerk(real.endpoint) as clerk:
+        environment["TWISTED_KV_CONTROLLERS"] = real.endpoint
+        subprocess.run(command, cwd=tmp_path, env=environment, timeout=120, check=True)
+        assert clerk.get("k") == ("" if fixture == "kv_store" else "w")

@@ -2,27 +2,78 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from contextlib import ExitStack, contextmanager, suppress
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 import pytest
 
+from twisted_kv.default_store import before_first_use
+
 if TYPE_CHECKING:
     from twisted_kv.real_store import RealStore
+
+_DURING_IMPORTS: Final = pytest.StashKey[ExitStack]()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Give the clients that modules make at their import a store of their own, if the tests use these fixtures.
+
+    No fixture runs that early, so their calls would reach the real store. Other tests may be meant to reach it.
+    """
+
+    def start_store() -> None:
+        if any(map(_names_a_fixture, _test_files(early_config))):
+            stack.enter_context(_default_store())
+
+    stack = early_config.stash[_DURING_IMPORTS] = ExitStack()
+    stack.callback(before_first_use.clear)
+    early_config.add_cleanup(stack.close)
+    before_first_use.append(start_store)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Stop that store."""
+    session.config.stash.get(_DURING_IMPORTS, ExitStack()).close()
+
+
+def _test_files(config: pytest.Config) -> Iterator[Path]:
+    """Yield the files of the tests that were asked for, and the files conftest.py above them."""
+    here, patterns = config.invocation_params.dir, [*config.getini("python_files"), "conftest.py"]
+    given = [here / name.partition("::")[0] for name in config.known_args_namespace.file_or_dir]
+    for start in [path for path in given if path.exists()] or [here]:
+        yield from (start, *[parent / "conftest.py" for parent in start.parents])
+        for folder, folders, names in os.walk(start):
+            skipped = ["*"] if "pyvenv.cfg" in names else config.getini("norecursedirs")
+            folders[:] = [name for name in folders if not any(fnmatch(name, each) for each in skipped)]
+            yield from [Path(folder, name) for name in names if any(fnmatch(name, each) for each in patterns)]
+
+
+def _names_a_fixture(file: Path) -> bool:
+    with suppress(OSError):
+        return b"kv_store" in file.read_bytes()
+    return False
 
 
 @pytest.fixture
 def kv_store() -> Iterator[RealStore]:
     """A new, empty store of twisted-kv: ``Clerk(kv_store.endpoint)``, or ``Clerk()`` without controllers."""
-    yield from _default_store()
+    with _default_store() as store:
+        yield store
 
 
 @pytest.fixture(scope="session")
 def shared_kv_store() -> Iterator[RealStore]:
     """As ``kv_store``, but one store for all tests."""
-    yield from _default_store()
+    with _default_store() as store:
+        yield store
 
 
+@contextmanager
 def _default_store() -> Iterator[RealStore]:
     """Run a store that all Clerks without controllers use, also those that exist already."""
     from twisted_kv.client_environment import redirect_clients
