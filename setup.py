@@ -46,7 +46,8 @@ TYPE_CHECKER = ["--follow-imports=silent", "--ignore-missing-imports", "--no-war
 """Only errors in the compiled modules count: the build has no optional libraries, such as those for TLS."""
 LEAK_AND_REMEDY = ("PyObject_Str(CPyTagged_AsObject(n))", "PyObject_Str(CPyTagged_LongAsObject(n))")
 """The runtime of mypyc 2.4 never frees an int of more than 62 bits that was turned into text, such as the number of a
-lease. The remedy borrows the reference. It is applied to the copy of the runtime in the folder of the build."""
+lease. The remedy borrows the reference. It is applied to the copy of the runtime in the folder of the build. mypyc 2.5
+needs none, but mypy-zope 1.0.17 does not accept that version."""
 
 
 def extensions():
