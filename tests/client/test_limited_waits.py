@@ -33,7 +33,18 @@ def of_live_dict(cluster: SimulatedCluster, clerk: Any, name: str) -> tuple[Wait
     return lambda wait: present.changed(wait=wait), lambda: cluster.clerk().put(name, "1")
 
 
-EACH_KIND = pytest.mark.parametrize("make", [of_watch, of_live_dict])
+def of_queue(cluster: SimulatedCluster, clerk: Any, name: str) -> tuple[Wait, Callable[[], Any]]:
+    async def take(wait: float) -> Any:
+        job = await clerk.queue(name).next(wait=wait)
+        if job is not None:
+            assert job.attempt == 1
+            await job.finish()
+        return job
+
+    return lambda wait: cluster.start(take(wait)), lambda: cluster.clerk().queue(name).put("job")
+
+
+EACH_KIND = pytest.mark.parametrize("make", [of_watch, of_live_dict, of_queue])
 
 
 @EACH_KIND

@@ -219,9 +219,9 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         return LiveDict(self._open_client().wrapped.live_dict(prefix), self)
 
     @copied_from(twisted_kv.Clerk.queue, "JobQueue")
-    def queue(self, name: str, *, ttl: float = 10.0) -> JobQueue:
-        self._validator.queue(name, ttl=ttl)
-        return JobQueue(lambda: self._open_client().wrapped.queue(name, ttl=ttl))
+    def queue(self, name: str, *, ttl: float = 10.0, attempts_max: int | None = None) -> JobQueue:
+        self._validator.queue(name, ttl=ttl, attempts_max=attempts_max)
+        return JobQueue(lambda: self._open_client().wrapped.queue(name, ttl=ttl, attempts_max=attempts_max))
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: float) -> NewLease:

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from typing import Any, Self
+from collections.abc import AsyncIterator, Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+
+from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters.asyncio_coordination import keep_in, to_future
+from twisted_kv.adapters.signatures import copy_signature
 from twisted_kv.client.coordination import job_queue, live_dict
+from twisted_kv.client.coordination.job_loops import job_iterator
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class LiveDict(live_dict.LiveMapping):
@@ -51,6 +58,11 @@ class Job:
         self._wrapped = wrapped
 
     @property
+    def id(self) -> str:
+        """As ``put`` has returned it."""
+        return self._wrapped.id
+
+    @property
     def value(self) -> Any:
         """What was put into the queue."""
         return self._wrapped.value
@@ -86,8 +98,17 @@ class Job:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
-        await to_future(self._wrapped._leave(error))
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        await to_future(self._wrapped._leave(kind, job_queue.error_text(error)))
+
+
+def _as_queue_call(
+    method: Callable[Concatenate[job_queue.JobQueue, P], Deferred[T]],
+) -> Callable[Concatenate[JobQueue, P], Coroutine[Any, Any, T]]:
+    async def call(self: JobQueue, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await to_future(method(self._make(), *args, **kwargs))
+
+    return copy_signature(call, method)
 
 
 class JobQueue(AsyncIterator[Job]):
@@ -102,24 +123,35 @@ class JobQueue(AsyncIterator[Job]):
     def __init__(self, make: Callable[[], job_queue.JobQueue]) -> None:
         self._make = make
 
-    async def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> None:
-        """Add a job, unless one with this ``id`` was added within the last 24 hours. It is stored when this returns."""
-        await to_future(self._make().put(value, id=id, timeout=timeout))
+    put = _as_queue_call(job_queue.JobQueue.put)
+    count = _as_queue_call(job_queue.JobQueue.count)
+    counts = _as_queue_call(job_queue.JobQueue.counts)
+    jobs = _as_queue_call(job_queue.JobQueue.jobs)
+    cancel = _as_queue_call(job_queue.JobQueue.cancel)
+    retry = _as_queue_call(job_queue.JobQueue.retry)
+    clear = _as_queue_call(job_queue.JobQueue.clear)
 
-    async def count(self) -> int:
-        """Return the number of jobs that are not done, also of those that have begun."""
-        return await to_future(self._make().count())
+    @overload
+    async def next(self, *, wait: None = None) -> Job: ...
+    @overload
+    async def next(self, *, wait: float | None) -> Job | None: ...
+    async def next(self, *, wait: float | None = None) -> Job | None:
+        """Wait for a job, also while the servers do not answer. Cancelling this loses no job.
 
-    async def next(self) -> Job:
-        """Wait for a job, also while the servers do not answer. Cancelling this loses no job."""
+        After ``wait`` seconds, returns None if the servers confirm that no job waits, else raises Unavailable.
+        """
         found: list[job_queue.Job] = []
-        waiting = self._make().next()
+        waiting = self._make().next(wait=wait)
         try:
-            return Job(await to_future(waiting.addCallback(keep_in, found)))
+            taken = await to_future(waiting.addCallback(keep_in, found))
+            return None if taken is None else Job(taken)
         except asyncio.CancelledError:
             for job in found:  # it came at the same moment
                 job._return_unused()
             raise
+
+    def __aiter__(self) -> AsyncIterator[Job]:
+        return job_iterator(self)  # type: ignore[no-any-return]
 
     async def __anext__(self) -> Job:
         return await self.next()

@@ -436,9 +436,9 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         return LiveDict(self, methodcaller("live_dict", prefix))
 
     @copied_from(twisted_kv.Clerk.queue, "JobQueue")
-    def queue(self, name: str, *, ttl: float = 10.0) -> JobQueue:
-        self._validator.queue(name, ttl=ttl)
-        return JobQueue(self, methodcaller("queue", name, ttl=ttl))  # can be pickled
+    def queue(self, name: str, *, ttl: float = 10.0, attempts_max: int | None = None) -> JobQueue:
+        self._validator.queue(name, ttl=ttl, attempts_max=attempts_max)
+        return JobQueue(self, methodcaller("queue", name, ttl=ttl, attempts_max=attempts_max))  # can be pickled
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: float) -> Lease:

@@ -5,14 +5,18 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Any, Self
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
 from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_when
+from twisted_kv.adapters.signatures import copy_signature
 from twisted_kv.client.coordination import job_queue, live_dict
+from twisted_kv.client.coordination.job_loops import job_iterator
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class LiveDict(OfClient, live_dict.LiveMapping):
@@ -65,6 +69,7 @@ class Job(OfClient):
     """A job that this worker does: ``with job``. At the end of the block it is done; after an error it waits again.
 
     Attributes:
+        id: as ``put`` has returned it.
         value: what was put into the queue.
         attempt: 1; more if the job has begun before, and its worker failed or died, perhaps after the work.
         token: grows from worker to worker, so that a resource can refuse an earlier one.
@@ -73,6 +78,7 @@ class Job(OfClient):
 
     def __init__(self, background: Background, client: Any, wrapped: job_queue.Job) -> None:
         super().__init__(background, client)
+        self.id = wrapped.id
         self.value: Any = wrapped.value
         self.attempt = wrapped.attempt
         self.token = wrapped.token
@@ -96,8 +102,18 @@ class Job(OfClient):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
-        (self._ask if error is None else self._do)(lambda: self._wrapped._leave(error))
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        text = job_queue.error_text(error)
+        (self._ask if kind is None else self._do)(lambda: self._wrapped._leave(kind, text))
+
+
+def _as_queue_call(
+    method: Callable[Concatenate[job_queue.JobQueue, P], Deferred[T]],
+) -> Callable[Concatenate[JobQueue, P], T]:
+    def call(self: JobQueue, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._background._call(lambda client: method(self._make(client), *args, **kwargs))
+
+    return copy_signature(call, method)
 
 
 class JobQueue(Iterator[Job]):
@@ -113,21 +129,28 @@ class JobQueue(Iterator[Job]):
         self._background = background
         self._make = make
 
-    def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> None:
-        """Add a job, unless one with this ``id`` was added within the last 24 hours. It is stored when this returns."""
-        self._background._call(lambda client: self._make(client).put(value, id=id, timeout=timeout))
+    put = _as_queue_call(job_queue.JobQueue.put)
+    count = _as_queue_call(job_queue.JobQueue.count)
+    counts = _as_queue_call(job_queue.JobQueue.counts)
+    jobs = _as_queue_call(job_queue.JobQueue.jobs)
+    cancel = _as_queue_call(job_queue.JobQueue.cancel)
+    retry = _as_queue_call(job_queue.JobQueue.retry)
+    clear = _as_queue_call(job_queue.JobQueue.clear)
 
-    def count(self) -> int:
-        """Return the number of jobs that are not done, also of those that have begun."""
-        return self._background._call(lambda client: self._make(client).count())
+    @overload
+    def next(self, *, wait: None = None) -> Job: ...
+    @overload
+    def next(self, *, wait: float | None) -> Job | None: ...
+    def next(self, *, wait: float | None = None) -> Job | None:
+        """Wait for a job, also while the servers do not answer.
 
-    def next(self) -> Job:
-        """Wait for a job, also while the servers do not answer."""
+        After ``wait`` seconds, returns None if the servers confirm that no job waits, else raises Unavailable.
+        """
         found: list[job_queue.Job] = []
 
-        def take(client: Any) -> Deferred[Job]:
-            taken = self._make(client).next().addCallback(keep_in, found)
-            return taken.addCallback(partial(Job, self._background, client))
+        def take(client: Any) -> Deferred[Job | None]:
+            taken: Deferred[Any] = self._make(client).next(wait=wait).addCallback(keep_in, found)
+            return taken.addCallback(lambda job: None if job is None else Job(self._background, client, job))
 
         try:
             return self._background._call(take)
@@ -135,6 +158,9 @@ class JobQueue(Iterator[Job]):
             # An interrupt, such as Ctrl-C. A job may have come at the same moment.
             self._background._start(lambda _: succeed([job._return_unused() for job in found]))
             raise
+
+    def __iter__(self) -> Iterator[Job]:
+        return job_iterator(self)  # type: ignore[no-any-return]
 
     def __next__(self) -> Job:
         return self.next()

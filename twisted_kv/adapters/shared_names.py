@@ -2,6 +2,7 @@
 
 from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
 from twisted_kv.client.coordination.locks import Holders
+from twisted_kv.client.coordination.stored_jobs import StoredJob
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.credentials import Credentials
 from twisted_kv.entry import Entry
@@ -26,6 +27,7 @@ from twisted_kv.errors import (
     WrongType,
 )
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.keys.job_names import JobCounts
 
 __all__ = [
     "Append",
@@ -44,6 +46,7 @@ __all__ = [
     "Holders",
     "Increment",
     "Is",
+    "JobCounts",
     "KVError",
     "KeyTooLong",
     "LeaseLost",
@@ -55,6 +58,7 @@ __all__ = [
     "Overloaded",
     "Put",
     "StartRefused",
+    "StoredJob",
     "Transacted",
     "Unavailable",
     "ValueTooLarge",

@@ -437,7 +437,7 @@ class Clerk(KeyCalls):
         """
         return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
 
-    def queue(self, name: str, *, ttl: float = 10.0) -> JobQueue:
+    def queue(self, name: str, *, ttl: float = 10.0, attempts_max: int | None = None) -> JobQueue:
         """Return a queue of jobs, for any number of workers.
 
         ``await queue.put("…")`` adds a job. A worker does ``async for job in queue``, and for each ``async with job``,
@@ -446,8 +446,10 @@ class Clerk(KeyCalls):
         Args:
             name: the same for all who use this queue.
             ttl: seconds after which another worker gets the job of one that has died.
+            attempts_max: the workers that use this object keep a job as failed when it has begun so often without
+                being finished. None: they repeat it for ever.
         """
-        return JobQueue(self, self._watch_requests, name, ttl, self.router.random.getrandbits)
+        return JobQueue(self, self._watch_requests, name, ttl, attempts_max)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
         """Return the keys that begin with ``prefix`` as a dictionary that follows every change.

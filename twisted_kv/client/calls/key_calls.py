@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
-from typing import Any, Final, TypeVar
+from functools import partial
+from itertools import chain, islice
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
@@ -13,6 +14,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail,
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, plain_text
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease
+from twisted_kv.client.calls.new_jobs import NewJobs, id_keys
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import (
     AnyStep,
@@ -179,13 +181,11 @@ class KeyCalls(ABC):
             when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
         except TypeError:
             return fail(WrongType("conditions and steps must be given as lists"))
-        try:
-            first, second = self.router.without_jobs(then), self.router.without_jobs(otherwise)
-        except KVError as error:
-            return fail(error)
-        done = self.router.transact(when, first, second, timeout)
-        has_jobs = len(first) + len(second) > len(then) + len(otherwise)
-        return done.addCallback(_one_result_per_step, then, otherwise) if has_jobs else done
+        if any(isinstance(step, Enqueue) for step in then + otherwise):
+            return ensureDeferred(self._transact_with_jobs(when, then, otherwise, timeout))
+        return self.router.transact(
+            when, cast("Sequence[AnyStep]", then), cast("Sequence[AnyStep]", otherwise), timeout
+        )
 
     def put_hash(self, key: str, value: Value, *, timeout: float | None = None) -> Deferred[Any]:
         """Replace a value by a hash of the old value and the argument, so that a chain of calls can be checked.
@@ -290,6 +290,37 @@ class KeyCalls(ABC):
         done = self.router.transact(when, (change,), (Get(change.key),), timeout)
         return done.addCallback(_check_conflict, change.key, revision)
 
+    def _new_jobs(self) -> NewJobs:
+        return NewJobs(self._unix_time(), self.router.random)
+
+    async def _transact_with_jobs(
+        self,
+        when: Sequence[Is],
+        then: Sequence[AnyStep | Enqueue],
+        otherwise: Sequence[AnyStep | Enqueue],
+        timeout: float | None,
+    ) -> Transacted:
+        """Execute a transaction. If it is refused because of ids that are in use, repeat it without their jobs."""
+        left = partial(self.router.seconds_until, self.router.deadline_after(timeout))
+        used: set[str] = set()
+        while True:
+            first, second = (self._new_jobs().expand(steps, used) for steps in (then, otherwise))
+            if not (when or any(first) or any(second)):
+                return Transacted(True, (None,) * len(then), 0)
+            try:
+                done = await self.router.transact(when, [*chain(*first)], [*chain(*second)], left())
+                break
+            except WrongType:
+                keys = [key for key in id_keys([*then, *otherwise]) if key not in used]
+                found = await for_each_key(keys, lambda key: self.entry(key, timeout=left()))
+                if not any(found.values()):
+                    raise
+                used.update(key for key, entry in found.items() if entry)
+        results = iter(done.results)
+        # The first step of a job is a put, whose result is None.
+        firsts = [[*islice(results, len(part)), None][0] for part in (first if done.succeeded else second)]
+        return Transacted(done.succeeded, tuple(firsts), done.revision)
+
     async def _query_configuration(self, timeout: float | None) -> Configuration:
         return await self.router.fetch_configuration(self.router.deadline_after(timeout))
 
@@ -331,15 +362,3 @@ def _check_conflict(done: Transacted, key: str, revision: int) -> Any:
     (entry,) = done.results
     present = "it is absent" if entry is None else f"its revision is {entry.revision}"
     raise Conflict(f"{key!r} does not have revision {revision}: {present}", entry)
-
-
-def _one_result_per_step(
-    done: Transacted, then: Sequence[AnyStep | Enqueue], otherwise: Sequence[AnyStep | Enqueue]
-) -> Transacted:
-    """Remove the second result of each Enqueue, which was sent as two steps."""
-    found, results = iter(done.results), []
-    for step in then if done.succeeded else otherwise:
-        results.append(next(found))
-        if isinstance(step, Enqueue):
-            next(found)
-    return Transacted(done.succeeded, tuple(results), done.revision)

@@ -5,10 +5,11 @@ The clients for asyncio and threads run the function themselves, and use ``attem
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from inspect import isasyncgenfunction, isawaitable, iscoroutine, isgeneratorfunction
+from itertools import chain
 from operator import call
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 
@@ -16,11 +17,37 @@ from twisted_kv.client.batching.pending_calls import plain_text
 from twisted_kv.client.calls.attempts import Attempts
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease
+from twisted_kv.client.calls.new_jobs import id_keys
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
-from twisted_kv.errors import BadRequest, WrongType
+from twisted_kv.entry import Entry
+from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
 from twisted_kv.state_machine.rows import Value
 
 T = TypeVar("T")
+
+
+class Fence(NamedTuple):
+    """The key by which a client holds a lock or a job. It is held as long as the key was created at ``token``.
+
+    The token of a lock that is not held is 0.
+
+    Attributes:
+        lost: the text of the error if it is not.
+        steps, on_commit: finish a job, and tell it so.
+    """
+
+    key: str
+    token: int
+    lost: str
+    steps: tuple[Delete, ...] = ()
+    on_commit: Callable[[], None] = lambda: None
+
+
+class Held(Protocol):
+    """A lock or a job of any kind of Clerk."""
+
+    @property
+    def token(self) -> int: ...
 
 
 class TransactionWrites:
@@ -35,6 +62,7 @@ class TransactionWrites:
         self._attempt = attempts.present
         self._run = run
         self._has_ended = False
+        self._fences: list[Fence] = []
 
     def put(
         self, key: str, value: Value, *, ttl: float | None = None, lease: AnyLease | None = None, keep_ttl: bool = False
@@ -54,9 +82,32 @@ class TransactionWrites:
         """Add to a number. Unless the function also reads the key, this causes no conflict."""
         self._add(Increment(key, by))
 
-    def enqueue(self, queue: str, value: Value) -> None:
-        """Add a job to the queue of this name."""
-        self._add(Enqueue(queue, value))
+    def enqueue(self, queue: str, value: Value, *, delay: float = 0.0, id: str | None = None) -> None:
+        """Add a job to the queue of this name. ``delay``, ``id``: as for ``JobQueue.put``."""
+        self._add(Enqueue(queue, value, delay, id))
+
+    def finish(self, job: Held) -> None:
+        """Remove a job from its queue together with the other writes, which therefore happen exactly once.
+
+        The transaction fails with LeaseLost, and changes nothing, if this worker no longer has the job.
+        """
+        self._add_fence(job, "_job_fence", "finish takes a job")
+
+    def require(self, lock: Held) -> None:
+        """Commit only if this client still holds a lock, a semaphore or an election.
+
+        Otherwise the transaction fails with LeaseLost, and changes nothing.
+        """
+        self._add_fence(lock, "_lock_fence", "require takes a lock that was acquired")
+
+    def _add_fence(self, held: Held, method: str, expected: str) -> None:
+        self._check_running()
+        make = getattr(getattr(held, "_wrapped", held), method, None)
+        if make is None:
+            raise WrongType(f"{expected}, not this {type(held).__name__}")
+        self._fences.append(fence := make())
+        for step in fence.steps:
+            self._add(step)
 
     def _read_page(self, request: PageRequest, timeout: None = None) -> Any:
         """Return the next page of a scan, through ``run``."""
@@ -74,7 +125,47 @@ class TransactionWrites:
     def _end(self, commits: bool) -> Any:
         """End this attempt, with its writes or without. Return through ``run`` whether it was valid."""
         self._has_ended = True
-        return self._run(lambda: ensureDeferred(self._attempts.end(self._attempt, commits)))
+        return self._run(lambda: ensureDeferred(self._conclude(commits)))
+
+    async def _conclude(self, commits: bool) -> bool:
+        attempts, attempt = self._attempts, self._attempt
+        try:
+            if commits:
+                await self._prepare_commit()
+        except KVError:  # as if the function had raised it
+            if await attempts.end(attempt, commits=False):
+                raise
+        else:
+            if await attempts.end(attempt, commits):
+                for fence in self._fences if commits else ():
+                    fence.on_commit()
+                return True
+        try:
+            self._check_fences(attempts.present.fetched)
+        except LeaseLost:
+            if attempts.present.turn is not None:
+                attempts.present.turn.end()
+            raise
+        return False
+
+    async def _prepare_commit(self) -> None:
+        """Replace the jobs by their steps, and count the keys of the fences as read."""
+        attempts, attempt = self._attempts, self._attempt
+        if any(isinstance(step, Enqueue) for step in attempt.steps):
+            keys = id_keys(attempt.steps)
+            used = await attempts.read(attempt, keys) if keys else ()
+            attempt.steps = [*chain(*attempts._clerk._new_jobs().expand(attempt.steps, used))]
+        if self._fences and not attempt.steps:  # then there may be no commit
+            await attempts.read(attempt, [fence.key for fence in self._fences])
+        for key, token, *_ in self._fences:
+            # Assuming that the key is unchanged saves a request. If it is not, the commit meets a conflict.
+            attempt.entries.setdefault(key, attempt.fetched.get(key) or Entry(key, "", token, token, 1))
+        self._check_fences(attempt.entries)
+
+    def _check_fences(self, entries: Mapping[str, Entry | None]) -> None:
+        for key, token, lost, *_ in self._fences:
+            if not token or (key in entries and getattr(entries[key], "created", None) != token):
+                raise LeaseLost(f"{lost}; the transaction has changed nothing")
 
     def _add(self, step: AnyStep | Enqueue) -> None:
         self._check_running()

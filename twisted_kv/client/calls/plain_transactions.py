@@ -77,7 +77,7 @@ def _step(part: Mapping[str, Any], place: str) -> AnyStep | Enqueue:
     kind = _STEPS[names[0]]
     fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, place)
     needed = {"key", "value"} if kind in (Put, Append, Enqueue) else {"key"}
-    _check_fields(fields, needed, {Increment: {"by"}, Put: {"ttl"}}.get(kind, set()), place)
+    _check_fields(fields, needed, {Increment: {"by"}, Put: {"ttl"}, Enqueue: {"delay", "id"}}.get(kind, set()), place)
     return kind(fields.pop("key"), **fields)
 
 

@@ -92,11 +92,14 @@ class Get(msgspec.Struct, frozen=True):
 class Enqueue(msgspec.Struct, frozen=True):
     """A step of a transaction: add a job to a queue. Its result is None.
 
-    The name of the queue is the tag of its keys. It counts as two steps.
+    The name of the queue is the tag of its keys. It counts as two steps, and two more for each of ``delay`` and ``id``,
+    which are those of ``JobQueue.put``. If the id is in use, the other steps are executed without this one.
     """
 
     queue: str
     value: Any
+    delay: float = 0.0
+    id: str | None = None
 
 
 class Transacted(msgspec.Struct, frozen=True):

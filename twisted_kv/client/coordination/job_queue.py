@@ -6,38 +6,53 @@ holder of a lock, for which the others wait. So idle workers add nothing to the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Self
+from math import inf
+from traceback import format_exception_only
+from typing import Any, Final, Self, overload
 from weakref import ref
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
+from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, fail, succeed
 
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
-from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, queue_prefix, steps_to_add
+from twisted_kv.client.calls.new_jobs import check_delay, id_keys
+from twisted_kv.client.calls.optimistic import Fence
+from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, queue_prefix
+from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock
 from twisted_kv.client.coordination.older_queue import OlderQueue
+from twisted_kv.client.coordination.stored_jobs import JobState, StoredJob, StoredJobs, steps_to_fail
 from twisted_kv.client.coordination.watch_requests import WatchRequests
+from twisted_kv.client.coordination.watches import check_wait
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import (
     BadRequest,
     Closed,
     KVError,
     LeaseLost,
+    LockHeld,
     OutcomeUnknown,
     Overloaded,
     Unavailable,
-    WrongType,
     by_name,
 )
+from twisted_kv.state_machine.keys.job_names import JobCounts, id_of
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakeJob, TakenJob
 from twisted_kv.state_machine.operations import check_write
 
-ID_SECONDS: Final = 24 * 3600.0
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
+UNREVOKED_SECONDS_MAX: Final = 60.0
+"""After a transaction has finished a job, its lease has no key. If it expires so soon, it is not worth a request."""
+_LOST: Final = "the lease of this job has ended, so another worker may do it, or has done it"
+
+
+def error_text(error: BaseException | None) -> str:
+    """Return what a failed job keeps of its last error."""
+    return "" if error is None else "".join(format_exception_only(error)).strip()
 
 
 class Job:
@@ -46,12 +61,14 @@ class Job:
     A job that the program drops without finishing it is given back.
 
     Attributes:
+        id: as ``put`` has returned it.
         value: what was put into the queue.
         attempt: 1; more if the job has begun before, and its worker failed or died, perhaps after the work.
         token: grows from worker to worker, so that a resource can refuse an earlier one.
     """
 
     def __init__(self, queue: JobQueue, name: str, value: Any, attempt: int, token: int, lease: Lease) -> None:
+        self.id = id_of(name)
         self.value = value
         self.attempt = attempt
         self.token = token
@@ -59,7 +76,7 @@ class Job:
         self._name = name
         self._lease = lease
         self._may_be_removed = False  # by this worker
-        self._is_given_back = False
+        self._is_settled = False  # the end of its block has nothing left to do
         job = ref(self)
         lease.is_dropped = lambda: job() is None
 
@@ -81,53 +98,79 @@ class Job:
         return ensureDeferred(self._queue._finish(self))
 
     def give_back(self, *, delay: float = 0.0) -> Deferred[None]:
-        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
-        if delay != 0:
-            try:
-                to_ms(delay, "a delay other than 0")
-            except KVError as error:
-                return fail(error)
-        self._is_given_back = True
+        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then.
+
+        The attempt counts. If it was the last one, the job has failed.
+        """
+        try:
+            check_delay(delay)
+        except KVError as error:
+            return fail(error)
+        return self._give_back(delay, "the worker has given the job back")
+
+    def _give_back(self, delay: float, error: str) -> Deferred[None]:
+        self._is_settled = True
+        if self.value is not None and self.attempt >= self._queue._attempts_max:
+            steps = steps_to_fail(self._queue._prefix, self._name, self.value, self.attempt, error)
+            return self._give_back_with(*steps, timeout=None)
         if not delay:
             return self._lease.revoke()
         worker, delayed = (self._queue._key(kind, self._name) for kind in ("worker", "delayed"))
         # The key of the worker is created anew, so that the token of this one is no longer valid.
         return self._give_back_with(Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay))
 
-    def _leave(self, error: type[BaseException] | None) -> Deferred[None]:
-        """Do what the end of the block does; ``error`` is the class of the exception that has ended it."""
-        if self._is_given_back:
+    def _leave(self, error: type[BaseException] | None, text: str) -> Deferred[None]:
+        """Do what the end of the block does, given the class and the text of the exception that has ended it."""
+        if self._is_settled:
             return succeed(None)
         if error is None:
             return self.finish()
         if issubclass(error, Exception) and not issubclass(error, CancelledError):
-            return self.give_back(delay=min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX))
+            return self._give_back(min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX), text)
         # The worker was cancelled or interrupted. The attempt counts, since the reason may be that the job hangs.
-        return self.give_back()
+        return self._give_back(0.0, text)
+
+    def _job_fence(self) -> Fence:
+        """Return what ``Tx.finish`` demands and does."""
+        keys = [self._queue._key(kind, self._name) for kind in ("worker", "running", "value")]
+        return Fence(keys[0], self.token, _LOST, tuple(map(Delete, keys)), self._on_finished_in_transaction)
+
+    def _on_finished_in_transaction(self) -> None:
+        self._is_settled = self._may_be_removed = True
+        if self._lease.ttl <= UNREVOKED_SECONDS_MAX:
+            self._lease.forget()
+        self._lease.revoke()
 
     def _return_unused(self) -> Deferred[None]:
         """Give back a job that the program has not got, so that this attempt does not count."""
         return self._give_back_with(Put(self._queue._key("running", self._name), str(self.attempt - 1)))
 
-    def _give_back_with(self, *steps: Put | Delete) -> Deferred[None]:
+    def _give_back_with(self, *steps: Put | Delete, timeout: float | None = RELEASE_SECONDS) -> Deferred[None]:
         """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
 
         async def give_back() -> None:
-            try:
-                with suppress(KVError):
-                    own = Is(self._queue._key("worker", self._name), created=self.token)
-                    await self._queue._clerk.transact([own], steps, timeout=RELEASE_SECONDS)
-            finally:
-                revoked = self._lease.revoke()
-            await revoked
+            with suppress(KVError):
+                await self._end_with(*steps, timeout=timeout)
 
         return self._lease.revoke() if self._lease.is_ended or self.is_lost else ensureDeferred(give_back())
+
+    async def _end_with(self, *steps: Put | Delete, timeout: float | None) -> None:
+        """Do the same, but raise the error of the steps."""
+        try:
+            own = Is(self._queue._key("worker", self._name), created=self.token)
+            await self._queue._clerk.transact([own], steps, timeout=timeout)
+        except KVError:
+            await self._lease.revoke()
+            raise
+        finally:
+            revoked = self._lease.revoke()
+        await revoked
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
-        await self._leave(error)
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        await self._leave(kind, error_text(error))
 
 
 class JobQueue:
@@ -135,14 +178,16 @@ class JobQueue:
 
     Args:
         ttl: seconds after which another worker gets the job of one that has died.
-        draw_number: returns a random number of so many bits.
+        attempts_max: a job that has begun so often is not repeated, but kept as failed; None: no limit.
 
     Each job is done at least once: a worker can die after the work, and before the job is removed.
     """
 
     def __init__(
-        self, clerk: KeyCalls, watch_requests: WatchRequests, name: str, ttl: float, draw_number: Callable[[int], int]
+        self, clerk: KeyCalls, watch_requests: WatchRequests, name: str, ttl: float, attempts_max: int | None
     ) -> None:
+        if attempts_max is not None and (type(attempts_max) is not int or attempts_max < 1):
+            raise BadRequest("attempts_max must be a whole number of at least 1, or None for no limit")
         self._clerk = clerk
         self._router = clerk.router
         self._watch_requests = watch_requests
@@ -150,38 +195,76 @@ class JobQueue:
         self._name = name
         self._prefix = queue_prefix("queue", name)
         self._ttl = ttl
-        self._draw_number = draw_number
-        self._make_turn()  # checks the time to live
+        self._attempts_max = attempts_max or inf
+        self._make_turn(inf)  # checks the time to live
 
-    def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> Deferred[None]:
-        """Add a job. The value is stored when this fires.
+    def put(
+        self, value: str | bytes, *, delay: float = 0.0, id: str | None = None, timeout: float | None = None
+    ) -> Deferred[str]:
+        """Add a job. Fires with its id when it is stored.
 
         Args:
-            id: if a job with this id was added within the last 24 hours, none is added. So the call can be repeated.
+            delay: seconds before a worker can get it.
+            id: if a job with this id was added, and has not been due for 24 hours, none is added. So the call can be
+                repeated. An id of more than 256 characters serves only for this; its job gets a generated one.
         """
-        refused = check_write("p", self._prefix, value, VALUE_BYTES_CEILING)
-        if refused is not None:
-            return fail(by_name(refused.error, refused.text))
-        if not isinstance(id, str | None):
-            return fail(WrongType(f"the id of a job is text, not {type(id).__name__}"))  # type: ignore[unreachable]
-        if id == "":
-            return fail(BadRequest("the id of a job is empty: all such jobs would count as one"))
-        ids = [] if id is None else [self._key("id", id)]
-        steps = [*steps_to_add(Enqueue(self._name, value), self._draw_number(64))]
-        steps += [Put(key, "", ttl=ID_SECONDS) for key in ids]
-        added = self._clerk.transact([Is(key, exists=False) for key in ids], steps, timeout=timeout)
-        return added.addCallback(lambda _: None)
+        return ensureDeferred(self._put(Enqueue(self._name, value, delay, id), timeout))
 
     def count(self) -> Deferred[int]:
-        """Fire with the number of jobs that are not done, also of those that have begun."""
+        """Fire with the number of jobs that wait, run or are delayed."""
         return self._clerk.count(self._key("value", ""))
 
-    def next(self) -> Deferred[Job]:
-        """Wait for a job, also while the servers do not answer. Cancelling this loses no job."""
-        return ensureDeferred(self._next())
+    def counts(self, *, timeout: float | None = None) -> Deferred[JobCounts]:
+        """Fire with the number of jobs in each state, and the age of the oldest."""
+        return ensureDeferred(self._stored(timeout).counts())
 
-    def __aiter__(self) -> Self:
-        return self
+    def jobs(
+        self, state: JobState | None = None, *, limit: int | None = None, timeout: float | None = None
+    ) -> Deferred[list[StoredJob]]:
+        """Fire with a list of the jobs that are "waiting", "running", "delayed" or "failed", by default of all.
+
+        Failed jobs are sorted by their ids, and the others by about the time at which they were first due. The list is
+        not of one moment, so it can lack jobs whose state changes meanwhile.
+
+        Args:
+            limit: so many at most.
+            timeout: for each page.
+        """
+        return ensureDeferred(self._stored(timeout).jobs(state, limit))
+
+    def cancel(self, id: str, *, timeout: float | None = None) -> Deferred[bool]:
+        """Remove a job that waits, is delayed or has failed. Fires with False if it runs, is done or is unknown.
+
+        The id of a cancelled job can be used again at once.
+        """
+        return ensureDeferred(self._stored(timeout).cancel(id))
+
+    def retry(self, id: str, *, timeout: float | None = None) -> Deferred[bool]:
+        """Let a failed job wait again, with all its attempts. Fires with False if no failed job has this id."""
+        return ensureDeferred(self._stored(timeout).retry(id))
+
+    def clear(self, *, timeout: float | None = None) -> Deferred[int]:
+        """Remove all jobs at one moment, and forget all ids. Fires with the number of jobs.
+
+        A running job is not interrupted, but its worker gets LeaseLost when it finishes the job.
+        """
+        return ensureDeferred(self._stored(timeout).clear())
+
+    @overload
+    def next(self, *, wait: None = None) -> Deferred[Job]: ...
+    @overload
+    def next(self, *, wait: float | None) -> Deferred[Job | None]: ...
+    def next(self, *, wait: float | None = None) -> Deferred[Any]:
+        """Wait for a job, also while the servers do not answer. Cancelling this loses no job.
+
+        Args:
+            wait: after so many seconds, fire with None if the servers confirm that no job waits. Fails with
+                Unavailable or Overloaded if they do not answer within the timeout of the Clerk.
+        """
+        return ensureDeferred(self._next(wait))
+
+    def __aiter__(self) -> AsyncIterator[Job]:
+        return job_iterator(self)  # type: ignore[no-any-return]
 
     async def __anext__(self) -> Job:
         return await self.next()
@@ -189,20 +272,41 @@ class JobQueue:
     def _key(self, kind: str, name: str) -> str:
         return f"{self._prefix}{kind}/{name}"
 
-    def _make_turn(self) -> Lock:
-        return Lock(self._clerk, self._watch_requests, self._key("turn", ""), self._ttl, None)
+    def _make_turn(self, ends_at: float) -> Lock:
+        wait = None if ends_at == inf else self._seconds_until(ends_at)
+        return Lock(self._clerk, self._watch_requests, self._key("turn", ""), self._ttl, wait)
+
+    def _seconds_until(self, ends_at: float) -> float:
+        return max(0.0, ends_at - self._clock.seconds())
 
     def _older_queue(self) -> OlderQueue:
-        return OlderQueue(self._clerk, self._prefix, self._draw_number)
+        return OlderQueue(self._clerk, self._prefix, self._router.random.getrandbits)
 
-    async def _next(self) -> Job:
+    def _stored(self, timeout: float | None) -> StoredJobs:
+        return StoredJobs(self._clerk, self._prefix, timeout)
+
+    async def _put(self, job: Enqueue, timeout: float | None) -> str:
+        if (refused := check_write("p", self._prefix, job.value, VALUE_BYTES_CEILING)) is not None:
+            raise by_name(refused.error, refused.text)
+        name, steps = self._clerk._new_jobs().add(job)
+        is_added = await self._clerk.transact([Is(key, exists=False) for key in id_keys([job])], steps, timeout=timeout)
+        return id_of(name) if is_added or job.id is None else job.id
+
+    async def _next(self, wait: float | None) -> Job | None:
+        """The limit never interrupts a take, which may have been executed: its job would lose an attempt."""
+        check_wait(wait)
+        ends_at = inf if wait is None else self._clock.seconds() + wait
         while True:
             job: Job | None = None
             try:
                 if isinstance(found := await self._take(), Job):
                     return found
-                async with self._make_turn() as turn:
-                    job = await self._wait_for_job(turn)
+                if not self._seconds_until(ends_at):
+                    return None
+                async with self._make_turn(ends_at) as turn:
+                    job = await self._wait_for_job(turn, ends_at)
+            except LockHeld:
+                continue  # the worker that has the turn may be dead
             except BaseException as error:
                 if job is not None:
                     job._return_unused()
@@ -210,16 +314,24 @@ class JobQueue:
                     error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable
                 ):
                     raise
+                if not self._seconds_until(ends_at):
+                    if error.retryable:
+                        raise
+                    raise Unavailable(f"no answer to the request for a job of {self._name!r}: try again") from error
             else:
                 return job
-            await self._router.pause(GUARD_AFTER_SECONDS)
+            await self._router.pause(min(GUARD_AFTER_SECONDS, self._seconds_until(ends_at)))
 
-    async def _wait_for_job(self, turn: Lock) -> Job:
+    async def _wait_for_job(self, turn: Lock, ends_at: float) -> Job | None:
         while isinstance(found := await self._take(), NoJob):
+            if not (seconds := self._seconds_until(ends_at)):
+                return None
             if found.is_locked:  # a transaction that is aborted changes no key
                 await self._router.pause(REPEAT_SECONDS)
-            else:
-                await self._wait_for_change(turn, found.revision)
+                continue
+            changed = ensureDeferred(self._wait_for_change(turn, found.revision))
+            with suppress(TimeoutError):
+                await (changed if seconds == inf else changed.addTimeout(seconds, self._clock))
         return found
 
     async def _take(self) -> Job | NoJob:
@@ -240,10 +352,14 @@ class JobQueue:
                 continue
             value = taken.data if taken.text is None else taken.text
             job = Job(self, taken.name, value, taken.attempt, taken.token, lease)
-            if value is not None:
+            if value is None:  # somebody is deleting or restoring the keys of this queue
+                await job.give_back(delay=DELAY_SECONDS_MAX)
+            elif job.attempt > self._attempts_max:
+                error = "the worker has not finished the job: it died, was cut off, or dropped the job"
+                steps = steps_to_fail(self._prefix, taken.name, value, job.attempt - 1, error)
+                await job._end_with(*steps, timeout=None)
+            else:
                 return job
-            # Somebody is deleting or restoring the keys of this queue.
-            await job.give_back(delay=DELAY_SECONDS_MAX)
 
     async def _request_job(self, lease: Lease) -> TakenJob | NoJob | None:
         try:
@@ -295,5 +411,5 @@ class JobQueue:
                 continue
             job._may_be_removed = finished.state == "removed" or (may_be_removed and finished.state == "absent")
             if not job._may_be_removed:
-                raise LeaseLost("the lease of this job has ended, so another worker may do it, or has done it")
+                raise LeaseLost(_LOST)
             return

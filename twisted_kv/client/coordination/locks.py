@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, SECONDS_LEFT_MIN, Lease, to_ms
+from twisted_kv.client.calls.optimistic import Fence
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Put, encode_transaction
 from twisted_kv.client.coordination.watch_requests import WatchRequests
@@ -227,6 +228,12 @@ class Lock(NotAwaitable):
         if self._released is None:
             return succeed(None)
         return self._released.revoke().addTimeout(self._timeout, self._clock).addErrback(_ignore_timeout)
+
+    def _lock_fence(self) -> Fence:
+        """Return what ``Tx.require`` demands."""
+        lease = self._lease
+        key = self._prefix if lease is None else self._key_of(lease)
+        return Fence(key, self.token, f"this client does not hold {self._prefix!r} any more")
 
     async def _acquire(self) -> None:
         if self.is_lost:

@@ -1,17 +1,24 @@
 """The operation that takes or finishes a job of a queue (docs/internals/design.md, "Queues").
 
-A queue is ordinary keys with one tag, so they are in one shard:
+A queue is ordinary keys with one tag, so they are in one shard. state_machine/keys/job_names describes JOB.
 
-=============  =================================================================================
- value/JOB      what the program has put into the queue; deleted when the job is done
- waiting/JOB    how often the job has begun; the oldest of these keys is the next job
- running/JOB    the same, while a worker does the job
- worker/JOB     ends with the lease of this worker, or after the delay of a failed job; then the job is *abandoned*
- delayed/JOB    exists during this delay, so that the key above is not counted as a busy worker
- id/ID          a job with this id was added; it expires after a day
-=============  =================================================================================
+==================  ============================================================================
+ value/JOB           what the program has put into the queue; deleted when the job is done or has failed
+ waiting/JOB         how often the job has begun; the oldest of these keys is the next job
+ running/JOB         the same, while a worker does the job, or while it is delayed
+ worker/JOB          ends with the lease of this worker, or with the delay; then the job is *abandoned*
+ delayed/JOB         exists during a delay, so that the key above is not counted as a busy worker
+ failed/ID/JOB       the attempts and the last error of a job that has used its attempts
+ failed-value/JOB    its value
+ id/ID               the name of the job that was added with this id; it expires a day after the job is due
+==================  ============================================================================
 
-Older clients make the same changes with transactions, so both kinds of workers can share a queue.
+Older clients make the same changes with transactions, so both kinds of workers can share a queue. To all of them, a
+job that is added with a delay looks like one that was given back, and a failed job has no keys. Only clients know the
+limit of attempts: the worker that ends the last attempt, or takes the job once more, moves it to ``failed``.
+
+A take and a finish are one request each, whatever the number of jobs. After a restart or a move of the shard, a server
+first sorts the jobs.
 """
 
 from __future__ import annotations
@@ -95,6 +102,16 @@ def job_keys(prefix: str, name: str) -> tuple[str, str, str, str]:
 def range_of_kind(prefix: str, kind: str) -> tuple[str, str]:
     """Return the range of one kind of keys of a queue."""
     return f"{prefix}{kind}/", f"{prefix}{kind}0"
+
+
+def queue_of(key: str) -> tuple[str, str]:
+    """Return the name of the queue of a key, "" if it has none, and the first key that can belong to a later queue.
+
+    >>> queue_of("queue/{mail}/value/1"), queue_of("queue/{mail")
+    (('mail', 'queue/{mail}0'), ('', 'queue/{mail\\x00'))
+    """
+    found = _QUEUE_PREFIX.match(key)
+    return ("", key + "\0") if found is None else (found[0][len("queue/{") : -2], found[0][:-1] + "0")
 
 
 def check_job_change(operation: Operation) -> Refused | None:

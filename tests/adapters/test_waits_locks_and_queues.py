@@ -1,4 +1,4 @@
-"""Waits with a limit and the holders of locks, with asyncio and threads; and what released programs rely on."""
+"""Limited waits, holders and queues with asyncio and threads; and what released programs rely on."""
 
 from __future__ import annotations
 
@@ -68,3 +68,48 @@ def test_get_many_returns_the_keys_as_they_were_given(node: str) -> None:
             clerk.get_many(Key, atomic=True),
         ):
             assert [type(key) for key in found] == [Key]
+
+
+def test_a_whole_queue_with_threads(node: str) -> None:
+    with Clerk(node) as clerk, clerk.lock("threads") as lock:
+        queue = clerk.queue("threads", ttl=1, attempts_max=2)
+        assert queue.next(wait=0.01) is None and queue.cancel(queue.put("later", delay=1000))
+        id = queue.put("job")
+        for job in queue:
+            if job.attempt == 1:
+                continue
+            with pytest.raises(KeyError), job:
+                raise KeyError(job.id)
+            break
+        assert [(job.id, job.error) for job in queue.jobs("failed")] == [(id, f"KeyError: '{id}'")]
+        assert queue.retry(id) and queue.counts().waiting == 1
+        with clerk.queue("threads").next() as job:
+            clerk.transaction(lambda tx: (tx.require(lock), tx.finish(job), tx.put("threads", job.value)))
+        assert clerk.get("threads") == "job" and queue.clear() == 0
+
+
+def test_a_whole_queue_with_asyncio(node: str) -> None:
+    async def main() -> None:
+        async with twisted_kv.asyncio.Clerk(node) as clerk, clerk.lock("tasks") as lock:
+
+            async def finish(tx: twisted_kv.asyncio.Tx) -> None:
+                tx.require(lock)
+                tx.finish(job)
+
+            queue = clerk.queue("tasks", ttl=1, attempts_max=2)
+            assert await queue.next(wait=0.01) is None and await queue.cancel(await queue.put("later", delay=1000))
+            id = await queue.put("job")
+            async for job in queue:
+                if job.attempt == 1:
+                    continue
+                with pytest.raises(KeyError):
+                    async with job:
+                        raise KeyError(job.id)
+                break
+            assert [(job.id, job.error) for job in await queue.jobs("failed")] == [(id, f"KeyError: '{id}'")]
+            assert await queue.retry(id) and (await queue.counts()).waiting == 1
+            async with await clerk.queue("tasks").next() as job:
+                await clerk.transaction(finish)
+            assert await queue.clear() == 0
+
+    asyncio.run(main())

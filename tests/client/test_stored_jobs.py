@@ -1,0 +1,253 @@
+"""Delayed and failed jobs, their ids, and the calls that count, list, cancel, retry and clear them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from math import inf
+from typing import Any
+
+import pytest
+from twisted.internet.defer import CancelledError
+
+from twisted_kv import BadRequest, Enqueue, Get, Increment, Is, JobCounts, LeaseLost, Put, StoredJob, WrongType
+from twisted_kv.client.calls.new_jobs import ID_SECONDS
+from twisted_kv.client.coordination import stored_jobs
+from twisted_kv.testing import SimulatedCluster
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[SimulatedCluster]:
+    with SimulatedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
+        cluster.pass_time(1)  # the groups raise their feature level
+        yield cluster
+
+
+@pytest.fixture(params=["one request", "transactions"])
+def clerk(request: pytest.FixtureRequest, cluster: SimulatedCluster) -> Iterator[Any]:
+    """With "transactions", the Clerk takes jobs as it does from a group of a lower feature level."""
+    clerk = cluster.clerk()
+    cluster.run(clerk.delete_prefix("", everything=True))
+    if request.param == "transactions":
+        clerk.router._has_old_group_until = inf
+    yield clerk
+    cluster.run(clerk.close())
+
+
+def states(cluster: SimulatedCluster, queue: Any) -> tuple[int, int, int, int]:
+    """Return the counts, which the lists must confirm."""
+    counts = cluster.run(queue.counts())
+    numbers = counts.waiting, counts.running, counts.delayed, counts.failed
+    assert numbers == tuple(len(cluster.run(queue.jobs(state))) for state in stored_jobs.JOB_STATES)
+    assert cluster.run(queue.count()) == sum(numbers[:3]) and len(cluster.run(queue.jobs())) == sum(numbers)
+    return numbers
+
+
+async def fail_next(queue: Any, text: str = "no disk") -> None:
+    with suppress(ValueError):
+        async with await queue.next():
+            raise ValueError(text)
+
+
+def test_a_delayed_job_begins_when_it_is_due(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue, begun = clerk.queue("q"), cluster.now
+    id = cluster.run(queue.put("later", delay=5))
+    (listed,) = cluster.run(queue.jobs())
+    assert (listed.id, listed.state, listed.value, listed.attempts) == (id, "delayed", "later", 0)
+    assert 4 < listed.delay <= 5 and cluster.run(queue.counts()) == JobCounts(0, 0, 1, 0, 0.0)
+    job = cluster.run(queue.next())
+    assert (job.id, job.value, job.attempt) == (id, "later", 1) and 5 <= cluster.now - begun < 7
+    cluster.run(job.finish())
+    assert cluster.run(clerk.count("queue/")) == 0
+
+
+def test_a_due_job_waits_and_ages_without_any_worker(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q")
+    cluster.run(queue.put("far", delay=1000))
+    cluster.run(queue.put("near", delay=2, id="near"))
+    cluster.pass_time(7)
+    cluster.run(queue.put("now"))
+    assert states(cluster, queue) == (2, 0, 1, 0)
+    assert 5 <= cluster.run(queue.counts()).oldest_seconds < 5.5
+
+
+def test_a_job_that_has_used_its_attempts_is_kept_and_can_be_retried(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q", attempts_max=2)
+    assert cluster.run(queue.put(b"\xff", id="a/%2F-b")) == "a/%2F-b"
+    cluster.run(fail_next(queue))
+    assert states(cluster, queue) == (0, 0, 1, 0) and not cluster.run(queue.retry("a/%2F-b"))
+    cluster.run(fail_next(queue, "\ud800" + "x" * 5000))
+    error = ("ValueError: ?" + "x" * 5000)[: stored_jobs.ERROR_CHARACTERS_MAX]
+    assert cluster.run(queue.jobs()) == [StoredJob("a/%2F-b", "failed", b"\xff", 2, None, error)]
+    assert states(cluster, queue) == (0, 0, 0, 1) and cluster.run(clerk.queue("q").next(wait=5)) is None
+    assert [cluster.run(queue.retry(id)) for id in ("a", "a/%2F-b", "a/%2F-b")] == [False, True, False]
+    job = cluster.run(queue.next())
+    assert (job.id, job.value, job.attempt) == ("a/%2F-b", b"\xff", 1) and states(cluster, queue) == (0, 1, 0, 0)
+
+
+def test_a_job_whose_workers_die_fails(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q", attempts_max=2)
+    cluster.run(queue.put("poison"))
+    for attempt in (1, 2):
+        worker = cluster.clerk()
+        job = cluster.run(worker.queue("q", ttl=1, attempts_max=2).next())
+        assert job.attempt == attempt
+        cluster.kill(worker.name)
+    assert cluster.run(queue.next(wait=5)) is None
+    (failed,) = cluster.run(queue.jobs("failed"))
+    assert failed.attempts == 2 and "died" in failed.error
+
+
+def test_a_last_attempt_that_is_given_back_fails_unless_its_worker_is_replaced(
+    cluster: SimulatedCluster, clerk: Any
+) -> None:
+    queue = clerk.queue("q", attempts_max=1)
+    cluster.run(queue.put("job"))
+    stale = cluster.run(queue.next())
+    cluster.run(clerk.delete_prefix("queue/{q}/worker/"))
+    other = cluster.run(clerk.queue("q", attempts_max=2).next())
+    cluster.run(stale.give_back())
+    assert states(cluster, queue) == (0, 1, 0, 0)
+    cluster.run(other.give_back(delay=5))
+    assert [job.error for job in cluster.run(queue.jobs())] == ["the worker has given the job back"]
+
+
+def test_every_job_but_a_running_one_can_be_cancelled(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q", attempts_max=1)
+    for has_id in (False, True):
+        ids = [cluster.run(queue.put(state, id=state if has_id else None)) for state in ("failed", "run", "wait")]
+        ids.append(cluster.run(queue.put("late", delay=100, id="late" if has_id else None)))
+        cluster.run(fail_next(queue))
+        job = cluster.run(queue.next())
+        assert states(cluster, queue) == (1, 1, 1, 1)
+        assert [cluster.run(queue.cancel(id)) for id in [*ids, "unknown", ids[0]]] == [1, 0, 1, 1, 0, 0]
+        cluster.run(job.finish())
+        assert not cluster.run(queue.cancel(job.id))
+        assert cluster.run(clerk.count("queue/")) == has_id, "only the id of the finished job stays"
+    for id in ("run", "wait"):
+        cluster.run(queue.put("again", id=id))
+    assert [job.id for job in cluster.run(queue.jobs())] == ["wait"]
+
+
+def test_a_job_is_found_after_the_key_of_its_id_has_expired(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q", attempts_max=1)
+    for id in ("failed", "old"):
+        cluster.run(queue.put("job", id=id))
+    cluster.run(queue.put("job", id="late", delay=2 * ID_SECONDS))
+    assert cluster.run(clerk.entry("queue/{q}/id/late")).ttl > 2.9 * ID_SECONDS
+    cluster.run(fail_next(queue))
+    cluster.run(clerk.delete_many(["queue/{q}/id/failed", "queue/{q}/id/old"]))
+    clerk._unix_time = lambda: cluster.now + ID_SECONDS
+    assert cluster.run(queue.retry("failed"))
+    assert [cluster.run(queue.cancel(id)) for id in ("failed", "old", "old")] == [True, True, False]
+
+
+def test_a_long_id_still_adds_one_job(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q")
+    ids = [cluster.run(queue.put("job", id="/" * 4000)) for _ in range(2)]
+    assert [job.id for job in cluster.run(queue.jobs())] == ids[:1] and cluster.run(queue.cancel(ids[1]))
+
+
+def test_clear_removes_all_jobs_but_no_idle_worker(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q", attempts_max=1)
+    for delay in (0, 0, 100):
+        cluster.run(queue.put("job", delay=delay, id=str(cluster.now)))
+    cluster.run(fail_next(queue))
+    job, idle = cluster.run(queue.next()), queue.next()
+    cluster.pass_time(0.5)
+    assert cluster.run(queue.clear()) == 3
+    assert cluster.run(clerk.count("queue/")) == cluster.run(clerk.count("queue/{q}/turn/")) == 1
+    with pytest.raises(LeaseLost):
+        cluster.run(job.finish())
+    cluster.run(queue.put("new"))
+    assert cluster.run(idle).value == "new"
+
+
+def test_a_list_has_pages_and_a_limit(cluster: SimulatedCluster, clerk: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(stored_jobs, "PAGE_JOBS", 2)
+    queue, ids = clerk.queue("q"), [f"order-{number}" for number in range(7, 12)]
+    cluster.run(clerk.transact(then=[Enqueue("q", "job", id=id) for id in ids] + [Enqueue("q", "late", delay=100)]))
+    assert [job.id for job in cluster.run(queue.jobs("waiting"))] == ids
+    assert [len(cluster.run(queue.jobs(limit=limit))) for limit in (0, 3, 6, 7)] == [0, 3, 6, 6]
+    assert clerk.router._has_old_group_until == inf or [cluster.run(queue.next()).id for _ in ids] == ids
+
+
+def test_a_transaction_leaves_out_a_job_whose_id_is_in_use(cluster: SimulatedCluster, clerk: Any) -> None:
+    def steps(*ids: str) -> list[Any]:
+        return [*[Enqueue("q", id, delay=100, id=id) for id in ids], *map(Increment, "abcd")]
+
+    async def enqueue(tx: Any) -> None:
+        for id in "cdd":
+            tx.enqueue("q", id, id=id, delay=100)
+        tx.increment("a")
+
+    cluster.run(clerk.put("queue/{q}/id/old", ""))  # as version 0.2 leaves it
+    assert cluster.run(clerk.transact(then=steps("a", "a", "old"))).results == (None,) * 3 + (1,) * 4
+    done = cluster.run(clerk.transact([Is("a", value="1")], steps("a", "b"), [Put("otherwise", "")]))
+    assert done.succeeded and done.results == (None, None, 2, 2, 2, 2)
+    done = cluster.run(clerk.transact([Is("a", value="1")], steps("x"), [*steps("b", "c")[:2], Get("otherwise")]))
+    assert not done.succeeded and done.results == (None, None, None)
+    assert cluster.run(clerk.transact(then=[Enqueue("q", "a", id="a")])).results == (None,)
+    cluster.run(clerk.transaction(enqueue))
+    assert [(job.id, job.state) for job in cluster.run(clerk.queue("q").jobs())] == [(id, "delayed") for id in "abcd"]
+    assert cluster.run(clerk.get("a")) == "3"
+    cluster.run(clerk.put("a", "text"))
+    with pytest.raises(WrongType, match="'a'"):
+        cluster.run(clerk.transact(then=steps("a", "e")))
+
+
+def test_invalid_arguments_are_refused(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue = clerk.queue("q")
+    calls = [queue.put("job", **bad) for bad in ({"delay": -1}, {"delay": "1"}, {"id": ""}, {"id": 1})]
+    calls += [queue.cancel(None), queue.cancel("\ud800"), queue.retry(""), queue.jobs("done"), queue.jobs(limit=-1)]
+    calls += [clerk.transaction(lambda tx: tx.enqueue("q", "job", delay=None))]
+    for call in calls:
+        with pytest.raises(BadRequest):
+            cluster.run(call)
+    for attempts_max in (0, True, 1.5):
+        with pytest.raises(BadRequest, match="attempts_max"):
+            clerk.queue("q", attempts_max=attempts_max)
+    assert cluster.run(clerk.count()) == 0
+
+
+def test_queues_are_found_by_their_keys(cluster: SimulatedCluster, clerk: Any) -> None:
+    cluster.run(clerk.put_many(dict.fromkeys(["queue/{", "queue/{a}", "queue/{}/x", "queue/{b}x"], "")))
+    for name in ("a", "a/b", "a", "c"):
+        cluster.run(clerk.queue(name).put("job"))
+    found = cluster.run(stored_jobs.count_queues(clerk, 10))
+    assert {name: counts.waiting for name, counts in found.items()} == {"a/b": 1, "a": 2, "c": 1}
+    assert len(cluster.run(stored_jobs.count_queues(clerk, 2))) == 2
+
+
+def test_a_worker_with_a_limit_finds_a_job_although_the_idle_one_is_dead(cluster: SimulatedCluster, clerk: Any) -> None:
+    dead = cluster.clerk()
+    cluster.run(dead.queue("q", ttl=30)._make_turn(inf).acquire())
+    cluster.kill(dead.name)
+    waiting = clerk.queue("q").next(wait=2)
+    cluster.pass_time(1)
+    cluster.run(clerk.queue("q").put("job"))
+    assert cluster.run(waiting).value == "job"
+
+
+@pytest.mark.parametrize("use", ["skip", "keep", "wrap", "by hand"])
+def test_a_loop_gives_back_only_the_job_that_it_has_skipped(cluster: SimulatedCluster, clerk: Any, use: str) -> None:
+    queue, kept, attempts = clerk.queue("q", ttl=2), [], []
+
+    async def work() -> None:
+        if use == "by hand":
+            jobs = aiter(queue)
+            first = await anext(jobs)
+            attempts.append(first.attempt)
+            await anext(jobs)
+        async for job in queue:
+            attempts.append(job.attempt)
+            if use == "keep":
+                kept.append(job)
+            elif use == "wrap":
+                job = [job]
+
+    cluster.run(queue.put("job"))
+    worker = cluster.start(work())
+    cluster.pass_time(3)
+    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+    assert attempts[:2] == ([1, 2] if use == "skip" else [1])

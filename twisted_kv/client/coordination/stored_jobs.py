@@ -1,0 +1,237 @@
+"""Counts, lists, cancels and retries the jobs of a queue, with ordinary reads and transactions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, Literal
+
+import msgspec
+
+from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
+from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.new_jobs import ID_SECONDS, id_key
+from twisted_kv.client.calls.prefix_deletion import delete_ranges
+from twisted_kv.client.calls.transactions import Delete, Is, Put
+from twisted_kv.entry import Entry
+from twisted_kv.errors import BadRequest, by_name
+from twisted_kv.state_machine.keys.job_names import (
+    COUNTED_KINDS,
+    ID_CHARACTERS_MAX,
+    JobCounts,
+    counts_from,
+    escaped,
+    id_of,
+    range_by_time,
+    time_part,
+)
+from twisted_kv.state_machine.keys.jobs import job_keys, queue_of, range_of_kind
+from twisted_kv.state_machine.operations import check_key, to_number
+from twisted_kv.state_machine.transactions import READ_STEP, TRANSACT, Condition, Step, Transaction
+
+JobState = Literal["waiting", "running", "delayed", "failed"]
+ERROR_CHARACTERS_MAX: Final = 1000
+PAGE_JOBS: Final = 200
+CLOCK_ERROR_SECONDS: Final = 3600.0
+"""The clocks of clients may differ by so much."""
+_KINDS_OF_STATES: Final[dict[str, Sequence[str]]] = {
+    "waiting": ("waiting", "running"),
+    "running": ("worker",),
+    "delayed": ("delayed",),
+    "failed": ("failed",),
+}
+"""State → the kinds of keys among which its jobs are found."""
+JOB_STATES: Final = tuple(_KINDS_OF_STATES)
+_GENERATED_ID: Final = re.compile("t[0-9a-f]{23}|[0-9a-f]{16}")
+
+
+class StoredJob(msgspec.Struct, frozen=True):
+    """A job in a list.
+
+    Attributes:
+        id: as ``put`` has returned it.
+        state: "waiting", "running", "delayed" or "failed".
+        value: what was put into the queue.
+        attempts: how often it has begun.
+        delay: of a delayed job, the seconds that are left, at most a minute too many; else None.
+        error: of a failed job, its last error; else None.
+    """
+
+    id: str
+    state: JobState
+    value: Any
+    attempts: int
+    delay: float | None = None
+    error: str | None = None
+
+
+class _FailedJob(msgspec.Struct, frozen=True):
+    """The value of the key ``failed/ID/JOB``, as JSON."""
+
+    attempts: int
+    error: str
+
+
+def failed_keys(prefix: str, name: str) -> tuple[str, str]:
+    """Return the keys failed and failed-value of a job."""
+    return f"{prefix}failed/{escaped(id_of(name))}/{name}", f"{prefix}failed-value/{name}"
+
+
+def steps_to_fail(prefix: str, name: str, value: Any, attempts: int, error: str) -> list[Put | Delete]:
+    """Return the steps that keep a running job as failed."""
+    text = error[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+    failed, failed_value = failed_keys(prefix, name)
+    facts = msgspec.json.encode(_FailedJob(attempts, text)).decode()
+    return [*map(Delete, job_keys(prefix, name)), Put(failed, facts), Put(failed_value, value)]
+
+
+async def count_queues(clerk: KeyCalls, count_max: int, timeout: float | None = None) -> dict[str, JobCounts]:
+    """Return the counts of the first queues that the user may read, by their names. Each takes two requests."""
+    found: dict[str, JobCounts] = {}
+    start = ""
+    while len(found) < count_max:
+        keys = [key async for key in clerk.keys("queue/{", start=start, limit=1, timeout=timeout)]
+        if not keys:
+            break
+        name, start = queue_of(keys[0])
+        if name:
+            found[name] = await StoredJobs(clerk, f"queue/{{{name}}}/", timeout).counts()
+    return found
+
+
+class StoredJobs:
+    """The jobs of the queue with a prefix. ``timeout``: of each request."""
+
+    def __init__(self, clerk: KeyCalls, prefix: str, timeout: float | None = None) -> None:
+        self._clerk = clerk
+        self._prefix = prefix
+        self._timeout = timeout
+
+    async def counts(self) -> JobCounts:
+        """Return the number of jobs in each state."""
+        counting = [_first_keys(*range_of_kind(self._prefix, kind), 0) for kind in COUNTED_KINDS]
+        (_, oldest), *counted = await self._read([_first_keys(*range_by_time(self._prefix), 1), *counting])
+        keys = {kind: count for kind, (count, _) in zip(COUNTED_KINDS, counted, strict=True)}
+        return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk._unix_time())
+
+    async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
+        """Return the first jobs of a state, or of one state after the other."""
+        if state is not None and state not in JOB_STATES:
+            raise BadRequest(f"{state!r} is not a state of jobs: use {', '.join(JOB_STATES)}")
+        KeyScan("keys", "", None, None, False, limit)  # checks the limit
+        counts = await self.counts()
+        found: dict[str, StoredJob] = {}
+        for each in JOB_STATES if state is None else (state,):
+            # Ending at the count saves a look at all delayed jobs, whose keys are among the running ones.
+            wanted = len(found) + getattr(counts, each)
+            for kind in _KINDS_OF_STATES[each]:
+                await self._collect(each, kind, found, wanted if limit is None else min(wanted, limit))
+        return [*found.values()]
+
+    async def cancel(self, id: str) -> bool:
+        """Remove a job unless it is running; return whether that was done."""
+        known, failed = await self._look_up(id)
+        names = dict.fromkeys([known and known.value, failed, id if _GENERATED_ID.fullmatch(id) else None])
+        for name in filter(None, names):
+            if (is_removed := await self._remove(name, known)) is not None:
+                return is_removed
+        if not _GENERATED_ID.fullmatch(id):
+            # The key of the id has expired if the job has been due for a day. Usually there are no such jobs.
+            start, _ = range_by_time(self._prefix)
+            end = f"{self._prefix}value/{time_part(self._clerk._unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
+            async for key in self._clerk.keys(start, end=end, timeout=self._timeout):
+                if id_of(name := _name_in(key)) == id and await self._remove(name, None):
+                    return True
+        return False
+
+    async def retry(self, id: str) -> bool:
+        """Let a failed job wait again; return whether there was one."""
+        _, name = await self._look_up(id)
+        if name is None:
+            return False
+        (failed, failed_value), (value, waiting, _, _) = failed_keys(self._prefix, name), job_keys(self._prefix, name)
+        stored = await self._clerk.entry(failed_value, timeout=self._timeout)
+        if stored is None:
+            return False
+        steps = (Delete(failed), Delete(failed_value), Put(value, stored.value), Put(waiting, "0"))
+        unchanged = Is(failed_value, revision=stored.revision)
+        return bool(await self._clerk.transact([unchanged], steps, timeout=self._timeout))
+
+    async def clear(self) -> int:
+        """Remove all jobs and ids; return the number of jobs. The keys of idle workers stay."""
+        kinds = ("value", "failed-value", "id", *COUNTED_KINDS)
+        steps = tuple(Step("d", start, end=end) for start, end in (range_of_kind(self._prefix, k) for k in kinds))
+        return sum((await delete_ranges(self._clerk.router, self._prefix, steps, self._timeout))[:2])
+
+    async def _look_up(self, id: str) -> tuple[Entry | None, str | None]:
+        """Return the key of an id, and the name of a failed job that has this id."""
+        key = id_key(self._prefix, id)
+        if (refused := check_key(key)) is not None:
+            raise by_name(refused.error, refused.text)
+        if len(id) > ID_CHARACTERS_MAX:
+            return await self._clerk.entry(key, timeout=self._timeout), None
+        start, end = range_of_kind(self._prefix, f"failed/{escaped(id)}")
+        known, (_, failed) = await self._read([Step(READ_STEP, key), _first_keys(start, end, 1)])
+        return known and Entry(*known), _name_in(Entry(*failed[0]).key) if failed else None
+
+    async def _remove(self, name: str, known: Entry | None) -> bool | None:
+        """Remove a job, and the key of its id if that is ``known``. Return False if it runs, None if it is absent."""
+        value, waiting, running, worker = job_keys(self._prefix, name)
+        failed, failed_value = failed_keys(self._prefix, name)
+        keys = (value, failed_value, failed, waiting, running, worker, f"{self._prefix}delayed/{name}")
+        steps = [Step("d", key) for key in keys]
+        if known is not None and known.value == name:  # the id of a job that is done stays in use
+            for key in (value, failed_value):
+                is_present = (Condition(key, "revision", ">", 0), Condition(known.key, "revision", "=", known.revision))
+                steps.append(Step(TRANSACT, key, steps=Transaction(is_present, (Step("d", known.key),))))
+        removal = Transaction((Condition(worker, "lease", "=", 0),), tuple(steps))
+        done = await self._clerk.router.execute(self._prefix, removal, self._timeout)
+        return done.succeeded and (any(done.results[:2]) or None)
+
+    async def _collect(self, state: str, kind: str, found: dict[str, StoredJob], count: int) -> None:
+        """Add the jobs of a state that have a key of this kind, until ``found`` has so many."""
+        start, end = range_of_kind(self._prefix, kind)
+        while len(found) < count:
+            ((_, stored),) = await self._read([Step(READ_STEP, start, end=end, keys_max=PAGE_JOBS)])
+            entries = [Entry(*each) for each in stored]
+            jobs = self._failed_jobs(entries) if state == "failed" else await self._present_jobs(entries)
+            chosen = [name for name, job in jobs.items() if job.state == state][: count - len(found)]
+            keys = {f"{self._prefix}{'failed-' if state == 'failed' else ''}value/{name}": name for name in chosen}
+            values = await for_each_key(keys, lambda key: self._clerk.get(key, None, timeout=self._timeout))
+            for key, name in keys.items():
+                if values[key] is not None:
+                    found[name] = msgspec.structs.replace(jobs[name], value=values[key])
+            if len(entries) < PAGE_JOBS:
+                break
+            start = entries[-1].key + "\0"
+
+    def _failed_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
+        """Return jobs by their names, without their values."""
+        facts = {_name_in(entry.key): msgspec.json.decode(entry.value, type=_FailedJob) for entry in entries}
+        return {name: StoredJob(id_of(name), "failed", None, f.attempts, None, f.error) for name, f in facts.items()}
+
+    async def _present_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
+        """Return the jobs of some keys in their present states, by their names and without their values."""
+        names = [_name_in(entry.key) for entry in entries]
+        steps = [Step(READ_STEP, key) for name in names for key in job_keys(self._prefix, name)[1:]]
+        stored = iter([each and Entry(*each) for each in (await self._read(steps) if steps else ())])
+        jobs = {}
+        for name, waiting, running, worker in zip(names, stored, stored, stored, strict=True):
+            if (counter := waiting or running) is not None:
+                state: JobState = "waiting" if worker is None else "running" if worker.lease else "delayed"
+                delay = worker.ttl if state == "delayed" else None
+                jobs[name] = StoredJob(id_of(name), state, None, to_number(counter.value) or 0, delay)
+        return jobs
+
+    async def _read(self, steps: Iterable[Step]) -> Sequence[Any]:
+        read = Transaction((), tuple(steps))
+        return (await self._clerk.router.read_steps(self._prefix, read, self._timeout)).results
+
+
+def _first_keys(start: str, end: str, count: int) -> Step:
+    """Return the step whose result is the number of keys in a range, and its first entries without their values."""
+    return Step(READ_STEP, start, end=end, keys_max=count, lacks_values=True)
+
+
+def _name_in(key: str) -> str:
+    return key.rpartition("/")[2]

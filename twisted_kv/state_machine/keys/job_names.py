@@ -1,0 +1,88 @@
+"""The names of jobs, and the counts of a queue, which follow from the names of its keys (state_machine/keys/jobs).
+
+The servers have no time of day, and older workers would not delete a further key. So a name begins with the time at
+which its job is first due, by the clock of the client that adds it. Then comes a number, and perhaps the id that the
+program has chosen. Before version 0.3, a name was 16 hexadecimal digits.
+
+>>> name = job_name(1.5, 7, "order/17")
+>>> name, id_of(name), due_time(name)
+('t000000005dc000000000007-order%2F17', 'order/17', 1.5)
+>>> id_of(job_name(1.5, 7, None)), id_of("00000000000000ab")
+('t000000005dc000000000007', '00000000000000ab')
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+from urllib.parse import unquote
+
+import msgspec
+
+NUMBER_BITS: Final = 48
+ID_CHARACTERS_MAX: Final = 256
+"""A longer id is no part of the name, which must fit into keys."""
+COUNTED_KINDS: Final = ("waiting", "running", "worker", "delayed", "failed")
+_TIME: Final = re.compile("t([0-9a-f]{11})")
+
+
+class JobCounts(msgspec.Struct, frozen=True):
+    """The number of jobs in each state, at one moment.
+
+    Attributes:
+        waiting: a worker can take them, also after their delay has ended or their worker has died.
+        running: a worker has them.
+        delayed: by ``put``, by ``give_back``, or after an error.
+        failed: they have used their attempts.
+        oldest_seconds: the age of the oldest job that is neither done nor failed, from when it was first due; 0 if
+            there is none. It depends on the clock of the client that added the job. Jobs of versions before 0.3 have
+            no age.
+    """
+
+    waiting: int
+    running: int
+    delayed: int
+    failed: int
+    oldest_seconds: float
+
+
+def job_name(due: float, number: int, id: str | None) -> str:
+    """Return the name of a job. ``due``: seconds since 1970."""
+    name = f"{time_part(due)}{number:012x}"
+    return name if id is None or len(id) > ID_CHARACTERS_MAX else f"{name}-{escaped(id)}"
+
+
+def time_part(due: float) -> str:
+    """Return the beginning of the names of the jobs that are due at this time."""
+    return f"t{max(0, int(1000 * due)):011x}"
+
+
+def escaped(id: str) -> str:
+    """Return an id without slashes: older workers take the name of a job from the last part of its key."""
+    return id.replace("%", "%25").replace("/", "%2F")
+
+
+def id_of(name: str) -> str:
+    """Return the id of a job."""
+    return unquote(name.partition("-")[2]) or name
+
+
+def due_time(name: str) -> float | None:
+    """Return when a job was first due; None if its name does not say it."""
+    found = _TIME.match(name)
+    return None if found is None else int(found[1], 16) / 1000
+
+
+def range_by_time(prefix: str) -> tuple[str, str]:
+    """Return the range of the values of a queue whose order is that of their due times."""
+    return f"{prefix}value/t", f"{prefix}value/u"
+
+
+def counts_from(keys: Mapping[str, int], first_key: str, now: float) -> JobCounts:
+    """Return the counts, given the number of keys of COUNTED_KINDS, and the first key of ``range_by_time`` or ""."""
+    delayed = min(keys["delayed"], keys["worker"])  # the two keys of a delay need not expire together
+    waiting = keys["waiting"] + max(0, keys["running"] - keys["worker"])
+    due = due_time(first_key.rpartition("/")[2])
+    age = 0.0 if due is None else round(max(0.0, now - due), 3)
+    return JobCounts(waiting, keys["worker"] - delayed, delayed, keys["failed"], age)
