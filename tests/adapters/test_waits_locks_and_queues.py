@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from enum import StrEnum
 from typing import Any
 
@@ -23,7 +24,7 @@ def test_with_threads(node: str) -> None:
             with pytest.raises(LockHeld):
                 clerk.lock("t", wait=0).acquire()
             holders = clerk.lock("t").holders()
-            assert holders.tokens == (lock.token,)
+            assert holders.tokens == (lock.token,) and holders.values[0].endswith(f":{os.getpid()}")
 
 
 def test_with_asyncio(node: str) -> None:

@@ -329,7 +329,7 @@ async def catch_up(c: Cluster) -> None:
 
 async def back_up(c: Cluster) -> None:
     archive = ArchiveWriter(c.new_directory())
-    taking = Backup(c.network, c.reactor, c.random, c.controllers, archive, 100, lambda _: None)
+    taking = Backup(c.network, c.reactor, c.random, c.controllers, archive, 100, lambda *_: None)
     await taking.take(lambda: "2027-01-01T00:00:00Z")
 
 

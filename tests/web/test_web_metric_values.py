@@ -21,6 +21,7 @@ from fake_server import (
 from twisted.internet.task import Clock
 
 import twisted_kv.web
+from twisted_kv.cluster_status.report import BackupStatus
 from twisted_kv.consensus.types import Role
 from twisted_kv.hosts.messages import HostSummary, Overview, StepSummary
 from twisted_kv.placement.layout import Action
@@ -181,7 +182,8 @@ def of_hosts() -> dict[tuple[str, tuple[str, ...]], Any]:
     hosts = tuple([HostSummary(name, "", "", "", 1, state, silent, 0, 0, ()) for name, state, silent in states])
     hosts += (HostSummary("d", "", "", "", 1, "active", 0, 0, 0, (), maintenance_seconds=9.0, far_ms=120.0),)
     steps = tuple([StepSummary(action, "") for action in (Action.BLOCKED, Action.NOTE, Action.WAIT, Action.ADD)])
-    overview = Overview("", PlacementSettings(), hosts, steps, -3, None, (), broken_links=(("a", "d"),))
+    further = {"broken_links": (("a", "d"),), "backups": BackupStatus("/a", 60, 1, "/a/1", 42.0, False, "")}
+    overview = Overview("", PlacementSettings(), hosts, steps, -3, None, (), **further)
     host = HostView("a", tuple, str, lambda: {"controller-1": "", "group-1-1": "it is stopping"}, unused, unused)
     server = ServerView((), Port(), unused, ReactorLag(), host=host, placement=lambda: overview)
     return {(name, labels): value for name, labels, value in samples_of(server, Mock())}
@@ -202,6 +204,8 @@ def test_hosts_and_placement() -> None:
         ("twisted_kv_placement_steps", ()): 2,
         ("twisted_kv_placement_blocked", ()): 1,
         ("twisted_kv_placement_warnings", ()): 0,
+        ("twisted_kv_backup_age_seconds", ()): 42,
+        ("twisted_kv_backup_interval_seconds", ()): 60,
     }
     assert of_hosts().items() >= expected.items()
     assert ("twisted_kv_host_silent_seconds", ("c",)) not in of_hosts()

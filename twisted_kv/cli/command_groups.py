@@ -33,7 +33,7 @@ COMMON_OPTIONS_HELP: Final = (
 )
 COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
-    "backups": ("load", "dump", "copy-redis", "backup", "restore"),
+    "backups": ("load", "dump", "copy-redis", "backup", "verify-backup", "restore"),
     "coordination": ("watch", "lock", "once", "elect", "holders"),
     "jobs": ("mapreduce",),
     "hosts": ("host", "balance"),

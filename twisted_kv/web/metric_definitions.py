@@ -54,6 +54,8 @@ _OF_HOSTS: Final = (
     Metric("twisted_kv_hosts_survived", "gauge", "Further hosts that may fail; -1: a group cannot serve."),
     Metric("twisted_kv_placement_steps", "gauge", "Steps of the placement that are in progress."),
     Metric("twisted_kv_placement_blocked", "gauge", "Problems of the placement that need an administrator."),
+    Metric("twisted_kv_backup_age_seconds", "gauge", "Age of the last good regular backup."),
+    Metric("twisted_kv_backup_interval_seconds", "gauge", "Time between two regular backups, as it is set."),
     Metric("twisted_kv_placement_warnings", "gauge", "Warnings of the placement: a group depends on one zone."),
 )
 _OF_MEMBERS: Final = (

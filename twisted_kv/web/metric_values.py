@@ -112,6 +112,9 @@ def _of_placement(overview: Overview) -> Values:
     severities = [problem.severity for problem in judge(overview).problems]
     yield "placement_blocked", (), severities.count("blocked")
     yield "placement_warnings", (), severities.count("danger")
+    if overview.backups is not None:
+        yield "backup_age_seconds", (), overview.backups.age_seconds
+        yield "backup_interval_seconds", (), overview.backups.interval_seconds
 
 
 def _of_refusals(guard: IRefusalCounters | None) -> Values:
