@@ -176,10 +176,10 @@ class KeyTable:
         lease = self.expiries.lease_of(key)
         return (self.leases.remaining_ms(str(lease)) if lease else self.expiries.remaining_ms(key)), lease
 
-    def change(self, key: str, value: Value | None, keeps_ttl: bool = False) -> None:
+    def change(self, key: str, value: Value | None, keeps_ttl: bool = False, ttl_ms: int = 0) -> None:
         """Store a value, or delete a key (None), as a change of its own.
 
-        ``keeps_ttl``: whether the key still expires, if it did before.
+        ``keeps_ttl``: whether the key still expires, if it did before. Otherwise it expires after ``ttl_ms``; 0: never.
         """
         records = self.records.part(key)
         old = records.get(key)
@@ -190,8 +190,8 @@ class KeyTable:
             end = None if keeps_ttl else NO_END
             self.history.add(self.revision, (self._changed_key(key, record, old, end),) if has_changed else ())
         self._replace(records, key, old, record)
-        if self.expiries.entries and not keeps_ttl:
-            self.expiries.set(key, 0)
+        if (ttl_ms or self.expiries.entries) and not keeps_ttl:
+            self.expiries.set(key, ttl_ms)
 
     def store(self, key: str, record: Value | None) -> None:
         """Store a record, or delete a key (None). ``revision`` must be that of the record already."""

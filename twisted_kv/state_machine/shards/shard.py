@@ -264,9 +264,7 @@ class Shard:
                 deleted += 1
             if is_observed:
                 self._record_change(key, keys.get(key), value)
-            keys.change(key, value)
-            if ttl_ms and value is not None:
-                keys.expiries.set(key, ttl_ms)
+            keys.change(key, value, ttl_ms=0 if value is None else ttl_ms)
         yield len(bulk.values) * (STEP_WORK if is_observed or bulk.ttls_ms else KEY_WORK)
         return Done(deleted)
 
