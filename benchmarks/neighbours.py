@@ -56,9 +56,10 @@ def _ask(children: Children, name: str, line: str) -> str:
     return children.read_line(name)
 
 
-def _start_clients(
+def start_clients(
     children: Children, command: Callable[[str], Sequence[str]], sizes: Mapping[str, int]
 ) -> dict[str, Callable[[], object]]:
+    """Start the light and the large client. Return the work of the large one; ``sizes``: row → its argument."""
     for role in ("light", "large"):
         children.start_dialogue(role, command(role))
     return {row: partial(_ask, children, "large", f"{row} {size}") for row, size in sizes.items()}
@@ -69,8 +70,13 @@ def start_ours(workspace: Workspace, sizes: Mapping[str, int], tree: Tree) -> tu
     hosts = Hosts(workspace, count=3, places=1, tree=tree, redis_port=REDIS_PORT)
     words = ["env", hosts.add_user(), *python("benchmarks.loads.neighbours")]
     redis = (hosts.address, str(REDIS_PORT), f"{hosts.data}/tls/ca.pem")
-    work = _start_clients(workspace.children, lambda role: tree.command(*words, role, "ours", *redis), sizes)
+    work = start_clients(workspace.children, lambda role: tree.command(*words, role, "ours", *redis), sizes)
+    begin_move, end_move = moving_shards(hosts, workspace.children)
+    return work | {"move": end_move}, {"move": begin_move}
 
+
+def moving_shards(hosts: Hosts, children: Children) -> tuple[Callable[[], None], Callable[[], None]]:
+    """Return a function that adds three hosts, and one that waits until half of the shards have moved to them."""
     waiting: list[Future[None]] = []
 
     def add_hosts() -> None:
@@ -78,13 +84,21 @@ def start_ours(workspace: Workspace, sizes: Mapping[str, int], tree: Tree) -> tu
         hosts.add(3)
         waiting.append(ThreadPoolExecutor(1).submit(hosts.wait))
         while len({*hosts.run("query")["shards"]}) == 1:
-            workspace.children.check()
+            children.check()
 
-    return work | {"move": lambda: waiting[0].result()}, {"move": add_hosts}
+    return add_hosts, lambda: waiting[0].result()
 
 
 def start_etcd(workspace: Workspace, sizes: Mapping[str, int]) -> tuple[Work, Work]:
-    """As ``start_ours``. The clients are connected to the leader."""
+    """As ``start_ours``."""
+    sizes, port = {row: size for row, size in sizes.items() if row != "transactions"}, start_etcd_members(workspace)
+    return start_clients(
+        workspace.children, lambda role: python("benchmarks.loads.neighbours", role, "etcd", port), sizes
+    ), {}
+
+
+def start_etcd_members(workspace: Workspace) -> str:
+    """Start etcd, and return the port of its leader."""
     try:
         etcd, deadline = Etcd(find_server()), time.monotonic() + TIMEOUT_SECONDS
     except Missing as missing:
@@ -95,11 +109,7 @@ def start_etcd(workspace: Workspace, sizes: Mapping[str, int]) -> tuple[Work, Wo
             etcd.leader()
             break
         time.sleep(0.1)
-    port = etcd.endpoints()[int(etcd.leader().removeprefix("etcd-")) - 1].rpartition(":")[2]
-    sizes = {row: size for row, size in sizes.items() if row != "transactions"}
-    return _start_clients(
-        workspace.children, lambda role: python("benchmarks.loads.neighbours", role, "etcd", port), sizes
-    ), {}
+    return etcd.endpoints()[int(etcd.leader().removeprefix("etcd-")) - 1].rpartition(":")[2]
 
 
 def measure_row(children: Children, work: Callable[[], object]) -> Sample:
@@ -113,7 +123,7 @@ def measure_row(children: Children, work: Callable[[], object]) -> Sample:
     return Sample(seconds, times[0], times[1], times[2], sum(has_failed for _, has_failed in calls))
 
 
-def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]]) -> list[Table]:
+def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]], titles: Mapping[str, str] = ROWS) -> list[Table]:
     """Return the tables of system → row → samples. Each figure is the median of the rounds; failures are added up."""
 
     def latency(rounds: Sequence[Sample]) -> str:
@@ -121,10 +131,10 @@ def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]]) -> list[Tab
         return f"{typical.median_ms:,.0f}, {typical.p99_ms:,.0f}" + (f"; {failed} failed" if failed else "")
 
     def table(head: str, cell: Callable[[Sequence[Sample]], str], rows: Sequence[str]) -> Table:
-        lines = [(ROWS[row], *[cell(own[row]) if row in own else "" for own in samples.values()]) for row in rows]
+        lines = [(titles[row], *[cell(own[row]) if row in own else "" for own in samples.values()]) for row in rows]
         return Table((head, *samples), lines)
 
-    rows = [row for row in ROWS if any(row in own for own in samples.values())]
+    rows = [row for row in titles if any(row in own for own in samples.values())]
     return [
         table("the light client's median and 99th percentile in ms, while", latency, rows),
         table("seconds of the large work", lambda rounds: f"{median([each.seconds for each in rounds]):.1f}", rows[1:]),

@@ -14,7 +14,7 @@ from benchmarks.shared.measurement import Workspace
 from benchmarks.shared.trees import OWN, Tree
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
-COMMAND_SECONDS: Final = 180.0
+COMMAND_SECONDS: Final = 900.0
 
 
 class Hosts:
@@ -75,7 +75,7 @@ class Hosts:
         )
         if result.returncode != 0:
             raise Failed(f"twisted-kv {words[0]}: {result.stderr.strip()}")
-        return json.loads(result.stdout)
+        return json.loads(result.stdout or "null")
 
     def add_user(self) -> str:
         """Add a user who may read and write all keys. Return the setting of the environment for its programs."""
