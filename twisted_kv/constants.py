@@ -56,6 +56,7 @@ REDIS_PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1
 """Of the keys of the databases of Redis, by their numbers."""
 # Large collections of Redis consist of several keys (redis_values/stored_keys), which a restore writes in order.
 REDIS_PAGE_MARK: Final = "\uffff"
+REDIS_LISTENERS: Final = "{redis:listeners}"
 REDIS_REGISTER: Final = "{redis:paged}"
 
 # Consensus cores count time in ticks.

@@ -47,7 +47,7 @@ class Network:
 
 
 def backup(
-    cluster: SimulatedCluster, network: Any, path: Path, on_progress: Callable[[int], None] = lambda done: None
+    cluster: SimulatedCluster, network: Any, path: Path, on_progress: Callable[..., None] = lambda *_: None
 ) -> Any:
     controllers = cluster._open_cluster.endpoints(0)
     taking = Backup(network, cluster.clock, Random(1), controllers, ArchiveWriter(path), SECONDS, on_progress)
@@ -81,8 +81,10 @@ def cluster() -> Any:
 def test_a_backup_contains_all_keys(cluster: SimulatedCluster, tmp_path: Path) -> None:
     clerk = cluster.clerk()
     cluster.run(filled(clerk, DATA))
-    progress: list[int] = []
-    manifest: Manifest = cluster.run(backup(cluster, Network(cluster), tmp_path / "b", progress.append))
+    progress: list[tuple[int, float]] = []
+    manifest: Manifest = cluster.run(
+        backup(cluster, Network(cluster), tmp_path / "b", lambda *done: progress.append(done))
+    )
     archive = open_archive(tmp_path / "b")
     assert contents(archive) == DATA
     assert archive.manifest == manifest
@@ -90,7 +92,7 @@ def test_a_backup_contains_all_keys(cluster: SimulatedCluster, tmp_path: Path) -
     assert manifest.cluster and manifest.configuration["num"] == 1
     assert manifest.configuration["groups"].keys() == {"100", "101"}
     assert [facts.shard for facts in manifest.shards] == [*range(SHARDS)]
-    assert progress[-1] == SHARDS
+    assert progress[-1] == (manifest.keys, 1.0)
     # Shards of one group are of one moment.
     assert len({(facts.gid, facts.index, facts.term) for facts in manifest.shards}) == 2
 
@@ -315,7 +317,7 @@ def test_an_interrupted_backup_is_deleted(cluster: SimulatedCluster, tmp_path: P
 
 def test_a_group_of_another_cluster_is_refused(cluster: SimulatedCluster, tmp_path: Path) -> None:
     taking = Backup(
-        Network(cluster), cluster.clock, Random(1), [], ArchiveWriter(tmp_path / "b"), SECONDS, lambda done: None
+        Network(cluster), cluster.clock, Random(1), [], ArchiveWriter(tmp_path / "b"), SECONDS, lambda *_: None
     )  # type: ignore[arg-type]
     taking._cluster = "ours"
     taking._check_cluster(5, '{"cluster": "ours"}')

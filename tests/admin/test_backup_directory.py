@@ -41,7 +41,7 @@ def written(directory: Path, data: dict[str, Any] = DATA) -> Archive:
     for shard, held in enumerate(({}, data)):
         part = archive.create_file(shard, 1)
         for key, value in held.items():
-            part.add(key, value)
+            part.add({key: value})
         part.finish()
         name = archive.commit_file(part, shard)
         sums = (part.keys, part.bytes, format_hash(part.content), name, part.file_bytes, part.sha256)
@@ -142,9 +142,9 @@ def test_a_directory_with_files_is_refused(tmp_path: Path) -> None:
 def test_abandon_deletes_all_files(tmp_path: Path) -> None:
     archive = ArchiveWriter(tmp_path / "b")
     part = archive.create_file(0, 1)
-    part.add("k", "v" * 1_000_000)
+    part.add({"k": "v" * 1_000_000})
     kept = archive.create_file(1, 1)
-    kept.add("k", "v")
+    kept.add({"k": "v"})
     kept.finish()
     archive.commit_file(kept, 1)
     archive.discard()
@@ -160,7 +160,7 @@ def test_only_a_new_directory_is_deleted_if_the_backup_fails(tmp_path: Path, was
         directory.mkdir(mode=0o750)
     archive = ArchiveWriter(directory)
     part = archive.create_file(0, 1)
-    part.add("k", "v")
+    part.add({"k": "v"})
     part.finish()
     archive.discard()
     assert directory.exists() is was_there

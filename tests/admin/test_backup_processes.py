@@ -44,6 +44,7 @@ def test_from_one_node_into_another(tmp_path: Path) -> None:
         status, out, _ = kv("-c", two, "--json", "hash")
         assert status == 0
         assert json.loads(out)["content"] == manifest["content"]
+        assert kv("-c", two, "restore", "--check", str(tmp_path / "b"))[0] == 0
         # A restored cluster keeps its own id: it must not pass for the one that was backed up.
         (group,) = json.loads(kv("-c", two, "--json", "status")[1])["groups"]["1"]
         assert group["cluster"] != manifest["cluster"]
@@ -51,6 +52,13 @@ def test_from_one_node_into_another(tmp_path: Path) -> None:
         status, out, errors = kv("-c", two, "restore", str(tmp_path / "b"))
         assert (status, out) == (1, "")
         assert errors.startswith("twisted-kv: the cluster holds 0 keys") and errors.count("\n") == 1
+        status, out, _ = kv("-c", two, "restore", "--check", str(tmp_path / "b"))
+        assert status == 1 and "299 with the same value and 1 with another one" in out and "'k1'" in out
+        status, out, _ = kv("-c", two, "restore", "--overwrite", "--prefix", "k1", str(tmp_path / "b"))
+        assert status == 0 and out.startswith("111 keys with the prefix 'k1' in the backup: 1 written")
+        assert len(kv("-c", two, "dump", "--prefix", "k29")[1].splitlines()) == 11
+        status, _, errors = kv("-c", two, "load", "-", given="key,value\nname,Name\nvalue,key\nb,a\n")
+        assert status == 0 and "line 3: read as the header" in errors
         status, out, _ = kv("inspect", "--check", "--json", str(tmp_path / str(ports[1])))
         assert status == 0
         reports = [json.loads(line) for line in out.splitlines()]

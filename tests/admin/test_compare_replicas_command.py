@@ -60,9 +60,7 @@ def test_members_of_an_idle_cluster_are_equal(cluster: SimulatedCluster, tmp_pat
     assert comparison_status(found) == ExitStatus.DONE
     network = cluster._open_cluster.hub.at(cluster._world.host("another"))
     controllers = cluster._open_cluster.endpoints(0)
-    taking = Backup(
-        network, cluster.clock, Random(1), controllers, ArchiveWriter(tmp_path / "b"), 5.0, lambda done: None
-    )
+    taking = Backup(network, cluster.clock, Random(1), controllers, ArchiveWriter(tmp_path / "b"), 5.0, lambda *_: None)
     assert cluster.run(taking.take(lambda: "now")).content == found["content"]
 
 
@@ -130,7 +128,7 @@ def test_missing_rights_to_compare_or_back_up_are_reported(cluster: SimulatedClu
     controllers = cluster._open_cluster.endpoints(0)
     comparison = ReplicaComparison(network, cluster.clock, Random(1), controllers, 10.0)  # type: ignore[arg-type]
     archive = ArchiveWriter(tmp_path / "b")
-    taking = Backup(network, cluster.clock, Random(1), controllers, archive, 10.0, lambda done: None)  # type: ignore[arg-type]
+    taking = Backup(network, cluster.clock, Random(1), controllers, archive, 10.0, lambda *_: None)  # type: ignore[arg-type]
     for asked in (comparison.run(), taking.take(lambda: "now")):
         with pytest.raises(NotAuthorized, match="is not for user bob"):
             cluster.run(asked)

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from collections import ChainMap
 
 import example_directories
 import pytest
@@ -31,11 +32,15 @@ def test_keys_that_have_moved_in_are_found(consensus):
         cluster.run(admin.leave([100]))
         cluster.run(clerk.put("k1", "new", ttl=1000))
         cluster.run(clerk.delete("k2"))
-        found = {stored.key: stored for stored in read_keys(stopped(cluster, "g101-2"))}
-        assert 990 < found["k1"].ttl <= 1000
+        pages = [*read_keys(stopped(cluster, "g101-2"))]
+        assert 990 < ChainMap(*[page.ttls for page in pages])["k1"] <= 1000
         expected = {key: value for key, value in VALUES.items() if key != "k2"} | {"k1": "new"}
-        assert {key: stored.value for key, stored in found.items()} == expected
+        assert values_of(pages) == expected
         assert list(read_keys(stopped(cluster, "g100-2"))) == []
+
+
+def values_of(pages):
+    return {key: value for page in pages for key, value in page.values.items()}
 
 
 def test_shards_for_a_lost_group_are_found_by_the_command():
@@ -54,7 +59,7 @@ def test_shards_for_a_lost_group_are_found_by_the_command():
 
 def test_the_keys_of_a_checkpoint_are_found(tmp_path):
     example_directories.make_group_directory(tmp_path / "g")
-    assert {stored.key: stored.value for stored in read_keys(str(tmp_path / "g"))} == dict(example_directories.VALUES)
+    assert values_of(read_keys(str(tmp_path / "g"))) == dict(example_directories.VALUES)
 
 
 def test_other_directories_are_refused(tmp_path):

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -7,10 +8,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from single_calls import SingleCalls
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.admin.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, dump, load
+from twisted_kv.admin import key_pages
+from twisted_kv.admin.import_export import dump, load
 from twisted_kv.admin.import_formats import parse_line
 from twisted_kv.errors import CommandRefused, GroupFull, KeyTooLong, OutcomeUnknown, ValueTooLarge
 from twisted_kv.state_machine.commands import Scanned
@@ -18,6 +21,12 @@ from twisted_kv.state_machine.configuration import Configuration, ShardOwner, sh
 
 SHARDS = 4
 SECONDS = 7.0
+ROUND_KEYS = 256
+
+
+@pytest.fixture
+def small_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_pages, "ROUND_KEYS", ROUND_KEYS)
 
 
 class Clerk:
@@ -25,8 +34,7 @@ class Clerk:
 
     def __init__(self) -> None:
         self.data: dict[str, Any] = {}
-        self.in_flight = 0
-        self.most = 0
+        self.router = SingleCalls(self)
         self.fails: dict[str, Exception] = {}
         self.scans = 0
         self.owned = [True] * SHARDS
@@ -63,7 +71,11 @@ def result(work: Coroutine[Any, Any, Any]) -> Any:
     return ended[0]
 
 
-def no_progress(done: int) -> None: ...
+def no_progress(*done: float) -> None: ...
+
+
+def into(lines: list[str]) -> Callable[[str], None]:
+    return lambda text: lines.extend(io.StringIO(text))
 
 
 @given(st.dictionaries(st.text(min_size=1), st.text() | st.binary(), max_size=30))
@@ -72,8 +84,9 @@ def test_load_restores_what_dump_has_written(data: dict[str, Any]) -> None:
     source, target = Clerk(), Clerk()
     source.data = data
     lines: list[str] = []
-    assert result(dump(source, source.configuration, lines.append, SECONDS, no_progress)) == (len(data), 0)
-    assert all(line.endswith("\n") and line.count("\n") == 1 for line in lines)
+    assert result(dump(source, source.configuration, into(lines), SECONDS, no_progress)) == (len(data), 0)
+    fields = [json.loads(line) for line in lines]
+    assert len(lines) == len(data) and lines == [json.dumps(each, ensure_ascii=False) + "\n" for each in fields]
     assert result(load(target, lines, SECONDS, no_progress)) == (len(data), 0)
     assert target.data == data
 
@@ -84,7 +97,7 @@ def test_a_dump_leaves_out_keys_with_a_lease_and_has_the_times_to_live() -> None
     source.data = {"lock/deploy/1": "", "limit/ann": "9", "due": "x", "setting": b"\xff"}
     source.ends = {"lock/deploy/1": (None, 17), "limit/ann": (4200, 0), "due": (-3, 0)}
     lines: list[str] = []
-    assert result(dump(source, source.configuration, lines.append, SECONDS, no_progress)) == (3, 1)
+    assert result(dump(source, source.configuration, into(lines), SECONDS, no_progress)) == (3, 1)
     assert result(load(target, lines, SECONDS, no_progress)) == (3, 0)
     assert target.data == {"limit/ann": "9", "due": "x", "setting": b"\xff"}
     assert target.ends == {"limit/ann": (4200, 0), "due": (1, 0)}
@@ -102,7 +115,7 @@ def test_a_scan_goes_on_until_the_last_key() -> None:
     clerk = Clerk()
     clerk.data = {f"{{tag}}{number}": "v" for number in range(5)}
     lines: list[str] = []
-    assert result(dump(clerk, clerk.configuration, lines.append, SECONDS, no_progress)) == (5, 0)
+    assert result(dump(clerk, clerk.configuration, into(lines), SECONDS, no_progress)) == (5, 0)
     assert [json.loads(line)["key"] for line in lines] == sorted(clerk.data)
 
 
@@ -110,25 +123,26 @@ def test_a_shard_that_never_had_an_owner_is_skipped() -> None:
     """It is empty, and no group could answer."""
     clerk = Clerk()
     clerk.owned[2] = False
-    progress: list[int] = []
-    assert result(dump(clerk, clerk.configuration, lambda line: None, SECONDS, progress.append)) == (0, 0)
+    progress: list[float] = []
+    dumping = dump(clerk, clerk.configuration, lambda line: None, SECONDS, lambda _, share: progress.append(share))
+    assert result(dumping) == (0, 0)
     assert clerk.scans == SHARDS - 1
-    assert progress == [1, 2, 3, 4]
+    assert progress == [0, 0.25, 0.75, 1]
 
 
-def test_the_last_value_of_a_repeated_key_wins() -> None:
+def test_the_last_value_of_a_repeated_key_wins(small_rounds: None) -> None:
     clerk = Clerk()
-    lines = [json.dumps({"key": "k", "value": str(number)}) for number in range(3 * PUTS_IN_FLIGHT_MAX)]
+    lines = [json.dumps({"key": "k", "value": str(number)}) for number in range(3 * ROUND_KEYS)]
     progress: list[int] = []
-    assert result(load(clerk, lines, SECONDS, progress.append)) == (3 * PUTS_IN_FLIGHT_MAX, 0)
-    assert clerk.data == {"k": str(3 * PUTS_IN_FLIGHT_MAX - 1)}
-    assert progress == [PUTS_IN_FLIGHT_MAX, 2 * PUTS_IN_FLIGHT_MAX, 3 * PUTS_IN_FLIGHT_MAX]
+    assert result(load(clerk, lines, SECONDS, progress.append)) == (3 * ROUND_KEYS, 0)
+    assert clerk.data == {"k": str(3 * ROUND_KEYS - 1)}
+    assert progress == [ROUND_KEYS, 2 * ROUND_KEYS, 3 * ROUND_KEYS]
 
 
 def test_the_bytes_in_flight_are_limited() -> None:
     """All puts in flight must end within one timeout."""
     clerk = Clerk()
-    value = "v" * (BYTES_IN_FLIGHT_MAX // 4)
+    value = "v" * (key_pages.ROUND_BYTES // 4)
     lines = [json.dumps({"key": str(number), "value": value}) for number in range(10)]
     progress: list[int] = []
     assert result(load(clerk, lines, SECONDS, progress.append)) == (10, 0)
@@ -189,18 +203,14 @@ def test_a_failed_put_is_raised_with_its_line(kind: Callable[[str], Exception], 
     assert clerk.data.keys() == {"a", "c"}
 
 
-def test_the_first_lines_of_many_failed_puts_are_listed() -> None:
+def test_many_failed_puts_are_counted(small_rounds: None) -> None:
     clerk = Clerk()
-    lines = [json.dumps({"key": f"k{number}", "value": ""}) for number in range(PUTS_IN_FLIGHT_MAX + 20)]
-    clerk.fails = {
-        f"k{number}": ValueTooLarge("so large") for number in range(PUTS_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX + 12)
-    }
-    message = (
-        "line 257: .* the lines up to 276 are loaded but for 257, .*, 266 and 2 more: correct and load these again"
-    )
+    lines = [json.dumps({"key": f"k{number}", "value": ""}) for number in range(ROUND_KEYS + 20)]
+    clerk.fails = {f"k{number}": ValueTooLarge("so large") for number in range(ROUND_KEYS, ROUND_KEYS + 12)}
+    message = "line 257: .* 12 of the lines from 257 to 276 may be missing: correct and load all again"
     with pytest.raises(ValueTooLarge, match=message):
         result(load(clerk, lines, SECONDS, no_progress))
-    assert len(clerk.data) == PUTS_IN_FLIGHT_MAX + 8
+    assert len(clerk.data) == ROUND_KEYS + 8
 
 
 @pytest.mark.parametrize(

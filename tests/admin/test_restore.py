@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 from click.testing import CliRunner
+from single_calls import SingleCalls
 from test_backup_directory import DATA, written
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
@@ -21,6 +22,7 @@ from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, DamagedBackup, ShardEntry, open_archive
 from twisted_kv.admin.import_export import dump
 from twisted_kv.admin.import_formats import parse_line
+from twisted_kv.admin.key_pages import KeyPage
 from twisted_kv.admin.restore import RestoreCounts, following_revision, raise_revisions, restore
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_runner import call_interruptibly
@@ -42,6 +44,7 @@ class Clerk:
 
     def __init__(self, **data: Any) -> None:
         self.data = data
+        self.router = SingleCalls(self)
         self.leased: list[str] = []
         self.puts: list[str] = []
         self.puts_max = 1 << 30
@@ -63,7 +66,7 @@ def run_restore(
     clerk: Clerk, archive: Archive, how: Any = "empty", configuration: Any = CONFIGURATION
 ) -> RestoreCounts:
     ended: list[Any] = []
-    restoring = restore(clerk, configuration, archive, how, 1.0, lambda done: None, no_preparation, call_interruptibly)
+    restoring = restore(clerk, configuration, archive, how, 1.0, lambda *_: None, no_preparation, call_interruptibly)
     ensureDeferred(restoring).addBoth(ended.append)
     if isinstance(ended[0], Failure):
         ended[0].raiseException()
@@ -137,14 +140,15 @@ def test_a_file_that_cannot_be_read_again_ends_the_restore(archive: Archive, mon
     """For example because a network drive is gone. The message says that keys were written."""
     read: list[int] = []
 
-    def read_shard(self: Archive, entry: ShardEntry, real: Any = Archive.read_shard) -> Iterator[Any]:
-        yield from real(self, entry)
+    def read_pages(self: Archive, entry: ShardEntry, *more: Any, real: Any = Archive.read_pages) -> Iterator[Any]:
+        for page in real(self, entry):
+            yield from [KeyPage({key: value}) for key, value in page.values.items()]
         read.append(entry.shard)
         if read == [0, 1, 0, 1]:
             raise DamagedBackup(self.directory / entry.file, "Input/output error")
 
-    monkeypatch.setattr(Archive, "read_shard", read_shard)
-    monkeypatch.setattr("twisted_kv.admin.restore.PUTS_IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(Archive, "read_pages", read_pages)
+    monkeypatch.setattr("twisted_kv.admin.key_pages.ROUND_KEYS", 2)
     clerk = Clerk()
     with pytest.raises(CommandRefused, match=r"Input/output error.*: 2 keys are written, 1 are not") as refused:
         run_restore(clerk, archive)
@@ -159,13 +163,13 @@ def test_an_interrupt_ends_the_reading_of_files(
     read: list[int] = []
     received: list[int] = []
 
-    def read_shard(self: Archive, entry: ShardEntry, real: Any = Archive.read_shard) -> Iterator[Any]:
+    def read_pages(self: Archive, entry: ShardEntry, *more: Any, real: Any = Archive.read_pages) -> Iterator[Any]:
         read.append(entry.shard)
         if read == interrupted:
             os.kill(os.getpid(), signal.SIGINT)
         yield from real(self, entry)
 
-    monkeypatch.setattr(Archive, "read_shard", read_shard)
+    monkeypatch.setattr(Archive, "read_pages", read_pages)
     before = signal.signal(signal.SIGINT, lambda signum, frame: received.append(signum))
     clerk = Clerk()
     try:
@@ -178,7 +182,7 @@ def test_an_interrupt_ends_the_reading_of_files(
 
 def test_a_value_above_the_limit_is_found_before_the_first_write(tmp_path: Path) -> None:
     clerk = Clerk()
-    with pytest.raises(CommandRefused, match="line 2: a value is larger than the 2097152 bytes"):
+    with pytest.raises(CommandRefused, match="the value of 'b' is larger than the 2097152 bytes"):
         run_restore(clerk, written(tmp_path / "large", {"a": "x", "b": "ä" * (1 << 20) + "x"}))
     assert clerk.puts == []
 
@@ -211,7 +215,7 @@ def test_restore_into_a_cluster_with_other_groups_and_shards(tmp_path: Path) -> 
         other = new.clerk()
         configuration = new.run(other.configuration())
         assert len(configuration.shards) == 13
-        restored = new.run(restore(other, configuration, archive, "empty", 5.0, lambda done: None, no_preparation))
+        restored = new.run(restore(other, configuration, archive, "empty", 5.0, lambda *_: None, no_preparation))
         assert restored == RestoreCounts(keys=len(data), written=len(data))
 
         async def held() -> dict[str, Any]:
@@ -223,7 +227,7 @@ def test_restore_into_a_cluster_with_other_groups_and_shards(tmp_path: Path) -> 
 def take_backup(cluster: SimulatedCluster, path: Path) -> Archive:
     network = cluster._open_cluster.hub.at(cluster._world.host("administrator"))
     endpoints = cluster._open_cluster.endpoints(0)
-    taking = Backup(network, cluster.clock, Random(1), endpoints, ArchiveWriter(path), 5.0, lambda done: None)
+    taking = Backup(network, cluster.clock, Random(1), endpoints, ArchiveWriter(path), 5.0, lambda *_: None)
     cluster.run(taking.take(lambda: "2026-01-01T00:00:00Z"))
     return open_archive(path)
 
@@ -242,7 +246,7 @@ def restore_into(cluster: SimulatedCluster, archive: Archive, now: datetime) -> 
             archive,
             "merge",
             5.0,
-            lambda done: None,
+            lambda *_: None,
             lambda: raise_revisions(clerk, cluster.clock, network, revision, 5.0, pytest.fail),
         )
 
@@ -264,9 +268,9 @@ def test_locks_are_free_and_times_to_live_go_on_after_a_restore(tmp_path: Path) 
         old.run(fill())
         archive = take_backup(old, tmp_path / "b")
         lines: list[str] = []
-        dumping = dump(clerk, old.run(clerk.configuration()), lines.append, 5.0, lambda done: None)
+        dumping = dump(clerk, old.run(clerk.configuration()), lines.append, 5.0, lambda *_: None)
         assert old.run(dumping) == (2, 2)
-    assert {stored.key: stored.ttl is None for stored in map(parse_line, lines)} == {
+    assert {stored.key: stored.ttl is None for stored in map(parse_line, "".join(lines).splitlines())} == {
         "setting": True,
         "limit/ann": False,
     }

@@ -73,7 +73,16 @@ def test_a_dump_leaves_out_the_pages_that_a_trim_has_left(
     server.shared.sweeper.sweep_soon = lambda keys: None
     client.ask("LTRIM k -20 -1")
     cluster, clerk, lines = server.cluster, server.cluster.clerk(), []
-    cluster.run(dump(clerk, cluster.run(clerk.configuration()), lines.append, 10, lambda _: None, pytest.fail))
+    cluster.run(
+        dump(
+            clerk,
+            cluster.run(clerk.configuration()),
+            lambda text: lines.extend(text.split("\n")[:-1]),
+            10,
+            print,
+            pytest.fail,
+        )
+    )
     client.ask("FLUSHDB")
     cluster.run(load(clerk, lines, 10, lambda _: None, pytest.fail))
     assert not dead_pages(server) and client.ask("LRANGE k 0 -1") == MEMBERS[-20:]

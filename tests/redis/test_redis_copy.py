@@ -79,7 +79,20 @@ def test_a_source_that_may_lack_keys_is_named(server: SimulatedRedis, copy: Any)
         copy(INFO=b"redis_mode:sentinel")
     cut_off = copy(INFO=b"master_link_status:down\r\ndb0:keys=1")
     assert cut_off == RedisCopied(1, ["SOURCE is a replica without contact to its master, so it may lack keys"])
-    assert copy(TYPE="-ASK 7 other:3", PTTL="-ASK 7 other:3") == RedisCopied(0, ["'k' was not copied: ASK 7 other:3"])
+    moving = dict.fromkeys(("TYPE", "PTTL", "MGET", "GET"), "-ASK 7 other:3")
+    assert copy(**moving) == RedisCopied(0, ["'k' was not copied: ASK 7 other:3"])
+
+
+def test_strings_are_copied_together_and_keep_their_deadlines(server: SimulatedRedis, copy: Any) -> None:
+    source, target = server.connect(FIRST), server.connect(TARGET)
+    source.ask("MSET " + " ".join(f"s{number} {number}" for number in range(700)))
+    target.ask("RPUSH s1 replaced")
+    target.ask("EXPIRE s1 50")
+    assert copy(TYPE="-ERR unused", GET="-ERR unused") == RedisCopied(700)
+    assert [target.ask(words) for words in ("GET s699", "GET s1", "TTL s1")] == [b"699", b"1", -1]
+    source.ask("EXPIRE s2 100")
+    assert copy(TYPE="-ERR unused", MGET="-CROSSSLOT") == RedisCopied(700)
+    assert 90 < target.ask("TTL s2") <= 100 and target.ask("TTL s3") == -1
 
 
 def test_a_field_that_expires_does_not_become_permanent(server: SimulatedRedis, copy: Any) -> None:

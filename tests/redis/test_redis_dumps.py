@@ -57,14 +57,14 @@ def pages(server: SimulatedRedis) -> list[str]:
 def dumped(server: SimulatedRedis, report: Callable[[str], None] = redis_collections.refuse) -> list[str]:
     cluster, lines = server.cluster, list[str]()
     clerk = cluster.clerk()
-    cluster.run(dump(clerk, cluster.run(clerk.configuration()), lines.append, 10, lambda _: None, report))
-    return lines
+    cluster.run(dump(clerk, cluster.run(clerk.configuration()), lines.append, 10, lambda *_: None, report))
+    return "".join(lines).split("\n")[:-1]
 
 
 def loaded(server: SimulatedRedis, lines: list[str]) -> list[str]:
     """Return the problems."""
     problems: list[str] = []
-    server.cluster.run(load(server.cluster.clerk(), lines, 10, lambda _: None, problems.append))
+    server.cluster.run(load(server.cluster.clerk(), lines, 10, lambda *_: None, problems.append))
     return problems
 
 
@@ -72,7 +72,7 @@ def backed_up(server: SimulatedRedis, path: Path) -> Archive:
     cluster, clerk = server.cluster, server.cluster.clerk()
     endpoints = cluster._open_cluster.endpoints(0)
     backup = Backup(
-        clerk.router.network, clerk.router.clock, Random(1), endpoints, ArchiveWriter(path), 10, lambda _: None
+        clerk.router.network, clerk.router.clock, Random(1), endpoints, ArchiveWriter(path), 10, lambda *_: None
     )
     cluster.run(backup.take(lambda: "2026-01-01T00:00:00Z"))
     return open_archive(path)
@@ -83,7 +83,7 @@ def restored(server: SimulatedRedis, archive: Archive, mode: RestoreMode, **repo
 
     cluster, clerk = server.cluster, server.cluster.clerk()
     configuration = cluster.run(clerk.configuration())
-    return cluster.run(restore(clerk, configuration, archive, mode, 10, lambda _: None, nothing, **report))
+    return cluster.run(restore(clerk, configuration, archive, mode, 10, lambda *_: None, nothing, **report))
 
 
 @pytest.mark.parametrize(("kind", "key"), [*[(kind, "k") for kind in TYPES], ("list", "stray}brace")])

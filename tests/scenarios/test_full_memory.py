@@ -114,7 +114,7 @@ def test_a_queue_that_has_filled_its_group_can_be_worked_off(cluster):
 def backup_of(cluster, path):
     there = cluster._open_cluster
     network, writer = there.hub.at(cluster._world.host("administrator")), ArchiveWriter(path)
-    backup = Backup(network, cluster.clock, Random(1), there.endpoints(0), writer, 30.0, lambda _: None)
+    backup = Backup(network, cluster.clock, Random(1), there.endpoints(0), writer, 30.0, lambda *_: None)
     cluster.run(backup.take(lambda: "2026-01-01T00:00:00Z"))
     return open_archive(path)
 

@@ -346,7 +346,7 @@ def start_backup(bank, path, wrap=lambda network: network):
         there = bank.cluster._open_cluster
         network = wrap(there.hub.at(bank.cluster._world.host("administrator")))
         arguments = (bank.cluster.clock, Random(1), there.endpoints(0), ArchiveWriter(path / "b"), 30.0)
-        await Backup(network, *arguments, lambda _: None).take(lambda: "2026-01-01T00:00:00Z")
+        await Backup(network, *arguments, lambda *_: None).take(lambda: "2026-01-01T00:00:00Z")
         archive = open_archive(path / "b")
         found = {each.key: each.value for facts in archive.manifest.shards for each in archive.read_shard(facts)}
         return [int(found[key]) for key in bank.accounts]

@@ -2,13 +2,16 @@
 
 Each group returns a snapshot: its rows as of one log index. No transaction is in some snapshots and missing in others
 (``backup_snapshots``). Of each shard, the copy is kept that contains every write acknowledged before the backup began
-(``backup_sources``). If a shard is complete in no snapshot, all groups are read again.
+(``backup_sources``). If a shard is complete in no snapshot, all groups are read again. Each group also has a copy
+of the table of users, of which the newest is kept.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
 from random import Random
 from typing import Any, Final
 
@@ -16,9 +19,18 @@ import msgspec
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, ShardEntry, ShardFile, make_manifest
+from twisted_kv.admin.backup_directory import (
+    Archive,
+    ArchiveWriter,
+    DamagedBackup,
+    Manifest,
+    ShardEntry,
+    ShardFile,
+    make_manifest,
+)
 from twisted_kv.admin.backup_snapshots import RETRY_SECONDS, GroupSnapshots, GroupUnreadable, ask_server
 from twisted_kv.admin.backup_sources import FoundCopy, is_complete, is_of_old_server, parse_copy, select_copies
+from twisted_kv.admin.key_pages import Progress
 from twisted_kv.client.routing.cluster_vote import query_newest
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
@@ -30,6 +42,7 @@ from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.key_value_hash import format_hash
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
+from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     ADM_ROWS,
     ROWS_REQUEST,
@@ -39,10 +52,8 @@ from twisted_kv.transport.protocol import (
 )
 from twisted_kv.waiting import wait_for_all
 
-STEPS_PER_TURN: Final = 200
-"""Keys that are verified in one reactor turn."""
-
-_KEY, _COPY, _CONFIGURATION = "key", "copy", "configuration"
+_KEY, _COPY, _CONFIGURATION, _USERS = "key", "copy", "configuration", "users"
+_PLACE: Final = attrgetter("shard", "num", "space")
 
 
 @dataclass
@@ -69,7 +80,7 @@ class Backup:
         controllers: client endpoints.
         archive: an empty one.
         seconds: timeout of each call, and how long to repeat after a failure.
-        on_progress: called with the number of finished shards.
+        on_progress: gets the keys that were read from the servers.
 
     Attributes:
         has_old_servers: whether a group runs a version that restores only backups of format 1.
@@ -83,7 +94,7 @@ class Backup:
         controllers: Sequence[str],
         archive: ArchiveWriter,
         seconds: float,
-        on_progress: Callable[[int], None],
+        on_progress: Progress,
     ) -> None:
         self._network = network
         self._clock = clock
@@ -96,6 +107,8 @@ class Backup:
         self._cluster = ""
         self._finished: dict[int, ShardEntry] = {}
         self._has_ttl = False
+        self._users = Users()
+        self._keys_read = self._shards_read = 0
         self.has_old_servers = False
 
     async def take(self, now: Callable[[], str]) -> Manifest:
@@ -119,23 +132,30 @@ class Backup:
         # A shard that never had an owner is empty; if it gets one later, it was empty when this began.
         wanted = {shard for shard, holder in enumerate(configuration.holders) if holder is not None}
         await self._read_until_complete(wanted, first)
-        plain = {
+        plain: dict[str, Any] = {
             "num": configuration.num,
             "shards": list(configuration.shards),
             "groups": {str(gid): list(endpoints) for gid, endpoints in configuration.groups.items()},
         }
+        if self._users.users:
+            plain["users"] = self._archive.write_users(self._users.users)
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
         if self.has_old_servers and not self._has_ttl:
             manifest = manifest.in_format_1()
-        await self._run_in_steps(Archive(self._archive.directory, manifest).verify())
+        try:
+            await self._run_in_steps(Archive(self._archive.directory, manifest).verify())
+        except DamagedBackup as damaged:
+            raise CommandRefused(
+                f"{damaged.path} cannot be read back ({damaged.reason}): the backup failed and was deleted; "
+                "check the disk, or use another one"
+            ) from None
         self._archive.finish(manifest)
         return manifest
 
-    async def _run_in_steps(self, steps: Iterator[None]) -> None:
+    async def _run_in_steps(self, steps: Iterator[object]) -> None:
         """Run an iterator to its end without blocking the reactor."""
-        for number, _ in enumerate(steps, 1):
-            if number % STEPS_PER_TURN == 0:
-                await deferLater(self._clock, 0)
+        for _ in steps:
+            await deferLater(self._clock, 0)
 
     async def _read_until_complete(self, wanted: Collection[int], answer: ConfigurationAnswer) -> None:
         """Read the groups until one round has every wanted shard.
@@ -161,6 +181,7 @@ class Backup:
         taker = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
         cuts = await taker.take(groups_with_data(configuration, include_sources=again))
         snapshots: list[_GroupSnapshot] = []
+        self._keys_read = self._shards_read = 0
 
         async def read(number: int, member: GroupEntry) -> None:
             endpoint, cut = cuts[member]
@@ -215,11 +236,10 @@ class Backup:
         for snapshot in snapshots:
             for part in snapshot.files.values():
                 part.discard()
-        self._on_progress(len(self._finished))
 
     async def _apply_ends(self, part: ShardFile, shard: int) -> ShardFile:
         """Leave out the keys with a lease, and store when others expire: older servers send this last."""
-        if not part.ends.entries:
+        if not part.ends:
             return part
         final = self._archive.create_file(shard, "final")
         await self._run_in_steps(part.copy_to(final))
@@ -237,27 +257,42 @@ class Backup:
             CommandRefused: the group belongs to another cluster.
         """
         part: ShardFile | None = None
-        after: RowKey | None = None
-        while True:
-            answer = await self._read_rows(endpoint, snapshot.gid, cut, after)
-            for row in answer.rows:
-                if row.space == _KEY:
-                    if part is not None:
-                        part.add(row.name, row.value)  # type: ignore[arg-type]  # a stored row has a value
-                elif row.space == EXPIRY_SPACE:
-                    if part is not None:
-                        part.ends.load({row.name: row.value})
-                elif row.space == _COPY:
-                    if part is not None:
-                        part.finish()
-                    part = self._create_file(snapshot, row.shard, row.value, wanted)
-                elif row.shard == MACHINE_SHARD and row.space == _CONFIGURATION:
-                    self._check_cluster(snapshot.gid, row.value)
-            if answer.last:
-                break
-            after = answer.rows[-1].key
-        if part is not None:
+        reading = ensureDeferred(self._read_rows(endpoint, snapshot.gid, cut, None))
+        try:
+            while not (answer := await reading).last:
+                # The server reads the next rows while these are written.
+                reading = ensureDeferred(self._read_rows(endpoint, snapshot.gid, cut, answer.rows[-1].key))
+                await deferLater(self._clock, 0)
+                part = self._write_rows(snapshot, part, answer, wanted)
+        finally:
+            reading.addErrback(lambda _: None).cancel()
+        if (part := self._write_rows(snapshot, part, answer, wanted)) is not None:
             part.finish()
+
+    def _write_rows(
+        self, snapshot: _GroupSnapshot, part: ShardFile | None, answer: CutRows, wanted: Collection[int]
+    ) -> ShardFile | None:
+        """Write some rows. ``part`` is the file of the copy before them, and the result that of the last one."""
+        for (shard, _, space), rows in groupby(answer.rows, _PLACE):
+            values: dict[str, Any] = {row.name: row.value for row in rows}
+            if space == _KEY and part is not None:
+                self._keys_read += len(values)
+                part.add(values, answer.created)
+            elif space == EXPIRY_SPACE and part is not None:
+                part.ends.add(values)
+            elif space == _COPY:
+                if part is not None:
+                    part.finish()
+                part = self._create_file(snapshot, shard, next(iter(values.values())), wanted)
+                self._shards_read += part is not None
+            elif shard == MACHINE_SHARD and space == _CONFIGURATION:
+                for state in values.values():
+                    self._check_cluster(snapshot.gid, state)
+            elif shard == MACHINE_SHARD and space == _USERS:
+                tables = [msgspec.json.decode(table, type=Users) for table in values.values()]
+                self._users = max([self._users, *tables], key=attrgetter("version"))
+        self._on_progress(self._keys_read, min(1.0, self._shards_read / max(len(wanted), 1)))
+        return part
 
     def _create_file(
         self, snapshot: _GroupSnapshot, shard: int, row_value: Any, wanted: Collection[int]

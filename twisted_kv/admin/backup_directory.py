@@ -1,4 +1,4 @@
-"""Writes and reads the directory of a backup: one file for each shard that has keys, and a manifest.
+"""Writes and reads the directory of a backup: one file for each shard that has keys, the users, and a manifest.
 
 A file contains the JSON lines of ``dump`` and ``load``, compressed with gzip. Files are written under temporary names,
 synced and renamed, the manifest last: without a manifest, also after a power failure, the backup is incomplete. The
@@ -7,36 +7,39 @@ manifest contains the SHA-256 of each file and of itself. Keys with a lease are 
 
 from __future__ import annotations
 
-import gzip
 import hashlib
 import os
 import re
-import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import msgspec
+from zlib_ng import gzip_ng, zlib_ng
 
 from twisted_kv._version import __version__
-from twisted_kv.admin.import_export import format_line, to_seconds
+from twisted_kv.admin.atomic_file import replacing, sync_directory, sync_file
 from twisted_kv.admin.import_formats import StoredKey, parse_line
+from twisted_kv.admin.key_pages import JobOrder, KeyPage, StoredEnds, decode_page, encode_page
 from twisted_kv.constants import KIB
 from twisted_kv.errors import CommandRefused
-from twisted_kv.state_machine.keys.expiry import ExpiryTable
-from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_item
+from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
+from twisted_kv.state_machine.operations import total_size
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.users import User
 
 FORMAT: Final = 2
 """Backups of format 1 have keys without times to live, also those that had a lease, and no revisions."""
 _NOT_IN_FORMAT_1: Final = ("leased", "revision")
 MANIFEST: Final = "manifest.json"
+USERS: Final = "users.json"
 TEMPORARY_SUFFIX: Final = ".new"
 _BUFFER_BYTES: Final = 256 * KIB
 _COMPRESSION_LEVEL: Final = 1
 """Compression level. Higher levels take much more time and save little space."""
+_WRONG_DIGEST: Final = "its digest is not that of the manifest"
 _FILE_NAME: Final = re.compile(r"shard-[0-9]{4}\.jsonl\.gz")
 
 
@@ -75,7 +78,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
-        configuration: the newest one when the backup began: num, shards, groups.
+        configuration: the newest one when the backup began: num, shards, groups. If there are users, ``users`` is the
+            SHA-256 of their file. It stands here because earlier versions refuse a manifest with further fields.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: as in ``ShardEntry``, of all shards.
@@ -183,19 +187,23 @@ class ArchiveWriter:
         os.rename(part.path, self.directory / name)
         return name
 
+    def write_users(self, users: Sequence[User]) -> str:
+        """Write the file of users, and return its SHA-256."""
+        stored = [msgspec.structs.asdict(user) for user in users]
+        return hashlib.sha256(self._write_json(USERS, stored)).hexdigest()
+
     def finish(self, manifest: Manifest) -> None:
         """Write the manifest, which completes the backup."""
-        _sync(self.directory)
-        unfinished = self.directory / (MANIFEST + TEMPORARY_SUFFIX)
-        self._created += [unfinished, self.directory / MANIFEST]
-        with open(_create_file(unfinished), "wb") as file:
-            file.write(msgspec.json.format(msgspec.json.encode(manifest.stored_fields()), indent=1) + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
-        os.rename(unfinished, self.directory / MANIFEST)
-        _sync(self.directory)
-        with suppress(PermissionError):  # a parent that cannot be read was there before
-            _sync(self.directory.absolute().parent)
+        sync_directory(self.directory)
+        self._write_json(MANIFEST, manifest.stored_fields())
+        sync_directory(self.directory.absolute().parent)
+
+    def _write_json(self, name: str, value: Any) -> bytes:
+        content = msgspec.json.format(msgspec.json.encode(value), indent=1) + b"\n"
+        self._created.append(self.directory / name)
+        with replacing(self.directory / name, 0o600, unfinished=self.directory / (name + TEMPORARY_SUFFIX)) as file:
+            file.write(content)
+        return content
 
     def discard(self) -> None:
         """Delete what was written, and the directory if it is new and then empty."""
@@ -222,67 +230,60 @@ class ShardFile:
         self.content = 0
         self.leased = 0
         self.has_ttl = False
-        self.ends = ExpiryTable()
+        self.ends = StoredEnds()
         self.file_bytes = 0
-        self._lines: list[str] = []
-        self._buffered = 0
+        self._jobs = JobOrder()
         self._file: BinaryIO | None = None
         self._sha256 = hashlib.sha256()
-        self._gzip = zlib.compressobj(_COMPRESSION_LEVEL, zlib.DEFLATED, 16 + zlib.MAX_WBITS)
+        self._gzip = zlib_ng.compressobj(_COMPRESSION_LEVEL, zlib_ng.DEFLATED, 16 + zlib_ng.MAX_WBITS)
 
     @property
     def sha256(self) -> str:
         """SHA-256 of the file; "" if there are no keys."""
         return self._sha256.hexdigest() if self.keys else ""
 
-    def add(self, key: str, value: Value, ttl: float | None = None) -> None:
-        """Add a key, which expires after ``ttl`` seconds; None: never."""
-        line = format_line(key, value, ttl)
-        self.has_ttl |= ttl is not None
-        self.keys += 1
-        self.bytes += len(key.encode()) + len(value.encode() if isinstance(value, str) else value)
-        self.content = (self.content + hash_item(key, value)) & MASK
-        self._lines.append(line)
-        self._buffered += len(line)
-        if self._buffered >= _BUFFER_BYTES:
-            self._flush()
+    def add(self, values: dict[str, Value], created: Mapping[str, int] = {}) -> None:
+        """Add some keys. ``created``: as for ``JobOrder.hold``."""
+        page = KeyPage(values)
+        self._jobs.hold(page, created)
+        self._add_page(page)
 
     def finish(self) -> None:
         """Write and sync what is left, and close the file."""
-        if not self.keys:
-            return
-        self._flush()
-        self._write(self._gzip.flush())
-        assert self._file is not None
-        os.fsync(self._file.fileno())
-        self._file.close()
+        for page in self._jobs.release():
+            self._add_page(page)
+        if self._file is not None:
+            self._write(self._gzip.flush())
+            sync_file(self._file)
+            self._file.close()
 
     def copy_to(self, other: ShardFile) -> Iterator[None]:
-        """Add the keys of this finished file to another one, without those that have a lease; yield after each key."""
-        if not self.keys:
-            return
-        with gzip.open(self.path) as lines:
-            for line in lines:
-                key, value, *_ = parse_line(line)
-                if self.ends.lease_of(key):
-                    other.leased += 1
-                else:
-                    other.add(key, value, to_seconds(self.ends.remaining_ms(key)))
-                yield
+        """Add the keys of this finished file to another one, without those that have a lease; yield after each page."""
+        if self.keys:
+            with open(self.path, "rb") as file:
+                for lines in _read_lines(file):
+                    other._add_page(self.ends.apply(decode_page(lines).values))
+                    yield
 
     def discard(self) -> None:
         """Close and delete the file."""
         if self._file is not None:
             self._file.close()
+        self._jobs.close()
+        self.ends.close()
         self.path.unlink(missing_ok=True)
 
-    def _flush(self) -> None:
-        if not self._lines:  # the last key has filled the buffer
+    def _add_page(self, page: KeyPage) -> None:
+        self.leased += len(page.leased)
+        if not page.values:
             return
+        self.has_ttl |= bool(page.ttls)
+        self.keys += len(page.values)
+        self.bytes += total_size(page.values) + total_size(page.values.values())
+        self.content = (self.content + hash_items(page.values)) & MASK
         if self._file is None:
             self._file = open(_create_file(self.path), "wb")  # noqa: SIM115 – closed by finish or discard
-        lines, self._lines, self._buffered = self._lines, [], 0
-        self._write(self._gzip.compress(("\n".join(lines) + "\n").encode()))
+        self._write(self._gzip.compress(encode_page(page)))
 
     def _write(self, content: bytes) -> None:
         assert self._file is not None
@@ -291,16 +292,15 @@ class ShardFile:
         self._file.write(content)
 
 
+def _read_lines(file: Any) -> Iterator[bytes]:
+    """Yield the content of a compressed file in parts that consist of whole lines."""
+    with gzip_ng.GzipNGFile(fileobj=file, mode="rb") as unpacked:
+        while lines := unpacked.read(_BUFFER_BYTES):
+            yield lines + unpacked.readline()
+
+
 def _create_file(path: Path) -> int:
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 # ── reading ────────────────────────────────────────────────────────────────────────────────────────
@@ -322,25 +322,42 @@ class Archive:
     directory: Path
     manifest: Manifest
 
-    def verify(self) -> Iterator[None]:
-        """Read every file and compare it with the manifest; yield after each key.
+    def verify(self) -> Iterator[int]:
+        """Read every file and compare it with the manifest; yield the number of keys of each page.
 
         Raises:
-            CommandRefused: a file is not as it was written.
+            DamagedBackup: a file is not as it was written.
         """
+        self.read_users()
         for facts in self.manifest.shards:
-            try:
-                for _ in self.read_shard(facts):
-                    yield
-            except DamagedBackup as damaged:
-                raise CommandRefused(
-                    f"{damaged.path} cannot be read back ({damaged.reason}): the backup failed and was deleted; "
-                    "check the disk, or use another one"
-                ) from None
+            for page in self.read_pages(facts):
+                yield len(page.values) + len(page.leased)
+
+    def read_users(self) -> list[User]:
+        """Return the users. Raises DamagedBackup."""
+        path, expected = self.directory / USERS, self.manifest.configuration.get("users")
+        if expected is None:
+            return []
+        try:
+            content = path.read_bytes()
+            if hashlib.sha256(content).hexdigest() != expected:
+                raise ValueError(_WRONG_DIGEST)
+            return [
+                User(*msgspec.structs.astuple(user)) for user in msgspec.json.decode(content, type=list[_NamedUser])
+            ]
+        except (OSError, ValueError) as error:
+            raise DamagedBackup(path, str(error)) from None
 
     def read_shard(self, entry: ShardEntry) -> Iterator[StoredKey]:
+        """As ``read_pages``, key by key."""
+        for page in self.read_pages(entry):
+            yield from [StoredKey(key, value, page.ttls.get(key)) for key, value in page.values.items()]
+
+    def read_pages(self, entry: ShardEntry, is_verified: bool = False) -> Iterator[KeyPage]:
         """Yield the keys of one shard. The digests are checked after the last one.
 
+        Args:
+            is_verified: whether the file was read before, so that its SHA-256 is proof enough.
         Raises:
             DamagedBackup: the file does not match the manifest.
         """
@@ -351,21 +368,26 @@ class Archive:
         try:
             with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW), "rb") as file:
                 hashed = _HashingReader(file)
-                with gzip.GzipFile(fileobj=hashed, mode="rb") as lines:  # type: ignore[call-overload]
-                    for line in lines:
-                        if line.isspace():  # earlier releases wrote an empty line at the end of some files
-                            continue
-                        stored = parse_line(line)
-                        keys += 1
-                        content = (content + hash_item(stored.key, stored.value)) & MASK
-                        # Later formats contain no key that had a lease.
-                        is_unleased = stored.has_lease and self.manifest.format > 1
-                        yield stored._replace(has_lease=False) if is_unleased else stored
+                for lines in _read_lines(hashed):
+                    page = decode_page(lines) if self.manifest.format > 1 else _decode_format_1(lines)
+                    keys += len(page.values) + len(page.leased)
+                    content += 0 if is_verified else hash_items(page.values) + hash_items(page.leased)
+                    yield page
                 hashed.read()
-        except (OSError, EOFError, zlib.error, ValueError) as error:
+        except (OSError, EOFError, zlib_ng.error, ValueError) as error:  # type: ignore[misc]
             raise DamagedBackup(path, str(error)) from None
-        if (hashed.sha256.hexdigest(), keys, format_hash(content)) != (entry.sha256, entry.keys, entry.content):
-            raise DamagedBackup(path, "its digest is not that of the manifest")
+        has_content = is_verified or format_hash(content & MASK) == entry.content
+        if (hashed.sha256.hexdigest(), keys) != (entry.sha256, entry.keys) or not has_content:
+            raise DamagedBackup(path, _WRONG_DIGEST)
+
+
+class _NamedUser(User, frozen=True, array_like=False):
+    """A user as the file has it."""
+
+
+def _decode_format_1(lines: bytes) -> KeyPage:
+    """Such files also contain the keys of locks, which are recognized by their names."""
+    return KeyPage.of([parse_line(line) for line in lines.split(b"\n") if line.strip()])
 
 
 def open_archive(directory: Path) -> Archive:
@@ -413,3 +435,8 @@ class _HashingReader:
         content = self._file.read(size)
         self.sha256.update(content)
         return content
+
+    def readinto(self, buffer: memoryview) -> int:
+        content = self.read(len(buffer))
+        buffer[: len(content)] = content
+        return len(content)

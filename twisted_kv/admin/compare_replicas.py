@@ -7,6 +7,7 @@ asked for its hashes at an index that none has reached yet. Hashes of different 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
@@ -14,13 +15,15 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.admin.backup import groups_with_data
+from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.cluster_vote import query_newest
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.codec import Malformed
-from twisted_kv.errors import NotAuthorized
+from twisted_kv.constants import REDIS_LISTENERS
+from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash
+from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
 from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, DIGESTS_REQUEST, Digests, DigestsRequest
 from twisted_kv.waiting import wait_for_all
 
@@ -168,6 +171,17 @@ def total_content(configuration: Configuration, reports: Collection[Mapping[str,
         return {"keys": None, "content": None}
     content = sum(int(shard["content"], 16) for shard in owned) & MASK
     return {"keys": sum(shard["keys"] for shard in owned), "content": format_hash(content)}
+
+
+async def leave_out_listeners(found: dict[str, Any], clerk: Clerk, timeout: float) -> None:
+    """Subtract the keys of the listeners for Redis from the totals. They are no data, and no backup has them."""
+    if found["content"] is not None:
+        with suppress(KVError):  # the members can also be compared without a leader
+            own = {
+                key: value async for key, value in clerk.items(REDIS_LISTENERS, timeout=min(timeout, ANSWER_SECONDS))
+            }
+            found["keys"] -= len(own)
+            found["content"] = format_hash((int(found["content"], 16) - hash_items(own)) & MASK)
 
 
 def _format_content(copy: Any) -> str:

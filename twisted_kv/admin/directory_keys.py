@@ -7,20 +7,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from typing import Final
 
 from twisted_kv.admin.backup_sources import is_complete
-from twisted_kv.admin.import_export import to_seconds
-from twisted_kv.admin.import_formats import StoredKey
+from twisted_kv.admin.key_pages import JobOrder, KeyPage
 from twisted_kv.admin.redis_collections import Report, refuse
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.replica.membership.recovery import read_survivor
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys.records import numbers_of, value_in
 from twisted_kv.storage.directory import open_directory
 
+PAGE_KEYS: Final = 100
 
-def read_keys(path: str, report: Report = refuse) -> Iterator[StoredKey]:
-    """Yield the keys of the newest whole copy of each shard, also of one that the group was handing over.
+
+def read_keys(path: str, report: Report = refuse, prefix: str = "") -> Iterator[KeyPage]:
+    """Yield the keys with a prefix in the newest whole copy of each shard, also in one that was being handed over.
 
     ``report`` is called if the group was receiving shards of which it has no whole copy.
 
@@ -37,10 +40,14 @@ def read_keys(path: str, report: Report = refuse) -> Iterator[StoredKey]:
     if partial := sorted({copy.shard for copy in machine.copies} - {copy.shard for copy in whole}):
         report(f"the shards {format_ranges(partial)} had not arrived here yet: their former group has their keys")
     for keys in {copy.shard: copy.contents.keys for copy in whole}.values():
-        for key in sorted(keys):
-            value, (remaining_ms, lease) = keys.get(key), keys.end_of(key)
-            assert value is not None
-            yield StoredKey(key, value, to_seconds(remaining_ms), lease != 0)
+        names, jobs = sorted([key for key in keys if key.startswith(prefix)]), JobOrder()
+        for first in range(0, len(names), PAGE_KEYS):
+            records = {key: keys.records[key] for key in names[first : first + PAGE_KEYS]}
+            values = {key: value_in(record) for key, record in records.items()}
+            page = KeyPage.with_ends(values, {key: keys.end_of(key) for key in records})
+            jobs.hold(page, {key: numbers_of(record)[1] for key, record in records.items()})
+            yield page
+        yield from jobs.release()
 
 
 def _load(path: str) -> GroupMachine:

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv._version import __version__
-from twisted_kv.admin.import_export import to_seconds
+from twisted_kv.admin.key_pages import to_seconds
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import CommandRefused, StartRefused

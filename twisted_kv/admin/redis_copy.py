@@ -14,10 +14,11 @@ from twisted_kv.constants import MIB
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.state_machine.quoting import quote
 
-KEYS_PER_STEP: Final = 200
+KEYS_PER_STEP: Final = 500
 MEMBERS_PER_STEP: Final = 500
 BYTES_PER_STEP: Final = MIB
 """A command adds members of about this size. The target limits what one command writes."""
+SMALL_BYTES: Final = 2 * BYTES_PER_STEP // KEYS_PER_STEP
 SLOTS: Final = 16384
 TIMEOUT_SECONDS: Final = 60.0
 
@@ -98,7 +99,7 @@ class RedisCopy:
             cursor, seen = None, set[bytes]()
             while cursor != b"0":
                 cursor, keys = self._ask("SOURCE", ["SCAN", cursor or 0, "COUNT", KEYS_PER_STEP])
-                self._copy([key for key in dict.fromkeys(keys) if key not in seen])
+                self._copy(self._copy_strings([key for key in dict.fromkeys(keys) if key not in seen]))
                 seen.update(keys)
                 on_progress(self._result.copied)
         return self._result
@@ -127,12 +128,33 @@ class RedisCopy:
         masters = [((host or b"").decode() or own_host, port) for _, _, (host, port, *_), *_ in ranges]
         return [*dict.fromkeys(masters)]
 
+    def _copy_strings(self, keys: list[bytes]) -> list[bytes]:
+        """Copy the small strings among some keys with few commands. Return the other keys, and any that have failed."""
+        time, values, *times = self._ask_all("SOURCE", [["TIME"], ["MGET", *keys], *[["PTTL", key] for key in keys]])
+        if isinstance(values, Exception):  # such as in a Redis Cluster, whose keys are in different slots
+            values = self._ask_all("SOURCE", [["GET", key] for key in keys])
+        found = {
+            key: (value, left_ms)
+            for key, value, left_ms in zip(keys, values, times, strict=True)
+            if isinstance(value, bytes) and len(value) <= SMALL_BYTES and isinstance(left_ms, int) and left_ms >= -1
+        }
+        if isinstance(time, Exception):
+            return keys
+        lasting = [word for key, (value, left_ms) in found.items() if left_ms < 0 for word in (key, value)]
+        writes = [["SET", key, value, "PXAT", _in_ms(time) + ms] for key, (value, ms) in found.items() if ms >= 0]
+        replies = self._ask_all("TARGET", [*writes, ["MSET", *lasting]] if lasting else writes)
+        if any(isinstance(reply, Exception) for reply in replies):
+            return keys
+        self._result.copied += len(found)
+        return [key for key in keys if key not in found]
+
     def _copy(self, keys: list[bytes]) -> None:
+        if not keys:
+            return
         questions = [[name, key] for key in keys for name in ("TYPE", "PTTL")]
         time, *facts = self._ask_all("SOURCE", [["TIME"], *questions])
         if isinstance(time, Exception):
             raise CommandRefused(f"SOURCE has refused TIME: {time}")
-        now = 1000 * int(time[0]) + int(time[1]) // 1000
         found = [each for each in zip(keys, facts[::2], facts[1::2], strict=True) if each[1] != b"none"]
         pages = self._ask_all("SOURCE", [_read(key, kind, None) for key, kind, _ in found])
         writes: list[Words] = []
@@ -155,7 +177,7 @@ class RedisCopy:
             except self._redis.ResponseError as error:
                 failed.setdefault(key, str(error))
             if left_ms >= 0:
-                writes.append(["PEXPIREAT", key, now + left_ms])
+                writes.append(["PEXPIREAT", key, _in_ms(time) + left_ms])
         self._write(writes, failed)
         self._write([["DEL", key] for key in failed], {})
         self._result.copied += len(found) - len(failed)
@@ -316,6 +338,11 @@ def _split(words: Words) -> Iterator[Words]:
             yield [*words[:2], *words[first:place]]
             first, size = place, own
     yield [*words[:2], *words[first:]]
+
+
+def _in_ms(time: Words) -> int:
+    """Return the reply of TIME in milliseconds."""
+    return 1000 * int(time[0]) + int(time[1]) // 1000
 
 
 def _following(id_: bytes) -> bytes:

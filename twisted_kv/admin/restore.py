@@ -10,38 +10,41 @@ tokens of locks.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import product
 from operator import call
 from random import Random
 from typing import Any, Final, Literal
 
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
-from twisted_kv.admin.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, scan_shard
-from twisted_kv.admin.import_formats import StoredKey
+from twisted_kv.admin.key_pages import KeyPage, scan_pages, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
+from twisted_kv.client.calls.bulk import read_many
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER, UNKNOWN_NAME
+from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES, REDIS_REGISTER, UNKNOWN_NAME
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, Unavailable
 from twisted_kv.interfaces import INetwork
 from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
+from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import ADM_REVISIONS
-from twisted_kv.waiting import wait_for_all
 
 RETRY_SECONDS: Final = 0.2
+EXAMPLES_MAX: Final = 5
 _STAGES: Final = 3
 LEVEL_SECONDS: Final = 3.0
 """New controllers need a moment to raise their feature level."""
@@ -83,6 +86,7 @@ async def restore(
     before_writes: Callable[[], Awaitable[None]],
     run_read: RunRead = call,
     report: Report = refuse,
+    prefix: str = "",
 ) -> RestoreCounts:
     """Write the keys of a backup. Nothing else should write to the cluster meanwhile.
 
@@ -95,16 +99,18 @@ async def restore(
         before_writes: called when all checks are done.
         run_read: runs each read of the files, which blocks. A command line lets Ctrl-C interrupt it.
         report: called for each collection that is not whole afterwards.
+        prefix: other keys count as absent, in the backup and in the cluster.
     Raises:
         CommandRefused: the text says why; nothing was written.
         KVError: the first put that failed; the text says how many keys are written.
     """
     if not any(configuration.shards):
         raise CommandRefused("no group has joined this cluster: join one first; nothing was written")
-    there, leased = await _hash_values(clerk, configuration, timeout)
+    there, leased = await _hash_values(clerk, configuration, prefix, timeout)
+    pages = partial(_read_pages, archive, prefix)
     collections = _Collections(there, keeps_values=mode == "merge")
     done: RestoreCounts = run_read(
-        lambda: _count_keys(archive, there, leased, collections, configuration.value_bytes_max)
+        lambda: _count_keys(pages(), there, leased, collections, configuration.value_bytes_max)
     )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
@@ -115,22 +121,77 @@ async def restore(
         done.kept, done.replaced = 0, done.kept
     done.kept += collections.count_skipped_pages()
     await before_writes()
-    await _KeyWriter(clerk, archive, there, collections, mode, done, timeout, on_progress).run(run_read)
+    await _KeyWriter(clerk, partial(pages, is_verified=True), there, collections, mode, done, timeout, on_progress).run(
+        run_read
+    )
     done.others -= await check_collections(clerk, collections.former_pages(), timeout, report)
     return done
 
 
-async def _hash_values(clerk: Clerk, configuration: Configuration, timeout: float) -> tuple[dict[str, int], set[str]]:
-    """Return key → hash of its value, of all keys of the cluster; and the keys that have a lease."""
+def _prefixes(prefix: str) -> tuple[str, ...]:
+    """Return a prefix, and that of the entries which its collections of Redis have in their register."""
+    may_have_collections = prefix and any(own.startswith(prefix) or prefix.startswith(own) for own in REDIS_PREFIXES)
+    return (prefix, REDIS_REGISTER + prefix) if may_have_collections else (prefix,)
+
+
+def _read_pages(archive: Archive, prefix: str, is_verified: bool = False) -> Iterator[tuple[str, KeyPage]]:
+    """Yield the keys of a backup that have a prefix, each page with the name of its file."""
+    prefixes = _prefixes(prefix)
+    for facts in archive.manifest.shards:
+        for page in archive.read_pages(facts, is_verified):
+            yield facts.file, page.only(lambda key: key.startswith(prefixes)) if prefix else page
+
+
+async def _hash_values(
+    clerk: Clerk, configuration: Configuration, prefix: str, timeout: float
+) -> tuple[dict[str, int], set[str]]:
+    """Return key → hash of its value, of the keys of the cluster that have a prefix; and those that have a lease."""
     there: dict[str, int] = {}
     leased: set[str] = set()
-    for shard, holder in enumerate(configuration.holders):
+    for (shard, holder), start in product(enumerate(configuration.holders), _prefixes(prefix)):
         if holder is not None:
-            async for stored in scan_shard(clerk, shard, timeout):
-                there[stored.key] = hash_item(stored.key, stored.value)
-                if stored.has_lease:
-                    leased.add(stored.key)
+            async for page in scan_pages(clerk, shard, timeout, start):
+                there |= {key: hash_item(key, value) for key, value in {**page.values, **page.leased}.items()}
+                leased.update(page.leased)
     return there, leased
+
+
+@dataclass
+class CheckCounts:
+    """The keys of a backup, by what a cluster has of them.
+
+    Attributes:
+        expired: absent, and they had a time to live.
+        examples: some of those that are ``missing`` or ``different``.
+    """
+
+    keys: int = 0
+    same: int = 0
+    expired: int = 0
+    missing: int = 0
+    different: int = 0
+    examples: list[str] = field(default_factory=list)
+
+
+async def check_restore(
+    clerk: Clerk, archive: Archive, prefix: str, timeout: float, on_progress: Callable[[int], None]
+) -> CheckCounts:
+    """Compare the keys of a backup that have a prefix with the cluster. Raises DamagedBackup."""
+    counts = CheckCounts()
+    for _, page in _read_pages(archive, prefix):
+        # The listeners for Redis keep their own notes in the register.
+        values = page.only(lambda key: _stage_of(key) < 2).values if page.mentions(REDIS_REGISTER) else page.values
+        found = await read_many(clerk.router, [*values], timeout)
+        unequal = [key for key, value in values.items() if found.get(key) != value]
+        wrong = [key for key in unequal if key in found or key not in page.ttls]
+        counts.keys += len(values)
+        counts.same += len(values) - len(unequal)
+        counts.expired += len(unequal) - len(wrong)
+        counts.different += sum(key in found for key in wrong)
+        counts.missing += sum(key not in found for key in wrong)
+        counts.examples = (counts.examples + wrong)[:EXAMPLES_MAX]
+        on_progress(counts.keys)
+    return counts
 
 
 class _Collections:
@@ -178,29 +239,32 @@ class _Collections:
 
 
 def _count_keys(
-    archive: Archive, there: dict[str, int], leased: set[str], collections: _Collections, value_bytes_max: int
+    pages: Iterable[tuple[str, KeyPage]],
+    there: dict[str, int],
+    leased: set[str],
+    collections: _Collections,
+    value_bytes_max: int,
 ) -> RestoreCounts:
     """Read all files to the end, and return the numbers of keys that are equal or differ."""
     found = RestoreCounts(others=len(there) - len(leased))
-    for facts in archive.manifest.shards:
-        for line, (key, value, _, has_lease) in enumerate(archive.read_shard(facts), 1):
-            if has_lease:
-                found.leased += 1
-                continue
-            found.keys += 1
-            collections.note(key, value)
-            if len(value) > value_bytes_max or (isinstance(value, str) and len(value.encode()) > value_bytes_max):
+    for file, page in pages:
+        values = page.values
+        found.leased += len(page.leased)
+        found.keys += len(values)
+        for key in values if page.mentions("redis:") else ():
+            collections.note(key, values[key])
+        for key in values if 4 * max(map(len, values.values()), default=0) > value_bytes_max else ():
+            if size_of(values[key]) > value_bytes_max:
                 raise CommandRefused(
-                    f"{facts.file}, line {line}: a value is larger than the {value_bytes_max} bytes "
-                    "that this cluster accepts; nothing was written. Restore into a cluster with a higher "
-                    "--value-bytes-max"
+                    f"{file}: the value of {quote(key)} is larger than the {value_bytes_max} bytes that this cluster "
+                    "accepts; nothing was written. Restore into a cluster with a higher --value-bytes-max"
                 )
-            if key in there:
-                found.others -= key not in leased
-                if there[key] == hash_item(key, value):
-                    found.same += 1
-                else:
-                    found.kept += 1
+        for key in values.keys() & there.keys():
+            found.others -= key not in leased
+            if there[key] == hash_item(key, values[key]):
+                found.same += 1
+            else:
+                found.kept += 1
     return found
 
 
@@ -219,7 +283,7 @@ class _KeyWriter:
     def __init__(
         self,
         clerk: Clerk,
-        archive: Archive,
+        pages: Callable[[], Iterator[tuple[str, KeyPage]]],
         there: dict[str, int],
         collections: _Collections,
         mode: RestoreMode,
@@ -228,7 +292,7 @@ class _KeyWriter:
         on_progress: Callable[[int], None],
     ) -> None:
         self._clerk = clerk
-        self._archive = archive
+        self._pages = pages
         self._existing = there
         self._collections = collections
         self._mode = mode
@@ -242,7 +306,7 @@ class _KeyWriter:
         try:
             for stage in range(_STAGES):
                 items = self._read(stage)
-                while stage in self._stages and (batch := run_read(partial(self._next_batch, items))):
+                while stage in self._stages and (batch := run_read(partial(self._next_batch, items))).values:
                     await self._put(batch)
                     self._on_progress(self._processed)
         except DamagedBackup as damaged:  # all files could be read before
@@ -251,45 +315,48 @@ class _KeyWriter:
             ) from None
         self._on_progress(self._processed)
 
-    def _read(self, stage: int) -> Iterator[StoredKey]:
+    def _read(self, stage: int) -> Iterator[KeyPage]:
         """Yield the keys of a stage, and note which other stages have keys."""
-        for facts in self._archive.manifest.shards:
-            for stored in self._archive.read_shard(facts):
-                self._stages.add(own := _stage_of(stored.key))
-                if own == stage:
-                    yield stored
+        for _, page in self._pages():
+            if page.mentions("redis:") or stage:
+                self._stages.update(map(_stage_of, page.values))
+                yield page.only(lambda key: _stage_of(key) == stage)
+            else:
+                yield page
 
-    def _next_batch(self, items: Iterator[StoredKey]) -> list[StoredKey]:
+    def _next_batch(self, pages: Iterator[KeyPage]) -> KeyPage:
         """Read the next keys that have to be written; none at the end."""
-        batch: list[StoredKey] = []
+        values: dict[str, Value] = {}
+        ttls: dict[str, float] = {}
         size = 0
-        for stored in items:
-            self._processed += 1
-            if not stored.has_lease and self._is_needed(stored.key, stored.value):
-                batch.append(stored)
-                size += len(stored.key) + len(stored.value)
-                if len(batch) >= PUTS_IN_FLIGHT_MAX or size >= BYTES_IN_FLIGHT_MAX:
-                    break
-        return batch
+        for page in pages:
+            self._processed += len(page.values) + len(page.leased)
+            needed = page
+            if page.mentions("redis:") or not self._existing.keys().isdisjoint(page.values.keys()):
+                needed = KeyPage({key: value for key, value in page.values.items() if self._is_needed(key, value)})
+            values |= needed.values
+            ttls |= page.ttls
+            size += needed.size
+            if len(values) >= key_pages.ROUND_KEYS or size >= key_pages.ROUND_BYTES:
+                break
+        return KeyPage(values, ttls)
 
     def _is_needed(self, key: str, value: Value) -> bool:
         if key not in self._existing:
             return not self._collections.is_skipped(key)
         return self._mode == "overwrite" and self._existing[key] != hash_item(key, value)
 
-    async def _put(self, batch: list[StoredKey]) -> None:
-        async def put(stored: StoredKey) -> None:
-            await self._clerk.put(stored.key, stored.value, ttl=stored.ttl, timeout=self._timeout)
-            self._counts.written += 1
+    async def _put(self, batch: KeyPage) -> None:
+        failed = await write_page(self._clerk, batch, self._timeout)
+        self._counts.written += len(batch.values) - len(failed)
+        if failed:
+            error = min(failed.values(), key=lambda error: error.definite)
+            raise type(error)(f"{self._describe_rest(error.definite)} ({error.text})")
 
-        try:
-            await wait_for_all([Deferred.fromCoroutine(put(stored)) for stored in batch])
-        except KVError as error:
-            raise type(error)(f"{self._describe_rest()} ({error.text})") from None
-
-    def _describe_rest(self) -> str:
+    def _describe_rest(self, is_definite: bool = True) -> str:
         missing = self._counts.keys - self._counts.same - self._counts.kept - self._counts.written
-        return f"{self._counts.written} keys are written, {missing} are not: run the same command again to continue"
+        rest = f"{missing} are not" if is_definite else f"up to {missing} are not"
+        return f"{self._counts.written} keys are written, {rest}: run the same command again to continue"
 
 
 # ── revisions ──────────────────────────────────────────────────────────────────────────────────────

@@ -7,7 +7,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 from twisted_kv.cluster_status.hosts import host_cells
 from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
@@ -20,6 +20,8 @@ from twisted_kv.entry import Entry
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 
 MEMBER_COLUMNS = ("node", "role", "term", "leader", "applied", "keys", "bytes", "shards", "migrations", "voter")
+
+_REDRAW_SECONDS: Final = 0.1
 
 
 def write_json(value: Any) -> None:
@@ -192,26 +194,40 @@ def columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 @contextmanager
-def progress_bar(title: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar on standard error, if that is a terminal; yield a function that takes how much is done.
+def progress_bar(title: str, total: int | None) -> Iterator[Callable[..., None]]:
+    """Show a progress bar with the rate and the remaining time on standard error, if that is a terminal.
+
+    Yields a function that takes how much is done, and perhaps the estimated share that this is of all.
 
     Args:
         total: how much there is to do; None if it is not known.
     """
     if not sys.stderr.isatty():
-        yield lambda done: None
+        yield lambda done, share=0.0: None
         return
     from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
+    from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
     from rich.progress import Progress as Bar
 
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    # Each update draws it, without a refresh thread.
-    with Bar(*columns, console=Console(stderr=True), auto_refresh=False) as bar:
-        task = bar.add_task(title, total=total)
+    columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[text]}"))
+    # Updates draw it, without a refresh thread.
+    with Bar(
+        *columns, TimeRemainingColumn(elapsed_when_finished=True), console=Console(stderr=True), auto_refresh=False
+    ) as bar:
+        task, drawn_at = bar.add_task(title, total=total, text=""), 0.0
 
-        def update(done: int) -> None:
-            bar.update(task, completed=done)
-            bar.refresh()
+        def update(done: int, share: float = 0.0) -> None:
+            nonlocal drawn_at
+            seconds = bar.tasks[0].elapsed or 0.0
+            rate = done / seconds if seconds else 0.0
+            text = (
+                f"{done:,}"
+                + ("" if total is None else f"/{total:,}")
+                + f", {rate:,.{0 if rate >= 10 else 1}f} a second"
+            )
+            bar.update(task, completed=done, total=done / share if share and done else None, text=text)
+            if seconds - drawn_at >= _REDRAW_SECONDS or not drawn_at:
+                drawn_at = seconds
+                bar.refresh()
 
         yield update

@@ -431,13 +431,17 @@ class Cut(msgspec.Struct, frozen=True, array_like=True, tag="ct"):
 
 
 class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
-    """The next rows of a snapshot for a backup; keys have their values alone. Other fields as in RowsAnswer."""
+    """The next rows of a snapshot for a backup; keys have their values alone. Other fields as in RowsAnswer.
+
+    ``created``: key → the revision of its creation, of the keys whose order is that of the jobs of a queue.
+    """
 
     snapshot: int
     index: int
     term: int
     rows: tuple[Row, ...]
     last: bool
+    created: dict[str, int] = {}
 
 
 class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):

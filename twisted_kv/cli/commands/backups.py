@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from random import Random
-from typing import IO, Any, BinaryIO
+from typing import IO, Any, BinaryIO, NamedTuple
 
 import click
 import msgspec
@@ -22,12 +25,16 @@ from twisted_kv.admin.backup_directory import (
     Manifest,
     open_archive,
 )
+from twisted_kv.admin.backup_targets import find_backup, parse_target
+from twisted_kv.admin.backup_users import differing_users, restore_users
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
 from twisted_kv.admin.import_formats import read_lines
+from twisted_kv.admin.key_pages import encode_page
 from twisted_kv.admin.redis_copy import RedisCopy
 from twisted_kv.admin.restore import (
     RestoreMode,
+    check_restore,
     following_revision,
     raise_revisions,
     record_restore,
@@ -56,6 +63,10 @@ from twisted_kv.cli.options import (
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import CommandRefused
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.users import User
+
+_prefix_option = click.option("--prefix", default="", help="Only the keys that begin with this text.")
 
 
 class _Problems(list[str]):
@@ -93,9 +104,11 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     problems = _Problems()
 
     async def work(clerk: Any) -> int:
-        with render.progress_bar("loading", None) as on_progress:
-            lines = read_lines(interruptible_file(file))
-            found = await import_export.load(clerk, lines, options.timeout_seconds, on_progress, problems.report)
+        with render.progress_bar("loading keys", None) as update:
+            lines, on_progress = read_lines(interruptible_file(file)), lambda done: update(done, _share_read(file))
+            found = await import_export.load(
+                clerk, lines, options.timeout_seconds, on_progress, problems.report, write_error
+            )
         if not any(found) and not problems:
             write_error("the input has no keys; if it comes from another program, that one may have failed")
         if options.as_json:
@@ -109,6 +122,13 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     return with_clerk(options, work)
 
 
+def _share_read(file: BinaryIO) -> float:
+    """Return the share of a file that was read; 0 for a pipe."""
+    with suppress(OSError, ZeroDivisionError):
+        return min(1.0, file.tell() / os.fstat(file.fileno()).st_size)
+    return 0.0
+
+
 @DATA.command("dump")
 @click.argument("file", type=PathParameter(dir_okay=False), default="-")
 @click.option(
@@ -118,8 +138,9 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     metavar="DIR",
     help="Read the directory of a stopped server of a group, in place of the cluster.",
 )
+@_prefix_option
 @pass_connection_options
-def dump_command(options: ConnectionOptions, file: str, directory: str | None) -> int:
+def dump_command(options: ConnectionOptions, file: str, directory: str | None, prefix: str) -> int:
     """Write all keys and values as JSON lines, for load.
 
     Shards are read one after the other, so the result is not as of one moment. Keys with a lease, such as locks, are
@@ -128,6 +149,7 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None) -
 
     \b
     twisted-kv dump backup.jsonl
+    twisted-kv dump --prefix shop/ shop.jsonl
     twisted-kv dump --from /var/lib/kv/group-100-3 left-over.jsonl
     """
 
@@ -135,8 +157,10 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None) -
 
     async def read_directory(_: Any) -> int:
         with exiting_when_interrupted(), _open_output(file, problems) as opened:
-            keys = read_keys(str(directory), problems.report)
-            leased = sum(not import_export.write_key(stored, opened.write) for stored in keys)
+            leased = 0
+            for page in read_keys(str(directory), problems.report, prefix):
+                opened.write(encode_page(page).decode())
+                leased += len(page.leased)
         if leased:
             write_error(import_export.leased_text(leased))
         return problems.status
@@ -145,10 +169,10 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None) -
         configuration = await clerk.configuration(timeout=options.timeout_seconds)
         with (
             _open_output(file, problems) as opened,
-            render.progress_bar("dumping shards", len(configuration.shards)) as on_progress,
+            render.progress_bar("dumping keys", None) as on_progress,
         ):
             found = await import_export.dump(
-                clerk, configuration, opened.write, options.timeout_seconds, on_progress, problems.report
+                clerk, configuration, opened.write, options.timeout_seconds, on_progress, problems.report, prefix
             )
         if found.leased:
             write_error(import_export.leased_text(found.leased))
@@ -176,7 +200,7 @@ def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> 
     with (
         exiting_when_interrupted(),
         closing(RedisCopy(source, target)) as copy,
-        render.progress_bar("copying", copy.total) as on_progress,
+        render.progress_bar("copying keys", copy.total) as on_progress,
     ):
         result = copy.run(on_progress)
     for problem in result.problems:
@@ -204,23 +228,24 @@ def _utc_time() -> str:
 
 
 @DATA.command("backup")
-@click.argument("directory", metavar="DIR", type=PathParameter(file_okay=False, path_type=Path))
+@click.argument("target", metavar="DIR")
 @pass_connection_options
-def backup_command(options: ConnectionOptions, directory: Path) -> int:
-    """Write every shard of the running cluster to DIR.
+def backup_command(options: ConnectionOptions, target: str) -> int:
+    """Write the keys and the users of the running cluster to DIR.
 
-    DIR must be new or empty. Each shard is complete, as of one moment, and contains every write that was acknowledged
-    before the backup began. Shards of one group with the same index in the manifest are of one moment. Keys with a
-    lease, such as locks, are left out: the clients that own them store them again. An interrupted backup has no
-    manifest, and cannot be restored.
+    DIR must be new or empty. It can also be the URL of a folder in object storage. Each shard is complete, as of one
+    moment, and contains every write that was acknowledged before the backup began. Keys with a lease, such as locks,
+    are left out: the clients that own them store them again. An interrupted backup has no manifest, and cannot be
+    restored. Keep a backup secret, since it contains the hashes of all passwords.
 
     \b
     twisted-kv backup backups/monday
-    twisted-kv restore backups/monday
+    twisted-kv backup s3://backups/kv/monday
     """
+    place = parse_target(target)
 
     async def work(reactor: Any, network: Any, endpoints: list[str]) -> int:
-        with render.progress_bar("backing up shards", None) as on_progress:
+        with place.writing(call_interruptibly) as directory, render.progress_bar("saving keys", None) as on_progress:
             archive = ArchiveWriter(directory)
             taking = Backup(network, reactor, Random(), endpoints, archive, options.timeout_seconds, on_progress)
             manifest = await taking.take(_utc_time)
@@ -252,71 +277,137 @@ def write_manifest(manifest: Manifest, as_json: bool) -> None:
     render.write_line(f"content {manifest.content}")
 
 
-@DATA.command("restore")
-@click.argument("directory", metavar="DIR", type=PathParameter(exists=True, file_okay=False, path_type=Path))
-@click.option("--merge", is_flag=True, help="Write only missing keys; the cluster may hold others.")
-@click.option("--overwrite", is_flag=True, help="Also replace values that differ; the cluster may hold other keys.")
-@pass_connection_options
-def restore_command(options: ConnectionOptions, directory: Path, merge: bool, overwrite: bool) -> int:
-    """Write the keys of the backup in DIR into the running cluster.
+@contextmanager
+def _open_backup(target: str) -> Iterator[Archive]:
+    try:
+        with find_backup(parse_target(target), write_error).reading() as directory:
+            yield open_archive(directory)
+    except CommandRefused as refusal:
+        raise click.ClickException(str(refusal)) from None
 
-    The cluster may have other groups and shards. If it has other keys, --merge or --overwrite is needed. All files are
-    checked before the first write. No key is deleted. After an interruption, run the same command again. Revisions, and
-    so the tokens of locks, continue above those of the lost cluster. Running clients of that cluster continue with
-    this one, if it has the same addresses.
+
+@DATA.command("verify-backup")
+@click.argument("target", metavar="DIR")
+@pass_connection_options
+def verify_backup_command(options: ConnectionOptions, target: str) -> int:
+    """Check that the backup in DIR is complete and undamaged.
+
+    This reads every file, and needs no cluster. DIR is given as for restore. The exit status is 1 if the backup cannot
+    be restored.
 
     \b
-    twisted-kv restore backups/monday
-    twisted-kv restore --merge backups/monday
+    twisted-kv verify-backup backups/monday
+    twisted-kv verify-backup s3://backups/kv
+    """
+    with _open_backup(target) as archive, render.progress_bar("verifying keys", archive.manifest.keys) as on_progress:
+        for done in accumulate(archive.verify()):
+            on_progress(done)
+        users = len(archive.read_users())
+    write_manifest(archive.manifest, options.as_json)
+    if not options.as_json:
+        render.write_line(f"the backup of {archive.manifest.begun} is complete and undamaged; it has {users} users")
+    return ExitStatus.DONE
+
+
+@DATA.command("restore")
+@click.argument("target", metavar="DIR")
+@click.option("--merge", is_flag=True, help="Write only missing keys; the cluster may hold others.")
+@click.option("--overwrite", is_flag=True, help="Also replace values that differ; the cluster may hold other keys.")
+@_prefix_option
+@click.option("--users", is_flag=True, help="Also create the missing users; with --overwrite, replace the others too.")
+@click.option("--check", is_flag=True, help="Write nothing; exit with 1 unless the cluster has what the backup has.")
+@pass_connection_options
+def restore_command(
+    options: ConnectionOptions, target: str, merge: bool, overwrite: bool, prefix: str, users: bool, check: bool
+) -> int:
+    """Write the keys of the backup in DIR into the running cluster.
+
+    DIR can also be the URL of a folder in object storage. Of a folder of regular backups, the newest complete one is
+    used. The cluster may have other groups and shards. If it has other keys, --merge or --overwrite is needed. All
+    files are checked before the first write. No key is deleted. After an interruption, run the same command again.
+    Revisions, and so the tokens of locks, continue above those of the lost cluster. Running clients of that cluster
+    continue with this one, if it has the same addresses.
+
+    \b
+    twisted-kv restore --users backups/monday
+    twisted-kv restore --users --check backups/monday
+    twisted-kv restore --overwrite --prefix shop/ s3://backups/kv
     """
     if merge and overwrite:
         raise click.UsageError("--merge and --overwrite exclude each other")
     mode: RestoreMode = "merge" if merge else "overwrite" if overwrite else "empty"
-    archive, problems = open_backup(directory), _Problems()
+    with _open_backup(target) as archive:
+        saved_users = archive.read_users() if users else None
+        if saved_users == []:
+            write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
+        request = _Restore(archive, prefix, saved_users, options)
+        return with_clerk_and_network(options, request.check if check else partial(request.write, mode), Clerk)
 
-    async def work(reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
+
+class _Restore(NamedTuple):
+    """What a user wants of a backup. ``users``: None if they are not wanted."""
+
+    archive: Archive
+    prefix: str
+    users: list[User] | None
+    options: ConnectionOptions
+
+    async def write(self, mode: RestoreMode, reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
+        """Restore it."""
+        manifest, timeout, problems = self.archive.manifest, self.options.timeout_seconds, _Problems()
+        admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
+
         async def continue_revisions() -> None:
-            if revision := following_revision(archive.manifest, datetime.now(UTC)):
-                await raise_revisions(clerk, reactor, network, revision, options.timeout_seconds, write_error)
+            # This ends the history of all watches, which a repair of some keys need not do to other applications.
+            is_repair = self.prefix and manifest.cluster == clerk.cluster
+            if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
+                await raise_revisions(clerk, reactor, network, revision, timeout, write_error)
 
-        configuration = await wait_for_a_group(clerk, reactor, options.timeout_seconds)
-        with render.progress_bar("restoring keys", archive.manifest.keys) as on_progress:
-            done = await restore(
-                clerk,
-                configuration,
-                archive,
-                mode,
-                options.timeout_seconds,
-                on_progress,
-                continue_revisions,
-                call_interruptibly,
-                problems.report,
-            )
-        if archive.manifest.cluster not in ("", clerk.cluster):
-            admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
-            await record_restore(admin, reactor, archive.manifest.cluster, options.timeout_seconds, write_error)
-        leased = archive.manifest.leased + done.leased
-        if archive.manifest.format == 1:
+        configuration = await wait_for_a_group(clerk, reactor, timeout)
+        with render.progress_bar("restoring keys", None if self.prefix else manifest.keys) as on_progress:
+            steps = (on_progress, continue_revisions, call_interruptibly, problems.report)
+            done = await restore(clerk, configuration, self.archive, mode, timeout, *steps, prefix=self.prefix)
+        users = None if self.users is None else await restore_users(admin, self.users, mode == "overwrite", timeout)
+        if manifest.cluster not in ("", clerk.cluster) and not self.prefix:
+            await record_restore(admin, reactor, manifest.cluster, timeout, write_error)
+        leased = done.leased + (0 if self.prefix else manifest.leased)
+        if manifest.format == 1:
             write_error("this backup has format 1, without times to live: none of its keys expires")
-        if options.as_json:
-            facts = {"from": archive.manifest.cluster, "content": archive.manifest.content}
+        if self.options.as_json:
+            facts = {"from": manifest.cluster, "content": manifest.content, "users": users and users._asdict()}
             render.write_json({**vars(done), **facts, "leased": leased})
-        else:
-            render.write_line(
-                f"{done.keys} keys in the backup: {done.written} written ({done.replaced} replaced another value), "
-                f"{done.same} were there, {done.kept} had another value and were left"
-            )
-            render.write_line(f"{done.others} other keys are there, untouched")
-            if leased:
-                render.write_line(leased_text(leased))
+            return problems.status
+        scope = f" with the prefix {quote(self.prefix)}" if self.prefix else ""
+        render.write_line(
+            f"{done.keys} keys{scope} in the backup: {done.written} written ({done.replaced} replaced another value), "
+            f"{done.same} were there, {done.kept} had another value and were left"
+        )
+        render.write_line(f"{done.others} other keys{scope} are there, untouched")
+        if leased:
+            render.write_line(leased_text(leased))
+        if users is not None:
+            render.write_line(f"{len(users.written)} users written; {len(users.kept)} were there and were left")
+        elif "users" in manifest.configuration and not self.prefix:
+            render.write_line("the users of the backup were not restored: add --users for that")
         return problems.status
 
-    return with_clerk_and_network(options, work, Clerk)
-
-
-def open_backup(directory: Path) -> Archive:
-    """Open the backup; raise ClickException with the reason if that fails."""
-    try:
-        return open_archive(directory)
-    except CommandRefused as refusal:
-        raise click.ClickException(str(refusal)) from None
+    async def check(self, reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
+        """Compare it with the cluster."""
+        timeout = self.options.timeout_seconds
+        with render.progress_bar("comparing keys", None if self.prefix else self.archive.manifest.keys) as on_progress:
+            found = await check_restore(clerk, self.archive, self.prefix, timeout, on_progress)
+        admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
+        wrong_users = await differing_users(admin, self.users, timeout) if self.users else []
+        if self.options.as_json:
+            render.write_json({**vars(found), "different_users": wrong_users})
+        else:
+            render.write_line(
+                f"{found.keys} keys in the backup: the cluster has {found.same} with the same value and "
+                f"{found.different} with another one; {found.missing} are missing, and {found.expired} have expired"
+            )
+            if found.examples:
+                render.write_line(f"missing or different are, for example, {', '.join(map(quote, found.examples))}")
+            if self.users:
+                differing = ", ".join(wrong_users) or "none"
+                render.write_line(f"{len(self.users)} users in the backup; missing or with other rights: {differing}")
+        return ExitStatus.NO if found.examples or wrong_users else ExitStatus.DONE

@@ -9,12 +9,19 @@ from typing import Any
 
 import click
 
-from twisted_kv.admin.compare_replicas import ReplicaComparison
+from twisted_kv import Clerk
+from twisted_kv.admin.compare_replicas import ReplicaComparison, leave_out_listeners
 from twisted_kv.admin.inspect import find_replicas, inspect_replica, read_table
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import ExitStatus, exiting_when_interrupted
 from twisted_kv.cli.commands.status import STATUS
-from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_network, with_reactor
+from twisted_kv.cli.options import (
+    ConnectionOptions,
+    PathParameter,
+    pass_connection_options,
+    with_clerk_and_network,
+    with_reactor,
+)
 from twisted_kv.cluster_status.number_ranges import format_ranges
 
 
@@ -31,12 +38,13 @@ def hash_command(options: ConnectionOptions) -> int:
     twisted-kv hash --json
     """
 
-    async def work(reactor: Any, network: Any, endpoints: list[str]) -> int:
+    async def work(reactor: Any, clerk: Any, network: Any, endpoints: list[str]) -> int:
         found = await ReplicaComparison(network, reactor, Random(), endpoints, options.timeout_seconds).run()
+        await leave_out_listeners(found, clerk, options.timeout_seconds)
         write_comparison(found, options.as_json, render.write_line)
         return comparison_status(found)
 
-    return with_network(options, work)
+    return with_clerk_and_network(options, work, Clerk)
 
 
 def comparison_status(found: Mapping[str, Any]) -> int:

@@ -19,8 +19,9 @@ from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.snapshots import Snapshots
 from twisted_kv.state_machine.commands import Read
+from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
-from twisted_kv.state_machine.keys.records import value_in
+from twisted_kv.state_machine.keys.records import numbers_of, value_in
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.transport.protocol import (
@@ -108,7 +109,10 @@ class BackupHandlers(Handlers):
             page = await self._snapshots.page(request, request.after)
         except StartRefused as error:  # the file is damaged: another member may have an intact one
             return Rejected(self._node, "Unavailable", str(error))
-        return CutRows(page.snapshot, *page.position, tuple(map(_without_revision, page.chunk)), not page.chunk)
+        records = {row.name: row.value for row in page.chunk if row.space == KEY_SPACE}
+        created = {key: numbers_of(records[key])[1] for key in keys_that_offer_jobs(records)}
+        rows = tuple(map(_without_revision, page.chunk))
+        return CutRows(page.snapshot, *page.position, rows, not rows, created)
 
 
 def _without_revision(row: Row) -> Row:

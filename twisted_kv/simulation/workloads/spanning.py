@@ -236,7 +236,7 @@ class BackupClient(SpanningClient):
         with tempfile.TemporaryDirectory(dir=self._path) as folder, suppress(CommandRefused):
             archive = ArchiveWriter(Path(folder, "backup"))
             arguments = (self._network, self._clock, self._random, self._controllers(), archive, BACKUP_SECONDS)
-            manifest = await Backup(*arguments, lambda _: None).take(lambda: "2000-01-01T00:00:00Z")
+            manifest = await Backup(*arguments, lambda *_: None).take(lambda: "2000-01-01T00:00:00Z")
             written = Archive(archive.directory, manifest)
             stored = [each for shard in manifest.shards for each in written.read_shard(shard)]
             with self._history.transaction(self._name) as recorded:

@@ -7,10 +7,11 @@ each key at most once.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from sortedcontainers import SortedList
 
@@ -24,6 +25,8 @@ SHORT_KEYS = 8
 """A range with more keys gets an index. No constant: tests use smaller numbers."""
 STEP_KEYS = 200
 """Keys that are added to a new index at a time."""
+
+_OFFERS_JOB: Final = re.compile(r"queue/\{[^{}]+\}/(running|waiting)/")
 
 
 class Keys(Protocol):
@@ -137,3 +140,12 @@ class CreationOrders:
 
 def _with_ages(keys: Keys, names: Iterable[str]) -> list[tuple[int, str]]:
     return [(numbers_of(keys.record(name) or "")[1], name) for name in names]
+
+
+def keys_that_offer_jobs(keys: Collection[str]) -> list[str]:
+    """Return those keys by which workers find jobs (jobs.py). A copy of a queue must create them last, in order.
+
+    >>> keys_that_offer_jobs(["queue/{a}/value/1", "queue/{a}/waiting/1", "queue/{a}/running/2", "waiting/1"])
+    ['queue/{a}/waiting/1', 'queue/{a}/running/2']
+    """
+    return [*filter(_OFFERS_JOB.match, keys)] if "queue/{" in "".join(keys) else []

@@ -10,6 +10,7 @@ the same message name.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
 
@@ -29,6 +30,15 @@ def hash_item(key: str, value: Value) -> int:
     hashed = blake2b(b"%b%d:%b" % (kind, len(named), named), digest_size=8)
     hashed.update(body)
     return int.from_bytes(hashed.digest(), "big")
+
+
+def hash_items(values: Mapping[str, Value]) -> int:
+    """Return the hash of some keys with their values.
+
+    >>> hash_items({"k": "é", "é": b"v"}) == (hash_item("k", "é") + hash_item("é", b"v")) & MASK
+    True
+    """
+    return sum(map(hash_item, values, values.values())) & MASK
 
 
 def format_hash(content: int) -> str:

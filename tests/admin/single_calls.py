@@ -1,0 +1,22 @@
+"""The router of a fake Clerk, which passes every key to the Clerk's own ``put``, as for servers of an old version."""
+
+
+class SingleCalls:
+    def __init__(self, clerk):
+        self._clerk = clerk
+
+    def deadline_after(self, timeout):
+        return timeout
+
+    async def count_shards(self, deadline):
+        return 1
+
+    def leader_of(self, shard):
+        return None
+
+    def begin(self, verb, key, value, default, timeout):
+        return self._clerk.put(key, value, timeout=timeout)
+
+    def transact(self, when, then, otherwise, timeout):
+        (put,) = then
+        return self._clerk.put(put.key, put.value, ttl=put.ttl, timeout=timeout)

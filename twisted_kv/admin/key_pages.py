@@ -1,0 +1,215 @@
+"""Pages of keys, in which ``dump``, ``load``, ``backup`` and ``restore`` move data, and their form as JSON lines.
+
+A page is scanned, encoded, decoded and written as a whole, so a key costs only a few calls of C. What must be kept
+until the end of a shard waits in a temporary database on disk, so memory does not grow with the data.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from base64 import b64encode
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from functools import cached_property
+from itertools import takewhile
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+
+from twisted_kv.admin.import_formats import KeyEntry, StoredKey
+from twisted_kv.client.calls.bulk import BulkWriter
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.constants import MIB, ROWS_CHUNK_BYTES
+from twisted_kv.errors import KVError
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
+from twisted_kv.state_machine.keys.expiry import CLOCK_ROW, ExpiryTable
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
+from twisted_kv.state_machine.rows import BATCH_ROWS, Value
+
+ROUND_KEYS = 16_000
+ROUND_BYTES: Final = 4 * MIB
+"""``load`` and ``restore`` read so much before they write it. All of it can be in flight, within one timeout."""
+
+_encode: Final = msgspec.json.Encoder().encode
+_pack: Final = msgspec.msgpack.Encoder().encode
+
+Progress = Callable[[int, float], None]
+"""Is called with the number of keys that are done, and with their estimated share of all; 0 if that is unknown."""
+
+
+class KeyPage(NamedTuple):
+    """Some keys in their order, without those that have a lease.
+
+    Attributes:
+        ttls: the seconds until some of the keys expire. It may name further keys.
+        leased: those that were left out, with their values.
+    """
+
+    values: dict[str, Value]
+    ttls: Mapping[str, float] = {}
+    leased: Mapping[str, Value] = {}
+
+    @classmethod
+    def of(cls, keys: Iterable[StoredKey | KeyEntry]) -> KeyPage:
+        """Return the page of these different keys."""
+        listed = [*keys]
+        return cls(
+            {each.key: each.value for each in listed if not each.has_lease},
+            {each.key: each.ttl for each in listed if each.ttl is not None},
+            {each.key: each.value for each in listed if each.has_lease},
+        )
+
+    @classmethod
+    def with_ends(cls, values: dict[str, Value], ends: Mapping[str, tuple[int | None, int]]) -> KeyPage:
+        """Return the page of some keys. ``ends``: key → the ms until it expires or None, and its lease or 0."""
+        leased = {key: values.pop(key) for key, (_, lease) in ends.items() if lease and key in values}
+        return cls(values, {key: ttl for key, (left, _) in ends.items() if (ttl := to_seconds(left))}, leased)
+
+    def only(self, is_wanted: Callable[[str], object]) -> KeyPage:
+        """Return the page of some of the keys."""
+        values, leased = ({key: each[key] for key in each if is_wanted(key)} for each in (self.values, self.leased))
+        return KeyPage(values, self.ttls, leased)
+
+    def mentions(self, text: str) -> bool:
+        """Return False if no key contains a text. Most pages can skip the special cases by this."""
+        return text in "".join(self.values)
+
+    @property
+    def size(self) -> int:
+        """The length of all keys and values."""
+        return sum(map(len, self.values)) + sum(map(len, self.values.values()))
+
+
+def to_seconds(remaining_ms: int | None) -> float | None:
+    """Return a time to live that a put accepts, also of a key that is due; None: the key does not expire."""
+    return None if remaining_ms is None else max(remaining_ms, 1) / 1000
+
+
+class _Line(msgspec.Struct, gc=False, forbid_unknown_fields=True):
+    key: str
+    value: str | None = None
+    value_base64: bytes = b""
+    ttl: Annotated[float, msgspec.Meta(gt=0, le=TTL_MS_MAX / 1000)] | None = None
+
+
+_decode_lines: Final = msgspec.json.Decoder(_Line).decode_lines
+
+
+def encode_page(page: KeyPage) -> bytes:
+    r"""Return the JSON lines of a page.
+
+    >>> print(encode_page(KeyPage({"a": "é\n", "b": b"\xff"}, {"b": 2.5})).decode(), end="")
+    {"key": "a", "value": "é\n"}
+    {"key": "b", "value_base64": "/w==", "ttl": 2.5}
+    """
+    ends = {key: b', "ttl": %r' % page.ttls[key] for key in page.values if key in page.ttls} if page.ttls else {}
+    return b"".join(
+        [
+            b'{"key": %b, "value_base64": "%b"%b}\n' % (_encode(key), b64encode(value), ends.get(key, b""))
+            if isinstance(value, bytes)
+            else b'{"key": %b, "value": %b%b}\n' % (_encode(key), _encode(value), ends.get(key, b""))
+            for key, value in page.values.items()
+        ]
+    )
+
+
+def decode_page(lines: bytes) -> KeyPage:
+    """Return the page of lines that ``encode_page`` has written. Raises ValueError."""
+    found = _decode_lines(lines)
+    values = {line.key: line.value_base64 if line.value is None else line.value for line in found}
+    return KeyPage(values, {line.key: line.ttl for line in found if line.ttl is not None})
+
+
+async def scan_pages(clerk: Clerk, shard: int, timeout: float, prefix: str = "") -> AsyncIterator[KeyPage]:
+    """Yield the keys of one shard that have a prefix, in ascending order."""
+    after = prefix or None
+    is_here = (
+        prefix and shard_of(prefix, await clerk.router.count_shards(clerk.router.deadline_after(timeout))) == shard
+    )
+    if is_here and (own := await clerk.entry(prefix, timeout=timeout)) is not None:  # a scan begins after this key
+        left_ms = None if own.ttl is None else round(1000 * own.ttl)
+        yield KeyPage.with_ends({prefix: own.value}, {prefix: (left_ms, own.lease)})
+    while True:
+        chunk = await clerk.scan(shard, after, ROWS_CHUNK_BYTES, timeout=timeout)
+        keys = [*takewhile(lambda key: key.startswith(prefix), chunk.keys)] if prefix else chunk.keys
+        yield KeyPage.with_ends(dict(zip(keys, chunk.values, strict=False)), chunk.ends)
+        if chunk.last or not keys or len(keys) < len(chunk.keys):
+            return
+        after = keys[-1]
+
+
+async def write_page(clerk: Clerk, page: KeyPage, timeout: float) -> Mapping[str, KVError]:
+    """Store the keys of a page. Return key → error of those that were not stored, or perhaps not."""
+    writer, values = BulkWriter(clerk.router, timeout), page.values
+    try:
+        await writer.write(dict(values), page.ttls, in_order=bool(keys_that_offer_jobs(values)))
+    except KVError as error:
+        return dict.fromkeys(values, error)
+    return writer.failed
+
+
+class _TemporaryTable:
+    """A table in a file that only this process can open, which is made at the first use and then deleted with it."""
+
+    _COLUMNS = ""
+
+    @cached_property
+    def _database(self) -> sqlite3.Connection:
+        database = sqlite3.connect("")
+        database.execute(f"CREATE TABLE rows ({self._COLUMNS})")
+        return database
+
+    def __bool__(self) -> bool:
+        return "_database" in vars(self)
+
+    def close(self) -> None:
+        """Delete all rows."""
+        if self:
+            vars(self).pop("_database").close()
+
+
+class JobOrder(_TemporaryTable):
+    """Holds back the keys that let workers take jobs (state_machine/keys/jobs), until the end of their shard.
+
+    A job must not be taken before its value and its delay are there. Waiting jobs are taken in the order in which their
+    keys were created, so a file has them in that order, and they are written in the order of the file.
+    """
+
+    _COLUMNS = "created, key, fields"
+
+    def hold(self, page: KeyPage, created: Mapping[str, int]) -> None:
+        """Move such keys of a page here. ``created``: the revisions of their creation, as far as they are known."""
+        if late := keys_that_offer_jobs(page.values):
+            rows = [
+                (created.get(key, 0), key.encode(), _pack((page.values.pop(key), page.ttls.get(key)))) for key in late
+            ]
+            self._database.executemany("INSERT INTO rows VALUES (?, ?, ?)", rows)
+
+    def release(self) -> Iterator[KeyPage]:
+        """Yield the keys, the oldest first, and forget them."""
+        if self:
+            found = self._database.execute("SELECT key, fields FROM rows ORDER BY created, key")
+            while rows := found.fetchmany(BATCH_ROWS):
+                yield KeyPage.of([StoredKey(key.decode(), *msgspec.msgpack.decode(fields)) for key, fields in rows])
+        self.close()
+
+
+class StoredEnds(_TemporaryTable):
+    """The rows of a shard that say when its keys expire (state_machine/keys/expiry)."""
+
+    _COLUMNS = "name PRIMARY KEY, value"
+
+    def add(self, rows: Mapping[str, Any]) -> None:
+        """Add some rows."""
+        self._database.executemany(
+            "INSERT INTO rows VALUES (?, ?)", zip(map(str.encode, rows), rows.values(), strict=True)
+        )
+
+    def apply(self, values: dict[str, Value]) -> KeyPage:
+        """Return the page of some keys of the shard."""
+        names, table = [name.encode() for name in (CLOCK_ROW, *values)], ExpiryTable()
+        for first in range(0, len(names), BATCH_ROWS):
+            some = names[first : first + BATCH_ROWS]
+            found = self._database.execute(f"SELECT * FROM rows WHERE name IN ({','.join('?' * len(some))})", some)
+            table.load({name.decode(): value for name, value in found})
+        return KeyPage.with_ends(values, {key: (table.remaining_ms(key), table.lease_of(key)) for key in table})
