@@ -51,6 +51,36 @@ def test_all_listeners_name_the_same_master_and_the_others(listeners: list[Simul
         assert myself.startswith(client.ask("CLUSTER MYID")) and b"known_nodes:2" in client.ask("CLUSTER INFO")
 
 
+def test_a_listener_has_the_role_by_which_it_is_named(listeners: list[SimulatedRedis]) -> None:
+    first, second = [listener.connect() for listener in listeners]
+    assert (first.ask("ROLE")[0], second.ask("ROLE")[:3]) == (b"master", [b"slave", b"first", 6379])
+    assert b"role:master" in first.ask("INFO") and b"role:slave" in second.ask("INFO")
+    listeners[0].cluster.run(listeners[0].factory.drain())
+    assert second.ask("ROLE")[0] == b"master"
+
+
+def test_a_listener_that_is_not_yet_in_the_register_names_the_preferred_one(listeners: list[SimulatedRedis]) -> None:
+    starting = RunningRedis(listeners[0].cluster, "starting")
+    assert starting.connect().ask(MASTER) == [b"first", b"6379"]
+    starting.close()
+
+
+def test_subscribers_learn_of_a_new_master(cluster: SimulatedCluster, listeners: list[SimulatedRedis]) -> None:
+    asking, by_pattern = listeners[1].log_in("site", ("redis:",), ()), listeners[1].connect()
+    asking.ask_all(MASTER, "SUBSCRIBE +switch-master")
+    by_pattern.ask("PSUBSCRIBE *")
+    cluster.pass_time(2)
+    assert asking.replies() == []
+    cluster.partition(["first"], [*cluster.servers, "second"])
+    cluster.pass_time(LEASE_SECONDS + 3)
+    assert asking.replies() == [[b"message", b"+switch-master", b"any first 6379 second 6379"]]
+    assert by_pattern.replies() == [[b"pmessage", b"*", b"+switch-master", b"mymaster first 6379 second 6379"]]
+    asking.ask("UNSUBSCRIBE")
+    by_pattern.ask("PUNSUBSCRIBE")
+    cluster.pass_time(1)
+    assert not listeners[1].factory.listener.listeners.is_followed
+
+
 def test_a_listener_that_is_cut_off_is_replaced_and_does_not_return_as_master(
     cluster: SimulatedCluster, listeners: list[SimulatedRedis]
 ) -> None:

@@ -18,10 +18,11 @@ from twisted.internet.defer import CancelledError
 from twisted_kv.redis.commands import channel_commands as channels
 from twisted_kv.redis.commands import connection_commands as connection
 from twisted_kv.redis.commands import database_commands as database
-from twisted_kv.redis.commands import info_commands
+from twisted_kv.redis.commands import discovery_commands, info_commands
 from twisted_kv.redis.commands import script_commands as scripts
 from twisted_kv.redis.commands import transaction_commands as transaction
 from twisted_kv.redis.commands.group_commands import XGROUP_ARITIES, check_subcommand
+from twisted_kv.redis.commands.key_places import fixed_places, flags_of, keys_in
 from twisted_kv.redis.commands.stream_info import XINFO_ARITIES
 from twisted_kv.redis.commands.string_commands import put_all
 from twisted_kv.redis.commands.table import DATA_COMMANDS, NESTED_COMMANDS, check_arity, make_job, unknown_command
@@ -248,27 +249,26 @@ def _run_subcommand(name: bytes, client: RedisClient, subcommand: bytes, *words:
     return run(client, *words)
 
 
-def _describe_commands(client: RedisClient, subcommand: bytes = b"info", *names: bytes) -> Reply:
-    """COMMAND [COUNT | INFO [name…]]. Clients for clusters find the keys of a command by it."""
-    rows = {name: [name, arity, [], 0, 0, 0] for name, (_, arity) in OTHER_COMMANDS.items()}
-    for name, (_, arity, keys, _) in COMMANDS.items():
-        if keys is None or keys.stop == 0:
-            rows[name] = [name, arity, ["movablekeys"] if keys is None else [], 0, 0, 0]
-        else:
-            rows[name] = [
-                name,
-                arity,
-                [],
-                keys.start + 1,
-                -1 if keys.stop is None else keys.stop - (keys.stop < 0),
-                keys.step,
-            ]
-    rows[b"watch"][3:] = [1, -1, 1]
+def _describe_commands(client: RedisClient, subcommand: bytes = b"info", *words: bytes) -> Reply:
+    """COMMAND [COUNT | INFO [name…] | GETKEYS command argument…]"""
+    arities = {name: arity for name, (_, arity) in OTHER_COMMANDS.items()}
+    arities |= {name: command.arity for name, command in COMMANDS.items()}
     if subcommand.lower() == b"count":
-        return len(rows)
+        return len(arities)
+    if subcommand.lower() == b"getkeys":
+        name = words[0].lower() if words else b""
+        if name not in arities:
+            raise RedisError("ERR Invalid command specified")
+        check_arity([*words], arities[name])
+        return [*keys_in(words, COMMANDS.get(name))]
     if subcommand.lower() != b"info":
-        raise RedisError(f"ERR unknown subcommand '{shown(subcommand)}'. twisted-kv has COMMAND COUNT, INFO")
-    return [row and [*row, [], [], [], []] for row in map(rows.get, map(bytes.lower, names or rows))]
+        raise RedisError(f"ERR unknown subcommand '{shown(subcommand)}'. twisted-kv has COMMAND COUNT, GETKEYS, INFO")
+    return [
+        [name, arities[name], flags_of(name), *fixed_places(name, COMMANDS.get(name)), [], [], [], []]
+        if name in arities
+        else None
+        for name in map(bytes.lower, words or arities)
+    ]
 
 
 OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
@@ -281,7 +281,7 @@ OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     # Clients for clusters send these to a replica. Every listener serves all commands.
     b"readonly": (lambda client: OK, 1),
     b"readwrite": (lambda client: OK, 1),
-    b"role": (lambda client: [b"master", 0, []], 1),
+    b"role": (discovery_commands.role, 1),
     b"lastsave": (lambda client: client.listener.shared.background.now() // 1000, 1),  # every write is saved
     b"wait": (connection.wait, 3),
     b"command": (_describe_commands, -1),

@@ -12,7 +12,7 @@ from twisted_kv.access.control import AccessControl, Login
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
 from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.execution.jobs import QueuedCommand
-from twisted_kv.redis.execution.listeners import Listeners
+from twisted_kv.redis.execution.listeners import ListenerAddress, Listeners
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import Version
 from twisted_kv.redis.execution.waiters import Waiter
@@ -88,6 +88,7 @@ class RedisClient:
         names: its name, and those of its library.
         watched: stored key → revision at WATCH.
         subscriptions: kind (redis/execution/channels) → channels or patterns.
+        named_master: the name by which it has last asked for the master, and the address that it knows.
         is_blocked: whether a blocking command is under way.
         waiter: of that command, if it has found nothing.
         replies_to_skip: as CLIENT REPLY has asked; can be infinite.
@@ -111,6 +112,7 @@ class RedisClient:
     multi: Multi | None = None
     watched: dict[str, Version] = field(default_factory=dict)
     subscriptions: dict[str, dict[bytes, None]] = field(default_factory=dict)
+    named_master: tuple[bytes, ListenerAddress] | None = None
     is_blocked: bool = False
     waiter: Waiter | None = None
     replies_to_skip: float = 0

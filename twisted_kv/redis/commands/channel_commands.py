@@ -8,6 +8,7 @@ from typing import Final
 
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.errors import NotAuthorized
+from twisted_kv.redis.commands.discovery_commands import SWITCH_CHANNEL, follow_master
 from twisted_kv.redis.execution.channels import PATTERN, PLAIN, SHARDED, key_of_channel
 from twisted_kv.redis.execution.jobs import Command
 from twisted_kv.redis.execution.view import View
@@ -25,7 +26,7 @@ PATTERNS_MAX = 10_000
 def publish(kind: str, client: RedisClient, view: View, channel: bytes, content: bytes) -> Reply:
     """PUBLISH and SPUBLISH channel message"""
     view.messages.append((kind, channel, content))
-    return len([*client.listener.shared.channels.receivers(kind, channel)])
+    return len(client.listener.shared.channels.receivers(kind, channel))
 
 
 async def subscribe(kind: str, client: RedisClient, *names: bytes) -> Reply:
@@ -41,7 +42,8 @@ async def subscribe(kind: str, client: RedisClient, *names: bytes) -> Reply:
     patterns: dict[bytes, Pattern] = {}
     if kind == PATTERN:
         patterns = await shared.background.run_in_thread(lambda: {name: Pattern(name) for name in names})
-    if not all(client.may_read(key_of_channel(patterns[name].prefix if patterns else name)) for name in names):
+    checked = [patterns[name].prefix if patterns else name for name in names if name != SWITCH_CHANNEL]
+    if not all(client.may_read(key_of_channel(name)) for name in checked):
         raise NotAuthorized(missing_right_text(client.caller, "read this channel"))
     await channels.listen()
     replies: list[Reply] = []
@@ -49,6 +51,8 @@ async def subscribe(kind: str, client: RedisClient, *names: bytes) -> Reply:
         channels.add(kind, name, client, patterns.get(name))
         client.subscriptions.setdefault(kind, {})[name] = None
         replies.append(_confirmation(client, kind, "subscribe", name))
+    if SWITCH_CHANNEL in names or any(pattern.matches(SWITCH_CHANNEL) for pattern in patterns.values()):
+        follow_master(client.listener)
     return Shaped("several", replies)
 
 

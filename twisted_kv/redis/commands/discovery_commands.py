@@ -8,19 +8,24 @@ https://redis.io/docs/latest/develop/reference/sentinel-clients/.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
-from typing import Final
+from binascii import crc_hqx
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 from twisted_kv.errors import Unavailable
 from twisted_kv.redis.commands.client_commands import host_and_port
+from twisted_kv.redis.execution.channels import PLAIN
 from twisted_kv.redis.execution.listeners import ListenerAddress
-from twisted_kv.redis.replies import NO_ARRAY, Reply, Text
-from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis.replies import NO_ARRAY, Reply, Shaped, Text
+from twisted_kv.redis.state import RedisClient, RedisListener
 from twisted_kv.transport.endpoints import is_loopback
 
 SLOTS: Final = 16_384
 MASTER_NAME: Final = b"mymaster"
 """The name in the list of masters. A command that takes a name accepts any."""
+NAME_BYTES_MAX: Final = 1024
+SWITCH_CHANNEL: Final = b"+switch-master"
+FOLLOW_SECONDS: Final = 0.5
 
 
 def own_address(client: RedisClient) -> ListenerAddress:
@@ -36,8 +41,11 @@ def id_of(address: ListenerAddress) -> bytes:
 
 async def _live(client: RedisClient) -> list[ListenerAddress]:
     """Return the listeners that a client can reach, the preferred one first; at least its own one."""
-    listeners, own = client.listener.listeners, own_address(client)
-    found = [] if listeners.own is None else await listeners.read()
+    return _reachable(client, await client.listener.listeners.read())
+
+
+def _reachable(client: RedisClient, found: Sequence[ListenerAddress]) -> list[ListenerAddress]:
+    own = own_address(client)
     # An address of loopback means another server to a client on another machine.
     return [*dict.fromkeys([*[each for each in found if is_loopback(own.host) or not is_loopback(each.host)], own])]
 
@@ -48,6 +56,47 @@ async def _monitored(client: RedisClient) -> list[ListenerAddress]:
         return await _live(client)
     except Unavailable:
         return []
+
+
+async def other_master(client: RedisClient) -> ListenerAddress | None:
+    """Return the preferred listener, unless it is that of the client, or unknown."""
+    listeners = client.listener.listeners
+    try:
+        first = _reachable(client, [] if listeners.own is None else await listeners.read(needs_newer=False))[0]
+    except Unavailable:
+        return None
+    return None if first == own_address(client) else first
+
+
+async def role(client: RedisClient) -> Reply:
+    """ROLE. Clients for Sentinel leave a listener whose role is not the one that they were told."""
+    other = await other_master(client)
+    return [b"master", 0, []] if other is None else [b"slave", other.host.encode(), other.port, b"connected", 0]
+
+
+def follow_master(listener: RedisListener) -> None:
+    """Tell the subscribers of SWITCH_CHANNEL of each new master. Some clients never ask a sentinel again."""
+    if not listener.listeners.is_followed:
+        listener.listeners.is_followed = True
+        listener.shared.background.start(_announce_switches, listener)
+
+
+async def _announce_switches(listener: RedisListener) -> None:
+    while any(listener.shared.channels.subscribed(PLAIN, SWITCH_CHANNEL)):
+        found = await listener.listeners.read(needs_newer=False)
+        subscribers: Any = listener.shared.channels.subscribed(PLAIN, SWITCH_CHANNEL)
+        known: dict[RedisClient, tuple[bytes, ListenerAddress]] = {}
+        for client, words in [*subscribers]:
+            new = _reachable(client, found)[0]
+            name, old = client.named_master or (MASTER_NAME, new)
+            known[client] = name, new
+            if old != new:
+                text = f" {old.host} {old.port} {new.host} {new.port}"
+                client.push(Shaped("push", [*words, name + text.encode()]))
+        for client, named in known.items():
+            client.named_master = named
+        await listener.shared.background.sleep(FOLLOW_SECONDS)
+    listener.listeners.is_followed = False
 
 
 def _describe(address: ListenerAddress, flags: bytes, facts: Mapping[bytes, bytes]) -> Reply:
@@ -74,7 +123,10 @@ async def master(client: RedisClient, name: bytes) -> Reply:
 async def master_address(client: RedisClient, name: bytes) -> Reply:
     """SENTINEL GET-MASTER-ADDR-BY-NAME name"""
     found = await _monitored(client)
-    return [found[0].host.encode(), b"%d" % found[0].port] if found else NO_ARRAY
+    if not found:
+        return NO_ARRAY
+    client.named_master = name[:NAME_BYTES_MAX], found[0]
+    return [found[0].host.encode(), b"%d" % found[0].port]
 
 
 async def replicas(client: RedisClient, name: bytes) -> Reply:
@@ -114,6 +166,12 @@ async def nodes(client: RedisClient) -> Reply:
     return Text("".join(lines).encode())
 
 
+def key_slot(client: RedisClient, key: bytes) -> Reply:
+    """CLUSTER KEYSLOT key. Source: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/."""
+    tag, brace, _ = key.partition(b"{")[2].partition(b"}")
+    return crc_hqx(tag if tag and brace else key, 0) % SLOTS
+
+
 async def cluster_info(client: RedisClient) -> Reply:
     """CLUSTER INFO"""
     count = len(await _live(client))
@@ -136,6 +194,7 @@ SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int
         b"shards": (shards, 2),
         b"nodes": (nodes, 2),
         b"info": (cluster_info, 2),
+        b"keyslot": (key_slot, 3),
         b"myid": (lambda client: id_of(own_address(client)), 2),
     },
 }

@@ -9,7 +9,7 @@ from typing import Final
 from twisted_kv._version import __version__
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
 from twisted_kv.errors import BadRequest, Unavailable
-from twisted_kv.redis.commands.discovery_commands import id_of, own_address
+from twisted_kv.redis.commands.discovery_commands import id_of, other_master, own_address
 from twisted_kv.redis.execution.channels import PATTERN, PLAIN
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import RedisError, Reply, Text, shown
@@ -65,6 +65,9 @@ async def info(client: RedisClient, *sections: bytes) -> Reply:
     """INFO [section…]"""
     named, facts = {shown(section).title() for section in sections}, _of_listener(client)
     wanted = {*facts} if not named or named & _EVERYTHING else named
+    if "Replication" in wanted and (master := await other_master(client)) is not None:
+        facts["Replication"] |= {"role": "slave", "master_host": master.host, "master_port": master.port}
+        facts["Replication"] |= {"master_link_status": "up", "slave_read_only": 0}
     if wanted & {"Memory", "Keyspace"}:
         try:
             usage = await read_usage(client, None, CALL_TIMEOUT_SECONDS if named else PLAIN_INFO_SECONDS)

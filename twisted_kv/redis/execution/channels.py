@@ -104,15 +104,19 @@ class Channels:
             if kind == PATTERN:
                 del self._patterns[name]
 
-    def receivers(self, kind: str, channel: bytes) -> Iterator[tuple[ISubscriber, list[Reply]]]:
-        """Yield those who get a message of a channel, each with the words before its content."""
+    def receivers(self, kind: str, channel: bytes) -> list[tuple[ISubscriber, list[Reply]]]:
+        """Return the subscribers of a channel that may read it."""
+        key = key_of_channel(channel)
+        return [each for each in self.subscribed(kind, channel) if each[0].may_read(key)]
+
+    def subscribed(self, kind: str, channel: bytes) -> Iterator[tuple[ISubscriber, list[Reply]]]:
+        """Yield the subscribers of a channel, each with the words before the content of a message."""
         found = [(self.subscribers[kind].get(channel, {}), [kind.encode() + b"message", channel])]
         if kind == PLAIN:
             matching = [name for name, pattern in self._patterns.items() if pattern.matches(channel)]
             found += [(self.subscribers[PATTERN][name], [b"pmessage", name, channel]) for name in matching]
-        key = key_of_channel(channel)
         for subscribers, words in found:
-            yield from [(subscriber, words) for subscriber in subscribers if subscriber.may_read(key)]
+            yield from [(subscriber, words) for subscriber in subscribers]
 
     def deliver(self, messages: Iterable[Message]) -> None:
         """Send messages to their subscribers."""

@@ -27,6 +27,7 @@ from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis.execution.flushing import key_of_each_shard
 from twisted_kv.state_machine.transactions import Step
+from twisted_kv.waiting import wait_for_all
 
 PREFIX: Final = "{redis:listeners}"
 LEASE_SECONDS: Final = 3.0
@@ -51,6 +52,7 @@ class Listeners:
 
     Attributes:
         own: the address of this listener; None: it is not in the register.
+        is_followed: whether a task reads the register for subscribers (redis/commands/discovery_commands).
         on_replaced: called when it may have clients, although another listener has been preferred for some time.
     """
 
@@ -59,8 +61,11 @@ class Listeners:
         self._key = PREFIX + secrets.token_hex(8)
         self._lease: Lease | None = None
         self._created = 0
+        # The entries up to that of this listener, by the last scan.
+        self._elders: list[Entry] = []
         self._is_unreadable = self._names_itself = self._has_named_itself = False
         self.own: ListenerAddress | None = None
+        self.is_followed = False
         self.on_replaced: Callable[[], None] = lambda: None
 
     def enter(self, address: ListenerAddress) -> None:
@@ -75,12 +80,19 @@ class Listeners:
             with suppress(KVError, TimeoutError):  # the lease expires
                 await self._lease.revoke().addTimeout(LEAVE_SECONDS, self._background.clock)
 
-    async def read(self) -> list[ListenerAddress]:
-        """Return the live listeners, the preferred one first. Raises the errors of a Clerk."""
+    async def read(self, needs_newer: bool = True) -> list[ListenerAddress]:
+        """Return the live listeners, the preferred one first. Raises the errors of a Clerk.
+
+        Args:
+            needs_newer: whether those that came after this one count. Otherwise it usually needs no scan, for which the
+                group would have to keep its keys sorted.
+        """
         if self._names_itself and self.own is not None:
             return [self.own]
         try:
-            entries = await self._read_entries()
+            entries = (
+                self._elders if not needs_newer and await self._have_elders_stayed() else await self._read_entries()
+            )
         except Unavailable:
             if not self._is_unreadable:
                 self._is_unreadable = True
@@ -97,7 +109,16 @@ class Listeners:
         while scan.request is not None:
             page = await self._background.clerk()._read_page(scan.request, timeout=READ_SECONDS)
             entries += [Entry(*fields) for _, fields in scan.take(page)]
-        return sorted(entries, key=lambda entry: entry.created)
+        entries.sort(key=lambda entry: entry.created)
+        keys = [entry.key for entry in entries]
+        self._elders = entries[: keys.index(self._key) + 1] if self._key in keys else []
+        return entries
+
+    async def _have_elders_stayed(self) -> bool:
+        elders, clerk = self._elders, self._background.clerk()
+        found = await wait_for_all([clerk.entry(entry.key, timeout=READ_SECONDS) for entry in elders])
+        is_same = all(new and new.created == old.created for old, new in zip(elders, found, strict=True))
+        return is_same and bool(self._elders)
 
     async def _bridge_outage(self) -> None:
         """Is repeated until the register can be read. Its first read, which is the second one, outlasts an election."""
