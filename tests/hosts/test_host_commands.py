@@ -11,9 +11,10 @@ from twisted.internet.defer import ensureDeferred, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import ExitStatus
+from twisted_kv.cli.command_runner import ExitStatus, error_line
 from twisted_kv.cli.commands import hosts, status
 from twisted_kv.cluster_status.report import NO_REPORT, MemberStatus, Outage
+from twisted_kv.cluster_status.versions import version_lines
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary, StepSummary
@@ -119,8 +120,14 @@ def run_with(monkeypatch, shown, *words, **group):
         (with_first(slow_disk=True, sync_ms=200.0), {}, (0, 0), "host kv0 has a slow disk: a sync takes 200 ms"),
         (replace(three_hosts(), broken_links=(("kv0", "kv1"),)), {}, (0, 0), "between the hosts kv0 and kv1 is broken"),
         (replace(three_hosts(), hosts_survived=-1), {}, (0, 0), "it is unknown what the cluster survives"),
+        (
+            with_first(version="0.2.0", too_old_for=(1,)),
+            {},
+            (0, 0),
+            "0.2.0, and could not take over a server of group 1",
+        ),
     ],
-    ids=["healthy", "blocked", "two zones", "copies lost", "full", "slow disk", "broken link", "no answer"],
+    ids=["healthy", "blocked", "two zones", "copies lost", "full", "slow disk", "broken link", "no answer", "old"],
 )
 def test_list_status_and_console_agree(monkeypatch, shown, group, statuses, text):
     for words, expected in zip([("host", "list"), ("status", "--check")], statuses, strict=True):
@@ -162,3 +169,38 @@ def test_the_exit_status_says_whether_a_host_may_stop(monkeypatch, fields, expec
 def test_an_older_controller_is_not_sent_what_it_would_ignore(monkeypatch, words):
     with pytest.raises(BadRequest, match="needs feature level 3"):
         run_with(monkeypatch, three_hosts(), "host", *words)
+
+
+def test_the_versions_are_those_of_the_hosts_or_else_of_their_servers(monkeypatch):
+    result, report = run_with(monkeypatch, with_first(version="0.2.0"), "host", "list")
+    assert " 0.2.0 " in result.output.splitlines()[1]
+    assert version_lines(report) == ["versions: 0.2.0 on kv0; unknown on kv1, kv2"]
+    servers = [MemberStatus(endpoint=f"tcp:kv{n}:7001", version=version) for n, version in enumerate("112")]
+    assert version_lines(replace(NO_REPORT, controller=servers)) == ["versions: 1 on kv0, kv1; 2 on kv2"]
+    assert version_lines(replace(NO_REPORT, controller=servers[:2])) == []
+
+
+@pytest.mark.parametrize("action", ["remove", "keep"])
+@pytest.mark.parametrize(
+    ("names", "accepted", "error"),
+    [
+        (("kv0", "kv1"), ["kv0", "kv1"], ""),
+        (("kv0", "typo"), [], "BadRequest: there is no host 'typo'; nothing was changed"),
+        (("kv0", "kv2"), ["kv0"], "It accepted kv0, and answers for kv2: it is the last host"),
+    ],
+)
+def test_an_old_leader_of_the_controllers_gets_one_host_at_a_time(action, names, accepted, error):
+    admin, changed, results = HostAdmin(None, None, Clock(), 1), [], []
+
+    async def request(action, host="kv0"):
+        if host not in ("kv0", "kv1"):
+            reason = "it is the last host" if host == "kv2" else f"there is no host {host!r}"
+            raise BadRequest(f"{reason}; nothing was changed")
+        changed.extend([host] * (action != "list"))
+        return three_hosts()
+
+    admin._request = request
+    ensureDeferred(getattr(admin, action)(*names)).addBoth(results.append)
+    assert changed == accepted
+    if error:
+        assert error_line(results[0].value).rstrip("; ").endswith(error)

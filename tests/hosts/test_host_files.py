@@ -64,6 +64,34 @@ def test_a_host_begins_anew_after_a_crash_and_deletes_only_its_own_certificates(
     assert os.listdir(tmp_path) == ["client-bob.key"]
 
 
+@pytest.mark.parametrize("damaged", ["host.pem", "admin.pem"])
+def test_a_host_recognises_its_certificates_from_before_the_mark(tmp_path, damaged):
+    certificates = HostCertificates(tmp_path)
+    certificates.found(ROW, "shop", None)
+    (tmp_path / ".kv-host").unlink()
+    put(tmp_path, damaged)
+    certificates.trust(b"another authority")
+    assert sorted(os.listdir(tmp_path)) == [".kv-host", "ca.pem"]
+
+
+def test_only_the_last_directory_that_has_differed_is_kept_and_it_is_not_taken_over(tmp_path):
+    directory = HostDirectory(tmp_path)
+    put(tmp_path, "mine.kept/log.sqlite")
+    for server in (SERVER, ServerRow(1, 4, 2)):
+        make_replica(tmp_path / server.name)
+        directory.keep_server(server)
+    directory.empty_trash()
+    assert sorted(os.listdir(tmp_path)) == ["group-1-4.kept", "mine.kept"] and directory.find_replicas() == []
+    directory.delete_kept()
+    assert os.listdir(tmp_path) == ["mine.kept"]
+
+
+def test_the_files_of_an_interrupted_backup_are_deleted(tmp_path):
+    put(tmp_path, "backup.0123abcd.unfinished/shard-0001.jsonl.gz", "backup/notes")
+    HostDirectory(tmp_path).empty_trash()
+    assert kept(tmp_path) == ["notes"]
+
+
 def test_only_the_files_of_a_server_are_deleted_with_it(tmp_path):
     make_replica(tmp_path / SERVER.name)
     make_replica(tmp_path / "group-7-1.0123abcd.deleted")

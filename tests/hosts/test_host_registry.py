@@ -20,12 +20,14 @@ from twisted_kv.hosts.messages import (
     ReportAnswer,
     ServerReport,
     SupervisorReport,
+    TimedReport,
     from_answer,
     hash_of,
     token_id,
 )
 from twisted_kv.hosts.observer import ClusterObserver
 from twisted_kv.hosts.registry import HostRegistry
+from twisted_kv.placement.layout import HostProgram, HostTimings
 from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
@@ -260,3 +262,29 @@ def test_a_maintenance_delays_the_replacement_of_one_host_for_a_bounded_time():
     leader.ask("maintain", host="kv2", maintenance_seconds=1000)
     assert lost_after(999) == ["b"]
     assert lost_after(1) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "version"),
+    [
+        ({}, "0.2.0.dev0"),
+        ({"revoked_count": 0}, "0.2.0"),
+        ({"revoked_count": 0, "timings": HostTimings()}, "0.3.0.dev0"),
+        ({"revoked_count": 0, "timings": HostTimings(), "program": HostProgram("9.1", 9)}, "9.1"),
+    ],
+)
+def test_the_version_of_a_host_is_known_also_if_it_does_not_name_it(fields, version):
+    leader, facts = Leader(HostRow("a", "", ADDRESS)), ("a", "", ADDRESS, "", 1, 0, ())
+    shown = []
+    for report in (TimedReport(*facts), TimedReport(*facts, users=0, **fields), TimedReport(*facts)):
+        leader.observer.add_report(report)  # the first and the last one have come through another host
+        shown.append(leader.overview().hosts[0].version)
+    assert shown == ["", version, version]
+
+
+def test_a_failing_server_is_not_replaced_if_no_server_is_to_be():
+    leader = Leader(HostRow("a", "", ADDRESS))
+    leader.observer.add_report(TimedReport("a", "", ADDRESS, "", 1, 0, (), failing=((1, 2),)))
+    assert leader.observer.layout().failing == {(1, 2)}
+    leader.ask("set", replace_seconds=-1)
+    assert not leader.observer.layout().failing

@@ -153,3 +153,13 @@ def test_the_certificate_of_the_host_follows_its_further_names(tmp_path):
         for file, further in (("host.pem", names), ("controller-1.pem", ())):
             certificate = x509.load_pem_x509_certificate((tmp_path / file).read_bytes())
             assert names_exactly(certificate, ["127.0.0.1", "localhost", *further])
+
+
+@pytest.mark.parametrize("given", [{}, {"join": TOKEN.text}])
+def test_a_removed_host_that_is_started_again_neither_ends_nor_joins(tmp_path, given):
+    """Docker restarts a container whatever its exit status is."""
+    HostDirectory(tmp_path).save(RECORD.with_row(state="removed"))
+    start, _, clock = start_in(tmp_path, **given)
+    results = results_of(start.find_record())
+    clock.pump([1] * 100)
+    assert not results and start.is_removed

@@ -40,6 +40,7 @@ class ModelCluster:
         late: names of the hosts whose followers and learners answer, but do not catch up.
         syncs, distances: name of a host → the timing of its disk, and that of its links, unless they are fast.
         maintained, failed_to_lead: names of hosts.
+        programs, level: name of a host → what it runs, if that is known; and the feature level of all groups.
         broken_links: pairs of names. A member does not answer a leader at the other end.
         chosen: gid → how long ago an administrator has chosen its leader.
         copies: the most voters that all groups have had, or the lowest number of replicas since then.
@@ -53,7 +54,8 @@ class ModelCluster:
         self.members, self.leaders, self.applied = {}, {}, {}
         self.listening, self.caught_up = set(), set()
         self.silent, self.lost, self.failed = set(), set(), set()
-        self.applying = set()
+        self.applying, self.failing = set(), set()
+        self.programs, self.level = {}, 0
         self.late, self.maintained, self.failed_to_lead, self.broken_links = set(), set(), set(), set()
         self.syncs, self.distances, self.chosen = {}, {}, {}
         self.sizes, self.room = {}, {}
@@ -162,6 +164,7 @@ class ModelCluster:
             if node != self.leaders[gid]
         ]
         report = replace(report_of(members, self.leaders[gid], tuple(progress)), chosen_seconds=self.chosen.get(gid))
+        report = replace(report, level=self.level)
         needs = {shard: need for shard, need in self.needs.items() if self.configuration.shards[shard] == gid}
         room = GroupRoom(self.capacities.get(gid, 0), needs)
         return ObservedGroup(report, self.applied.get(gid, 0) if gid else 0, False, self.sizes.get(gid, 0), room)
@@ -183,6 +186,7 @@ class ModelCluster:
                 None if row.id in self.silent else self.timings(row.id),
                 3600.0 * (row.id in self.maintained),
                 row.id in self.failed_to_lead,
+                self.programs.get(row.id),
             )
             for row in self.rows.values()
         ]
@@ -192,7 +196,7 @@ class ModelCluster:
         }
         groups = {gid: state for gid in gids if (state := self.observe(gid))}
         known = self.machine.ever_joined, self.failed, self.loads, self.pinned, self.broken_links
-        return Layout(self.machine.hosts.header, hosts, groups, self.configuration, *known)
+        return Layout(self.machine.hosts.header, hosts, groups, self.configuration, *known, failing=self.failing)
 
     # ── steps ──────────────────────────────────────────────────────────────────────────────────────
 
@@ -242,6 +246,11 @@ class ModelCluster:
         allowed = min(before.failures_survived, (asked_for - 1) // 2)
         # A leader on a late host is a copy only as long as it leads.
         is_comparable = step.action not in (Action.SET_REPLICAS, Action.LEAD)
+        # A server that keeps ending is no reliable copy. It may go before its successor comes, if two copies stay.
+        if step.action is Action.REMOVE and (step.gid, step.node) in self.failing:
+            self.failing = self.failing - {(step.gid, step.node)}
+            assert len(after.copies) == len(after.members.voters) >= 2, f"{step.text}: too few copies are left"
+            return
         if is_comparable and (before.members.replicas != 2 or len(after.members.voters) == 2):
             assert after.failures_survived >= allowed, f"{step.text}: the group survives fewer failures"
         if step.action is Action.REMOVE and step.node in before.answering & before.members.incarnations.keys():

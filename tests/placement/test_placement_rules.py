@@ -13,7 +13,7 @@ from placement_model import ModelCluster
 
 from twisted_kv.placement import rules
 from twisted_kv.placement.balance import ShardLoad
-from twisted_kv.placement.layout import Action, Timing
+from twisted_kv.placement.layout import Action, HostProgram, Timing
 from twisted_kv.placement.occupancy import Occupancy
 from twisted_kv.placement.survival import failures_survived
 from twisted_kv.state_machine.controller_commands import Join, Readdress
@@ -432,3 +432,54 @@ def test_a_thousand_hosts_come_to_rest():
         assert cluster.settle() == []
     steps = sum(cluster.taken.values())
     print(f"{steps} steps, {1000 * cluster.seconds_in_rules / steps:.1f} ms of the rules for each")  # noqa: T201
+
+
+def with_old_reserve():
+    cluster = cluster_of(3)
+    cluster.level, cluster.programs = 3, dict.fromkeys(cluster.rows, HostProgram("0.3.0", 3))
+    cluster.programs[cluster.add_host()] = HostProgram("0.2.0", 2)
+    return cluster
+
+
+def test_a_host_whose_version_is_too_old_gets_no_server_until_it_is_upgraded():
+    cluster = with_old_reserve()
+    assert "because the version of h0004 is too old: upgrade it first" in cluster.remove_host("h0001")
+    cluster.lose("h0001")
+    blocked = [step.text for step in cluster.settle() if step.action is Action.BLOCKED]
+    assert len(blocked) == 2 and all("the version of h0004 is too old: upgrade it" in text for text in blocked)
+    assert not cluster.taken
+    cluster.programs["h0004"] = HostProgram("0.3.0", 3)
+    assert cluster.settle() == [] and cluster.hosts_of(1) == ["h0002", "h0003", "h0004"]
+
+
+def test_no_group_is_founded_that_would_need_a_host_of_an_older_version():
+    """Its first member would raise the level at once."""
+    cluster = with_old_reserve()
+    cluster.level, cluster.programs["h0003"] = 2, HostProgram("0.2.0", 2)
+    for _ in range(2):
+        cluster.programs[cluster.add_host()] = HostProgram("0.2.0", 2)
+    [note] = cluster.settle()
+    assert note.action is Action.NOTE and "is too old" in note.text and not cluster.taken[Action.FOUND]
+
+
+@pytest.mark.parametrize("gid", [0, 1])
+@pytest.mark.parametrize(("hosts", "successor"), [(3, "h0002"), (4, "h0004")])
+def test_a_server_that_keeps_ending_is_replaced(hosts, successor, gid):
+    cluster = cluster_of(3)
+    if hosts == 4:
+        cluster.add_host()
+    cluster.failing = {(gid, cluster.node_on(gid, "h0002"))}
+    assert cluster.settle() == []
+    assert cluster.hosts_of(gid) == sorted(["h0001", "h0003", successor]) and cluster.node_on(gid, successor) == 4
+
+
+@pytest.mark.parametrize("other", ["fails too", "is silent", "is late", "is the only copy"])
+def test_a_server_that_keeps_ending_stays_while_the_group_depends_on_it(other):
+    cluster = cluster_of(2, replicas=2) if other == "is the only copy" else cluster_of(3)
+    cluster.failing, cluster.leaders[1] = {(1, 2)}, 1
+    if other == "fails too":
+        cluster.failing.add((1, 3))
+    cluster.silent = {"h0003"} if other == "is silent" else set()
+    cluster.late = {"h0003"} if other == "is late" else set()
+    cluster.settle()
+    assert cluster.members[1].find(2)

@@ -130,6 +130,7 @@ class PlacementStatus(Struct):
     broken_links: list[list[str]] = []  # the names of two hosts each
     limited_by_links: dict[int, int] = {}  # gid → how many voters may fail, if broken links lower that number
     backups: BackupStatus | None = None
+    versions: dict[str, str] = {}  # name of a host → its version; "" if that is not known
 
 
 class MemberStatus(ServerFields):

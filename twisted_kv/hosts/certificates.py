@@ -126,7 +126,7 @@ class HostCertificates:
     def check_unused(self) -> None:
         """Raise StartRefused if a new host would overwrite files that no host has written."""
         is_empty = not self._path.exists() or (self._path.is_dir() and not any(self._path.iterdir()))
-        if not (is_empty or (self._path / MARK_FILE).exists()):
+        if not (is_empty or (self._path / MARK_FILE).exists() or self._has_own_certificate()):
             raise StartRefused(
                 f"the host needs {self._path} for its own certificates, and has not written the files there: move "
                 "them out of its directory. To keep their authority, name the new place with host init --authority"
@@ -246,6 +246,15 @@ class HostCertificates:
                 return True
             if name != ADMIN and not names_exactly(certificate, _hosts_for(name, row, self._names)):
                 return True
+        return False
+
+    def _has_own_certificate(self) -> bool:
+        """The first version with hosts made no mark. Only hosts get certificates with such names."""
+        for name in (HOST, ADMIN):
+            with suppress(OSError, ValueError):
+                identity = identity_of(x509.load_pem_x509_certificate(self.files(name)[1].read_bytes()))
+                if identity is not None and identity.name.startswith(HOST_PREFIX):
+                    return True
         return False
 
     def _label(self) -> str:

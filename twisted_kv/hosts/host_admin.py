@@ -15,13 +15,14 @@ from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport
-from twisted_kv.errors import Overloaded, Unavailable
+from twisted_kv.errors import BadRequest, CommandRefused, KVError, Overloaded, Unavailable
 from twisted_kv.hosts.load_meter import LoadMeter
 from twisted_kv.hosts.messages import (
     HOSTS_REQUESTS,
     HostsRequest,
     HostSummary,
     Overview,
+    ServerSummary,
     check_leaders_level,
     from_answer,
     hash_of,
@@ -30,10 +31,20 @@ from twisted_kv.hosts.messages import (
 from twisted_kv.hosts.overview import judge
 from twisted_kv.hosts.tokens import CLUSTER_CHARACTERS, JoinToken
 from twisted_kv.placement.balance import Imbalance, find_imbalance
+from twisted_kv.placement.layout import group_text
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_changes import moved_shards
-from twisted_kv.state_machine.members import CONTROLLERS
-from twisted_kv.transport.protocol import ADM_HOSTS, ADM_LOAD, CUT_REQUEST, CutRequest, GroupLoad
+from twisted_kv.state_machine.members import CONTROLLERS, MembersReport
+from twisted_kv.transport.protocol import (
+    ADM_HOSTS,
+    ADM_LOAD,
+    ADM_MEMBERS,
+    CHANGE_MEMBERS,
+    CUT_REQUEST,
+    ChangeMember,
+    CutRequest,
+    GroupLoad,
+)
 
 POLL_SECONDS: Final = 0.3
 SECOND_LOOK_SECONDS: Final = 1.0
@@ -96,11 +107,30 @@ class HostAdmin:
 
     async def remove(self, *hosts: str) -> Overview:
         """Let hosts hand over their servers. Refused as a whole, with BadRequest, if one would have no place."""
-        return await self._request("remove", host=" ".join(hosts))
+        return await self._request_for_hosts("remove", hosts)
 
     async def keep(self, *hosts: str) -> Overview:
         """Cancel the removal of hosts."""
-        return await self._request("keep", host=" ".join(hosts))
+        return await self._request_for_hosts("keep", hosts)
+
+    async def replace_server(self, name: str) -> tuple[ServerSummary, int]:
+        """Remove a server from its group, which then gets a new one. Return it and the former number of voters."""
+        overview = await self.overview()
+        servers = [each for host in overview.hosts for each in host.servers if each.role != "unneeded"]
+        if (server := next((each for each in servers if each.name == name.strip()), None)) is None:
+            raise BadRequest(f"no host has a server {name!r}: host list shows their names, such as group-1-2")
+        hosted = {each.node: each.endpoint for each in servers if each.gid == server.gid}
+
+        async def ask(action: Any, **fields: Any) -> MembersReport:
+            body = CHANGE_MEMBERS.encode(ChangeMember(server.gid, action, cluster=overview.cluster, **fields))
+            answer = await self._call_leader([*hosted.values()], ADM_MEMBERS, body, self._seconds)
+            return from_answer(answer, MembersReport)
+
+        members = await ask("show")
+        if not members.endpoints.keys() <= hosted.keys():
+            raise BadRequest(f"{group_text(server.gid)} has members that run on no host: use twisted-kv member replace")
+        await ask("remove", node=server.node, identity=members.identity)
+        return server, len(members.voters)
 
     async def change_settings(self, **settings: int | str | None) -> Overview:
         """Change the settings that are not None; their names are fields of HostsRequest."""
@@ -139,6 +169,26 @@ class HostAdmin:
                 return overview
             on_progress(overview)
             await deferLater(self._clock, POLL_SECONDS)
+
+    async def _request_for_hosts(self, action: Any, hosts: Sequence[str]) -> Overview:
+        """A controller that knows no ids of tokens takes only one host in a request."""
+        if len(hosts) == 1 or (overview := await self.overview()).tokens is not None:
+            return await self._request(action, host=" ".join(hosts))
+        for name in hosts:
+            if not any(is_named(name, each.id, each.name, each.endpoint) for each in overview.hosts):
+                return await self._request(action, host=name)  # which is refused, with the names of the hosts
+        for done, name in enumerate(hosts):
+            try:
+                overview = await self._request(action, host=name)
+            except KVError as error:
+                if not done:
+                    raise
+                raise CommandRefused(
+                    "the leader of the controllers has an older version, which takes one host at a time. It accepted "
+                    f"{', '.join(hosts[:done])}, and answers for {name}: "
+                    + error.text.removesuffix("; nothing was changed")
+                ) from None
+        return overview
 
     async def _request_at_level(self, action: Any, **fields: Any) -> Overview:
         """A controller of an older version would ignore the fields that it does not know."""

@@ -36,6 +36,7 @@ RECORD_FILE: Final = "host.json"
 INIT_FILE: Final = "init.json"
 PAUSE_FILE: Final = "paused"
 TRASH_SUFFIX: Final = ".deleted"
+KEPT_SUFFIX: Final = ".kept"
 SERVER_NAME: Final = r"(controller|group-\d+)-\d+"
 _TRASH_NAME: Final = re.compile(rf"{SERVER_NAME}\.[0-9a-f]{{8}}\{TRASH_SUFFIX}")
 _STAGING_NAME: Final = re.compile(r"backup\.[0-9a-f]{8}\.unfinished")
@@ -157,7 +158,7 @@ class HostDirectory:
         """Return the directories of servers that were put here to be taken over, and check that they are stopped."""
         found, names = [], {server.name for server in known}
         for path in sorted(self.path.iterdir()):
-            if path.name in names or path.name.endswith(TRASH_SUFFIX) or not holds_replica(str(path)):
+            if path.name in names or path.name.endswith((TRASH_SUFFIX, KEPT_SUFFIX)) or not holds_replica(str(path)):
                 continue
             directory = open_directory(str(path), create=False)
             try:
@@ -190,6 +191,28 @@ class HostDirectory:
             path = path.rename(self.path / f"{server.name}.{secrets.token_hex(4)}{TRASH_SUFFIX}")
             _sync(self.path)
         self._delete(path)
+
+    def keep_server(self, server: ServerRow) -> None:
+        """Set the directory of a stopped server aside, in place of the one before it. This blocks.
+
+        It may be the only one with the right data, if the other members were started from older copies.
+        """
+        self.delete_kept()
+        path = self.path / (server.name + KEPT_SUFFIX)
+        try:
+            (self.path / server.name).rename(path)
+            _sync(self.path)
+        except OSError:  # a mount point
+            self.delete_server(server)
+        else:
+            text = "The data of {server} has differed from that of its group, and is kept in {path}"
+            self.log.warn(text, event="directory_kept", server=server.name, path=str(path))
+
+    def delete_kept(self) -> None:
+        """Delete the directory that was set aside. This blocks."""
+        for path in self.path.glob(f"*{KEPT_SUFFIX}"):
+            if re.fullmatch(SERVER_NAME, path.stem):
+                self._delete(path)
 
     def empty_trash(self) -> None:
         """Complete the deletions that were interrupted. This blocks."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
-from twisted.internet.defer import maybeDeferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.endpoints import quoteStringArgument
 from twisted.internet.error import CannotListenError
 from twisted.internet.protocol import Factory, Protocol
@@ -52,7 +52,11 @@ _log: Final = Logger("twisted_kv.server.host_start.HostStart")
 
 
 class HostStart:
-    """The start of one host. Methods raise StartRefused."""
+    """The start of one host. Methods raise StartRefused.
+
+    Attributes:
+        is_removed: whether the host was removed before this start, which then never ends.
+    """
 
     def __init__(self, settings: Settings, directory: HostDirectory, reactor: Any) -> None:
         self._settings = settings
@@ -60,6 +64,7 @@ class HostStart:
         self._reactor = reactor
         self._found: list[FoundReplica] = []
         self._certificates: HostCertificates | None = None
+        self.is_removed = False
         self._joins = False
         self._is_ipv6 = False
         self._file_text = ""  # of --join-file, when it was last read
@@ -102,7 +107,16 @@ class HostStart:
 
     async def find_record(self) -> tuple[HostRecord, JoinToken | None]:
         """Return the record, and the token if one is given. A new host waits until it has a token or a request."""
-        stored = self._directory.load()
+        stored, path = self._directory.load(), self._directory.path
+        if stored and stored.row.state == "removed" and not any((path / s.name).exists() for s in stored.row.servers):
+            # If it ended, Docker, Kubernetes and systemd would start it again and again.
+            self.is_removed = True
+            text = (
+                "This host was removed from its cluster, and does nothing until it is stopped. To add it again, stop "
+                "it, empty {path}, and start it with --join"
+            )
+            _log.warn(text, event="host_idle", path=str(path))
+            await Deferred()
         token = self._read_token(stored)
         self._found = self._directory.find_replicas(stored.row.servers if stored else ())
         if stored is not None:
@@ -181,8 +195,6 @@ class HostStart:
 
     def _resume(self, stored: HostRecord, token: JoinToken | None) -> HostRecord:
         cluster, path = stored.assignment.cluster, self._directory.path
-        if stored.row.state == "removed" and not any((path / server.name).exists() for server in stored.row.servers):
-            raise StartRefused(f"this host was removed from its cluster. To add it again, empty {path} and use --join")
         if token is not None and not token.is_for(cluster):
             raise StartRefused(
                 f"{path} belongs to cluster {cluster or '(still being founded)'}, and the token to another one "

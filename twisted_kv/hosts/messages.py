@@ -13,10 +13,10 @@ from twisted_kv.admin.backup_targets import ObjectTarget, parse_target
 from twisted_kv.cluster_status.report import BackupStatus
 from twisted_kv.codec import Codec
 from twisted_kv.errors import BadRequest, CommandRefused, by_name
-from twisted_kv.placement.layout import Action, HostTimings
+from twisted_kv.placement.layout import Action, HostProgram, HostTimings
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
-from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings
+from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings, ServerID
 from twisted_kv.state_machine.users import Users
 
 T = TypeVar("T")
@@ -81,9 +81,27 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
 
 
 class TimedReport(SupervisorReport, frozen=True, array_like=True):
-    """A report as the controllers read it. It has no timings from an older version, nor in an EnrollRequest."""
+    """A report as the controllers read it. An older version and an EnrollRequest lack the further fields.
+
+    Attributes:
+        program: what the host runs.
+        failing: its servers that end again and again, although they run in between.
+    """
 
     timings: HostTimings | None = None
+    program: HostProgram | None = None
+    failing: tuple[ServerID, ...] = ()
+
+    def find_program(self) -> HostProgram | None:
+        """Return what the host runs; None if another host has passed the report on.
+
+        The versions that do not say so are recognised by the fields that they send.
+        """
+        if self.program is not None or self.users is None:
+            return self.program
+        if self.revoked_count is None:
+            return HostProgram("0.2.0.dev0", 1)
+        return HostProgram("0.2.0", 2) if self.timings is None else HostProgram("0.3.0.dev0", 3)
 
 
 class Assignment(Struct, frozen=True):
@@ -192,6 +210,8 @@ class HostSummary(Struct, frozen=True):
         sync_ms: what a sync of its disk takes at least; None: not known.
         slow_disk: whether that is much longer than at another voter of one of its groups.
         far_ms: its round trip to a majority of a group, if that is much longer than that of another voter; else 0.
+        version: "" if it is not known.
+        too_old_for: the gids of the groups of which it could run a server if it had a newer version.
     """
 
     name: str
@@ -210,6 +230,8 @@ class HostSummary(Struct, frozen=True):
     sync_ms: float | None = None
     slow_disk: bool = False
     far_ms: float = 0.0
+    version: str = ""
+    too_old_for: tuple[int, ...] = ()
 
 
 class StepSummary(Struct, frozen=True):

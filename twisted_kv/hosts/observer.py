@@ -19,7 +19,7 @@ from twisted_kv.hosts.load_meter import LastingLoad, room_of
 from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
 from twisted_kv.hosts.timing_probes import UNREACHED_SECONDS
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.placement.layout import HostState, Layout, ObservedGroup
+from twisted_kv.placement.layout import HostProgram, HostState, Layout, ObservedGroup
 from twisted_kv.placement.rules import is_majority_silent
 from twisted_kv.process_memory import FILLING_SHARE
 from twisted_kv.state_machine.commands import Done
@@ -73,6 +73,7 @@ class ClusterObserver:
         self._wall = wall
         self.handovers = Handovers()
         self.reports: dict[str, TimedReport] = {}
+        self._programs: dict[str, HostProgram | None] = {}
         self._heard_at: dict[str, float] = {}
         self._returned_at: dict[str, float] = {}
         self._led_at = -inf
@@ -104,6 +105,7 @@ class ClusterObserver:
         if now - self.heard_at(report.id) >= SILENT_SECONDS:
             self._returned_at[report.id] = now
         self.reports[report.id] = report
+        self._programs[report.id] = report.find_program() or self._programs.get(report.id)
         self._heard_at[report.id] = now
 
     def reported_at(self, id: str) -> float:
@@ -143,9 +145,11 @@ class ClusterObserver:
         now, maintenance = self._clock.seconds(), max(0.0, (row.maintenance_ends_at or 0.0) - self._wall())
         if report is None or now - heard_at >= SILENT_SECONDS:
             is_lost = self._is_overdue(heard_at) and not maintenance
-            return HostState(row, False, is_lost, 0, 0, frozenset(), None, maintenance)
+            return HostState(
+                row, False, is_lost, 0, 0, frozenset(), None, maintenance, program=self._programs.get(row.id)
+            )
         listening = frozenset([(each.gid, each.node) for each in report.servers if each.is_listening])
-        leading = report.timings, maintenance, self.handovers.is_pausing(now, row.id)
+        leading = report.timings, maintenance, self.handovers.is_pausing(now, row.id), self._programs[row.id]
         return HostState(row, True, False, report.memory_bytes, report.disk_bytes, listening, *leading)
 
     def _find_broken_links(self, hosts: Sequence[HostState]) -> frozenset[frozenset[str]]:
@@ -232,6 +236,8 @@ class ClusterObserver:
             self._count_anew()
         loads = self._load.loads(self._clock.seconds(), newest, header.settings.balance_seconds)
         is_filling = any(state.room.fill() >= FILLING_SHARE for state in self._groups.values())
+        is_replacing = header.settings.replace_seconds >= 0
+        watched = [host for host in hosts if is_replacing and host.answers and not host.maintenance_seconds]
         return Layout(
             header,
             hosts,
@@ -243,4 +249,5 @@ class ClusterObserver:
             moved_shards(newest, machine.history) if loads or is_filling else frozenset(),
             self._find_broken_links(hosts),
             self.handovers.pending(self._groups),
+            frozenset([id for host in watched for id in self.reports[host.row.id].failing]),
         )

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from twisted_kv.cluster_status.regular_backups import backup_problems
 from twisted_kv.cluster_status.report import PlacementProblem, PlacementStatus
 from twisted_kv.hosts.messages import SILENT_SECONDS, ZONES_MIN, HostSummary, Overview, ServerSummary, SupervisorReport
-from twisted_kv.placement.layout import Action, HostState, ObservedGroup
+from twisted_kv.placement.layout import Action, HostState, ObservedGroup, group_text
 from twisted_kv.placement.leaders import Voters
 from twisted_kv.placement.occupancy import Occupancy
 from twisted_kv.placement.survival import find_stop_obstacle
@@ -36,13 +36,15 @@ def summarize_host(
     silent = 0.0 if host.answers else max(0.1, round(silent_seconds, 1))
     facts = row.zone, row.places, row.state, silent, host.memory_bytes, host.disk_bytes
     wishes = bool(row.no_leaders), round(host.maintenance_seconds, 1), find_stop_obstacle(occupancy, host)
+    too_old_for = [gid for gid in sorted(groups) if (row.places or not gid) and occupancy.is_too_old(host, gid)]
+    program = host.program.version if host.program else "", tuple(too_old_for)
     return HostSummary(
-        host.name, row.id, row.address.endpoint(), *facts, tuple(servers), *wishes, *_speed(host, occupancy)
+        host.name, row.id, row.address.endpoint(), *facts, tuple(servers), *wishes, *_speed(host, occupancy), *program
     )
 
 
 def _speed(host: HostState, occupancy: Occupancy) -> tuple[float | None, bool, float]:
-    """Return the last three fields of a HostSummary."""
+    """Return the fields of a HostSummary from ``sync_ms`` to ``far_ms``."""
     has_slow_disk, far_seconds = False, 0.0
     for server in host.row.needed_servers:
         if server.gid in occupancy.layout.groups and not occupancy.is_manual(server.gid):
@@ -73,7 +75,11 @@ def judge(overview: Overview) -> PlacementStatus:
     problems += backup_problems(overview.backups, next((at for at, each in servers if each.role == "leader"), "a host"))
     slow = [host.name for host in overview.hosts if host.slow_disk or host.far_ms]
     links = [[*link] for link in overview.broken_links], overview.limited_by_links
-    return PlacementStatus(overview.hosts_survived, overview.survives_zone, problems, slow, *links, overview.backups)
+    versions = {host.name: host.version for host in overview.hosts if host.state != "removed"}
+    known = versions if any(versions.values()) else {}
+    return PlacementStatus(
+        overview.hosts_survived, overview.survives_zone, problems, slow, *links, overview.backups, known
+    )
 
 
 def _problems_of_hosts(overview: Overview) -> Iterator[PlacementProblem]:
@@ -89,6 +95,10 @@ def _problems_of_hosts(overview: Overview) -> Iterator[PlacementProblem]:
         elif host.state != "removed" and host.silent_seconds >= SILENT_SECONDS:
             text = f"host {host.name} is silent: start it again, or remove it if it is gone for good"
             yield PlacementProblem("degraded", text)
+        if host.too_old_for and host.state == "active":
+            groups = ", ".join(map(group_text, host.too_old_for))
+            text = f"host {host.name} runs version {host.version}, and could not take over a server of {groups}"
+            yield PlacementProblem("degraded", f"{text}: upgrade it")
         if host.slow_disk:
             yield PlacementProblem("degraded", f"host {host.name} has a slow disk: a sync takes {host.sync_ms:.0f} ms")
         if host.far_ms:

@@ -9,7 +9,9 @@ and its state to a second pipe. An empty line asks for its metrics, which it wri
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -18,7 +20,7 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
-from twisted.internet.error import ProcessExitedAlready
+from twisted.internet.error import ProcessDone, ProcessExitedAlready
 from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.task import LoopingCall
 from twisted.internet.threads import deferToThreadPool
@@ -48,6 +50,12 @@ STOP_SECONDS: Final = 7.0
 RESTART_SECONDS_MIN: Final = 0.5
 RESTART_SECONDS_MAX: Final = 30.0
 ERROR_CHARACTERS_MAX: Final = 500
+FAILURES_MAX: Final = 3
+FAILURES_KEPT_SECONDS: Final = 86400
+"""A server is failing if it has ended so often by itself, each time after it ran for less than this time."""
+_DIFFERS: Final = "differs from the majority of its group"
+"""In the last words of a member with other data (replica/tasks/consistency_check)."""
+_MANUAL_ADVICE: Final = re.compile(r"(: move the whole directory away|\. Start the server again\. If it stops).*")
 _OF_SYSTEMD: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES")
 
 ServerOptions = Callable[[ServerRow, ServerAddresses], Mapping[str, Any] | None]
@@ -96,7 +104,9 @@ class ChildProcesses:
 
     def state(self, server: ServerRow) -> ProcessState:
         child = self._children.get(server.name)
-        return ProcessState(error="it waits for its certificate") if child is None else child.state
+        if child is None:
+            return ProcessState(error="it waits for its certificate")
+        return child.state._replace(is_failing=child.is_failing)
 
     def problems(self, row: HostRow) -> dict[str, str]:
         """Return name → why that server of the row is not ready to serve; "" if it is."""
@@ -143,7 +153,8 @@ class ChildProcesses:
             await child.stop()
             self._stopping.discard(child)
         if delete:
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._directory.delete_server, server)
+            remove = self._directory.keep_server if child and child.has_differed else self._directory.delete_server
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), remove, server)
 
     def _check(self) -> None:
         paused = self._directory.paused()
@@ -152,7 +163,11 @@ class ChildProcesses:
 
 
 class _ServerProcess(ProcessProtocol):
-    """One server, over all its restarts."""
+    """One server, over all its restarts.
+
+    Attributes:
+        has_differed: whether it has ended because its data differed from that of its group.
+    """
 
     log = Logger()
 
@@ -161,6 +176,9 @@ class _ServerProcess(ProcessProtocol):
         self._reactor = reactor
         self.state = ProcessState()
         self.claim_bytes = 0
+        self.has_differed = False
+        self._failures = 0
+        self._failed_at = 0.0
         self._options: Mapping[str, Any] = {}
         self._process: Any = None
         self._is_ending = False
@@ -180,6 +198,11 @@ class _ServerProcess(ProcessProtocol):
         if self._is_ending:
             return "it is stopping"
         return "it does not answer" if self._silent_checks >= UNREADY_CHECKS else self._reported_problem
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether it ends again and again, although it runs in between."""
+        return self._recent_failures() >= FAILURES_MAX
 
     def metrics(self) -> Deferred[bytes]:
         scrape: Deferred[bytes] = Deferred(self._scrapes.remove)
@@ -262,15 +285,33 @@ class _ServerProcess(ProcessProtocol):
     def _pass_on(self, fields: dict[str, Any]) -> None:
         """Log an event of the child, which comes as from ``--log-format json``, under the name of the server."""
         name, level = self._server.name, LogLevel.levelWithName(fields["level"].replace("warning", "warn"))
-        text = "\n".join(filter(None, [fields["message"], fields.get("traceback")]))
+        text = "\n".join(filter(None, [self._with_own_advice(fields["message"]), fields.get("traceback")]))
         origin = {"log_namespace": fields["system"], "log_system": f"{name}#{level.name}", "log_time": time.time()}
         globalLogPublisher(
             fields | origin | {"server": name, "log_level": level, "log_format": "{log_text}", "log_text": text}
         )
 
     def processEnded(self, reason: Failure) -> None:
-        signal = getattr(reason.value, "signal", None)
-        self._on_ended(self._last_words or (f"signal {signal}" if signal else reason.getErrorMessage()))
+        signum = getattr(reason.value, "signal", None)
+        # One that does not start is silent. An administrator, or a lack of memory, would end a successor too.
+        is_killed = signum in (signal.SIGKILL, signal.SIGTERM) and self._silent_checks < HANG_CHECKS
+        if self.state.is_listening and not (self._is_ending or is_killed or isinstance(reason.value, ProcessDone)):
+            # A restart repairs damaged memory, so the second difference is one on the disk.
+            differs = _DIFFERS in self._last_words
+            self._failures, self._failed_at = self._recent_failures() + 1 + differs, self._reactor.seconds()
+            self.has_differed |= differs
+        why = self._with_own_advice(self._last_words)
+        self._on_ended(why or (f"signal {signum}" if signum else reason.getErrorMessage()))
+
+    def _with_own_advice(self, text: str) -> str:
+        """A server advises what to do with its directory by hand."""
+        advice = f". If this lasts, the cluster replaces it; to do so now: twisted-kv host replace {self._server.name}"
+        return _MANUAL_ADVICE.sub(advice, text)
+
+    def _recent_failures(self) -> int:
+        """A difference shows only at the next comparison, which may be later than a day."""
+        kept_seconds = max(FAILURES_KEPT_SECONDS, 2 * (self._options.get("compare-seconds") or 0))
+        return self._failures if self._reactor.seconds() - self._failed_at < kept_seconds else 0
 
     def _on_ended(self, why: str) -> None:
         now, self._process = self._reactor.seconds(), None

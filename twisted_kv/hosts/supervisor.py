@@ -19,6 +19,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv._version import __version__
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, StartRefused, Unavailable
 from twisted_kv.hosts.messages import (
@@ -34,8 +35,9 @@ from twisted_kv.hosts.messages import (
 )
 from twisted_kv.hosts.timing_probes import TimingProbes
 from twisted_kv.interfaces import INetwork, LeaderCall, LostAnswer, NotSent
-from twisted_kv.placement.layout import HostTimings
+from twisted_kv.placement.layout import HostProgram, HostTimings
 from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerID, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import OutdatedUsers, Users
@@ -48,6 +50,7 @@ BUSY_PAUSE_SECONDS: Final = 0.1
 RETRY_SECONDS: Final = 0.5
 WARNING_SECONDS: Final = 10.0
 """A host that has not reached the controllers for so long logs that, and again after ten times as long."""
+PROGRAM: Final = HostProgram(__version__, FEATURE_LEVEL)
 
 GuestCall = Callable[[str, str, bytes, float], "Deferred[bytes]"]
 """As ``INetwork.call``, but without a certificate."""
@@ -88,11 +91,12 @@ class ServerAddresses(NamedTuple):
 
 
 class ProcessState(NamedTuple):
-    """Whether a server listens or is about to, and otherwise why it has ended."""
+    """Whether a server listens or is about to, and otherwise why it has ended. A failing one ends again and again."""
 
     is_listening: bool = False
     is_starting: bool = False
     error: str = ""
+    is_failing: bool = False
 
 
 class IServers(Protocol):
@@ -268,7 +272,8 @@ class Supervisor:
         """Report to the controllers. Go through another host if they have changed, or the certificate has expired."""
         users = -1 if isinstance(self.users, OutdatedUsers) else self.users.version
         report = replace(self._make_report(), users=users, waits=not self._is_busy(), revoked_count=len(self.revoked))
-        body = HOST_REPORTS.encode(TimedReport(**asdict(report), timings=timings))
+        failing = tuple([id for id, server in self._running.items() if self._servers.state(server).is_failing])
+        body = HOST_REPORTS.encode(TimedReport(**asdict(report), timings=timings, program=PROGRAM, failing=failing))
         try:
             answer = await call_leader(self.controllers, HOST_REPORT, body, REPORT_SECONDS)
         except KVError as error:

@@ -48,6 +48,13 @@ class HostTimings(NamedTuple):
     unreached: tuple[str, ...] = ()
 
 
+class HostProgram(NamedTuple):
+    """The version that a host runs, and the highest feature level that this understands."""
+
+    version: str
+    level: int
+
+
 class HostState(NamedTuple):
     """A host, with what it has reported.
 
@@ -59,6 +66,7 @@ class HostState(NamedTuple):
         timings: None if it is silent, or of an older version.
         maintenance_seconds: what is left of the maintenance that was announced for it.
         has_failed_to_lead: whether a handover to it has failed lately.
+        program: None if it has not reported that to this controller.
     """
 
     row: HostRow
@@ -70,6 +78,7 @@ class HostState(NamedTuple):
     timings: HostTimings | None = None
     maintenance_seconds: float = 0.0
     has_failed_to_lead: bool = False
+    program: HostProgram | None = None
 
     @property
     def name(self) -> str:
@@ -137,6 +146,7 @@ class Layout:
         pinned: the shards that an administrator has placed.
         broken_links: the pairs of ids of hosts that answer, but of which one does not reach the other.
         handing_over: the gids of the groups that were told to change their leader, and have not done so yet.
+        failing: the servers that end again and again, although they run in between.
     """
 
     header: HostsHeader
@@ -149,6 +159,7 @@ class Layout:
     pinned: Set[int] = field(default_factory=frozenset)
     broken_links: Set[frozenset[str]] = field(default_factory=frozenset)
     handing_over: Set[int] = field(default_factory=frozenset)
+    failing: Set[ServerID] = field(default_factory=frozenset)
 
     def is_cut(self, one: HostState, other: HostState) -> bool:
         """Return whether the link between two hosts is broken."""

@@ -125,6 +125,13 @@ class Occupancy:
         is_gone = host.is_lost or (host.row.state != "active" and not host.answers)
         return is_gone or placed.server.id in self.layout.failed or placed.server.stage == "deletes"
 
+    def is_only_one_failing(self, placed: Placed) -> bool:
+        """Return whether a server ends again and again, and no other one of its group does.
+
+        What ends several, such as a bug that a request meets, would end their successors too.
+        """
+        return [id for id in self.layout.failing if id[0] == placed.server.gid] == [placed.server.id]
+
     def objection(self, placed: Placed) -> str:
         """Return why a server has to be replaced; "" if it may stay."""
         host, server = placed
@@ -132,6 +139,8 @@ class Occupancy:
             return f"{host.name} is leaving"
         if self.is_down(placed):
             return f"{host.name if host.is_lost else placed.text} is silent"
+        if self.is_only_one_failing(placed):
+            return f"{placed.text} ends again and again"
         if server.gid != CONTROLLERS and not host.row.places:
             return f"{host.name} has no places"
         if any(other.gid == server.gid and other.node < server.node for other in host.row.needed_servers):
@@ -171,12 +180,26 @@ class Occupancy:
         new = [each for each in host.row.needed_servers if each.gid and each.gid not in self.layout.ever_joined]
         return host.room_bytes >= size_bytes + len(new) * self.share_bytes
 
-    def candidates(self, gid: int) -> Iterator[HostState]:
-        """Yield the hosts that could run another server of a group if they had room, the least strained first."""
+    def is_too_old(self, host: HostState, gid: int) -> bool:
+        """Return whether the version of a host cannot run a server of a group. A new group may get any level."""
+        state = self.layout.groups.get(gid)
+        return host.program is not None and host.program.level < (state.members.level if state else self._level_max)
+
+    def free_hosts(self, gid: int) -> Iterator[HostState]:
+        """Yield the hosts that answer, may have a server of a group and have none, the least strained first."""
         taken = {placed.host.row.id for placed in self.servers.get(gid, {}).values()}
         for host in self._by_strain:
             if host.row.id not in taken and (gid == CONTROLLERS or host.row.places):
                 yield host
+
+    def candidates(self, gid: int) -> Iterator[HostState]:
+        """Yield the hosts that could run another server of a group if they had room, the least strained first."""
+        return (host for host in self.free_hosts(gid) if not self.is_too_old(host, gid))
+
+    def outdated_text(self, gid: int) -> str:
+        """Return which hosts could have a server of a group if they were upgraded; "" if there is none."""
+        old = [host.name for host in self.free_hosts(gid) if self.is_too_old(host, gid)]
+        return f"the version of {', '.join(old)} is too old" if old else ""
 
     def targets(self, gid: int) -> list[HostState]:
         """Return the best hosts for another server of a group: one of each zone, and one that has no zone."""
@@ -204,6 +227,10 @@ class Occupancy:
             return host.maintenance_seconds > 0, host.row.id in self.receiving, strained, host.name
 
         return sorted([host for host in self.active if host.answers], key=order)
+
+    @cached_property
+    def _level_max(self) -> int:
+        return max([host.program.level for host in self.active if host.program], default=0)
 
     @cached_property
     def _zones(self) -> set[str]:

@@ -131,10 +131,13 @@ def _find_homeless(occupancy: Occupancy, leaving: Sequence[HostState]) -> str:
         # Other hosts of the group may be leaving too, and need a free host each.
         staying = {each.host.row.id for each in occupancy.needed(gid).values()} & room.keys()
         missing = min(layout.header.settings.replicas, len(occupancy.needed(gid))) - len(staying)
-        if missing <= 0 or (gid == CONTROLLERS and len(others) >= len(staying) + missing):
+        able = [host for host in others if host.row.id not in staying and not occupancy.is_too_old(host, gid)]
+        if missing <= 0 or (gid == CONTROLLERS and len(able) >= missing):
             continue
-        free = [host for host in others if host.answers and host.row.places and host.row.id not in staying]
+        free = [host for host in able if host.answers and host.row.places]
         if len(free) < missing:
+            if outdated := occupancy.outdated_text(gid):
+                return f"no other host could take {server.name}, because {outdated}: upgrade it first"
             left = len(staying) + len(free)
             fewer = f", or accept fewer copies with twisted-kv host set --replicas {left}" if left else ""
             return f"no other host could take {server.name}: add a host first{fewer}"
@@ -296,6 +299,10 @@ class _Repair:
             can_return = voter.host.row.state == "active" and (voter.host.row.places or gid == CONTROLLERS)
             if self._is_dead(state, voter) and voter.host.answers and can_return:
                 return self._step(Action.REMOVE, f"remove {voter.text}, which is silent, to start it anew", voter)
+            # This one still votes, and may have the right data. So all others must be copies, and more than one.
+            has_copies = len(state.copies - {voter.server.node}) >= max(len(voters) - 1, PAIR)
+            if can_return and has_copies and occupancy.is_only_one_failing(voter):
+                return self._step(Action.REMOVE, f"remove {voter.text}, which keeps ending, to start it anew", voter)
         return self._explain_missing_host(reason)
 
     def _explain_missing_host(self, reason: str) -> PlacementStep:
@@ -306,6 +313,8 @@ class _Repair:
         if candidates := [*occupancy.candidates(self._gid)]:
             shortage = occupancy.shortage(occupancy.size_bytes(self._gid), candidates)
             return self._step(Action.BLOCKED, f"{need}; {shortage}: make room, or add a host")
+        if outdated := occupancy.outdated_text(self._gid):
+            return self._step(Action.BLOCKED, f"{need}; {outdated}: upgrade it, or add a host")
         if self._gid != CONTROLLERS and any(not host.row.places for host in occupancy.active):
             advice = "add a host, give one more --servers, or lower --replicas"
             return self._step(Action.BLOCKED, f"{need}; no other host that answers has a place for it: {advice}")
@@ -387,7 +396,8 @@ class _Improvement:
         hosts = [*occupancy.candidates(_UNUSED_GID)]
         full = [host for host in hosts if not occupancy.has_room(host, occupancy.share_bytes)]
         if len(hosts) - len(full) < self._copies:
-            shortage = occupancy.shortage(occupancy.share_bytes, full) if full else "too few hosts answer"
+            lack = occupancy.outdated_text(_UNUSED_GID) or "too few hosts answer"
+            shortage = occupancy.shortage(occupancy.share_bytes, full) if full else lack
             action = Action.NOTE if self._joined or self._new else Action.BLOCKED
             return PlacementStep(action, f"the places allow another group, but for each of its servers {shortage}")
         host = next(host for host in hosts if host not in full)

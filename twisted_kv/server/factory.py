@@ -140,7 +140,9 @@ def key_clerk(
         Unavailable: this server knows no controllers yet.
     """
     _check_known(controllers)
-    return Clerk(controllers, reactor, fresh_random(), network, caller, cluster)
+    clerk = Clerk(controllers, reactor, fresh_random(), network, caller, cluster)
+    clerk._unix_time = time.time
+    return clerk
 
 
 def controller_clerk(

@@ -102,7 +102,7 @@ class HostServer:
     def describe(self) -> str:
         """Return the state of the host in a few words."""
         if self._supervisor is None or self._server is None:
-            return "waits to found or join a cluster"
+            return "was removed from its cluster" if self._start.is_removed else "waits to found or join a cluster"
         servers = ", ".join([server.name for server in self._supervisor.record.row.needed_servers]) or "no server"
         return f"runs {servers}{self._supervisor.problem and '; cannot report to the controllers'}"
 
@@ -147,6 +147,8 @@ class HostServer:
                 await certificates.renew(supervisor)
 
         await supervisor.run(setup.network, call_leader, prepare, self._start.contacts(address))
+        for delete in (self._directory.delete_kept, self._directory.empty_trash):
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), delete)
         if certificates is not None:
             certificates.delete()
         text = "This host was removed from its cluster, and has deleted its data. The machine may be switched off"

@@ -443,11 +443,13 @@ class MembersReport(Members, frozen=True):
     Attributes:
         leader: number of the server that answers; 0: the answer contains no progress.
         chosen_seconds: how long ago an administrator has chosen that leader; None: none has.
+        level: the feature level of the group; 0 from an older version.
     """
 
     leader: int = 0
     progress: tuple[ServerProgress, ...] = ()
     chosen_seconds: float | None = None
+    level: int = 0
 
 
 def report_of(members: Members, leader: int = 0, progress: tuple[ServerProgress, ...] = ()) -> MembersReport:

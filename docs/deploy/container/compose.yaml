@@ -7,7 +7,7 @@ x-host: &host
   # Only host-1 builds the image: parallel builds would compete for its name.
   pull_policy: never
   networks: [hosts]
-  # Only this policy starts a host after a reboot. It also restarts one that was removed, so stop that yourself.
+  # Only this policy starts a host after a reboot.
   restart: unless-stopped
   # A host hands over leadership and closes its files within ten seconds.
   stop_grace_period: 15s

@@ -30,6 +30,7 @@ from twisted_kv.cluster_status.problems import Severity, problems, warning_lines
 from twisted_kv.cluster_status.redundancy import survival_text
 from twisted_kv.cluster_status.regular_backups import backup_lines
 from twisted_kv.cluster_status.report import NO_REPORT
+from twisted_kv.cluster_status.versions import version_lines
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable
@@ -51,7 +52,7 @@ from twisted_kv.hosts.messages import (
     token_id,
 )
 from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT, parse_token
-from twisted_kv.placement.layout import Action
+from twisted_kv.placement.layout import Action, group_text
 from twisted_kv.state_machine.hosts import BackupSettings, PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import NAME_PATTERN
@@ -64,6 +65,7 @@ POLL_SECONDS: Final = 0.05
 PROGRESS_SECONDS: Final = 2.0
 AFTER_SECONDS_MAX: Final = 2**64 - 1
 """The largest integer that a message can carry."""
+_COLUMNS: Final = ["host", "zone", "state", "places", "free MB", "version", "servers"]
 _DEFAULTS: Final = PlacementSettings()
 _BACKUP_DEFAULTS: Final = BackupSettings("")
 
@@ -294,8 +296,10 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
             for event in overview.history if history else ():
                 render.write_line(f"{_local_time(event.at)} {event.text}")
             shown = [each for each in overview.hosts if each.state != "removed"]
-            render.write_table(["host", "zone", "state", "places", "free MB", "servers"], [*map(_cells, shown)])
-            for line in dict.fromkeys([*_lines_of(overview), *backup_lines(report), *warning_lines(report)]):
+            render.write_table(_COLUMNS, [*map(_cells, shown)])
+            # An older leader of the controllers does not know the versions.
+            versions = [] if any(each.version for each in shown) else version_lines(report)
+            for line in dict.fromkeys([*_lines_of(overview), *versions, *backup_lines(report), *warning_lines(report)]):
                 render.write_line(line)
             if overview.is_at_rest and (idle := [each.name for each in shown if _is_in_reserve(each)]):
                 render.write_line(
@@ -374,6 +378,47 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
             name = ", ".join([each.name for each in leaving])
             write_error(f"the removal of {name} continues as soon as this is resolved: {blocked}")
         return ExitStatus.NO
+
+    return _with_admin(options, work)
+
+
+@host.command("replace")
+@click.argument("name", metavar="SERVER")
+@pass_connection_options
+def replace_server(options: ConnectionOptions, name: str) -> int:
+    """Replace one server, such as one with damaged files, and wait until its successor has the data.
+
+    SERVER is its name, as 'host list' shows it. Its directory is deleted, and its group gets a new server, on the same
+    host if no other one is better. The command is refused if the group could not serve without it.
+
+    \b
+    twisted-kv host replace group-1-2
+    """
+
+    async def work(admin: HostAdmin) -> int:
+        old, voters = await admin.replace_server(name)
+
+        def find_blocked(overview: Overview) -> str:
+            return "; ".join([text for text in _blocked_steps(overview) if text.startswith(f"{group_text(old.gid)} ")])
+
+        def has_ended(overview: Overview) -> bool:
+            """Other groups may have troubles of their own."""
+            roles = {each.node: each.role for host in overview.hosts for each in host.servers if each.gid == old.gid}
+            is_complete = sum(role in ("leader", "voter") for role in roles.values()) >= voters
+            is_gone = roles.get(old.node, "unneeded") == "unneeded"
+            return is_gone and bool(is_complete or overview.is_at_rest or find_blocked(overview))
+
+        overview = await admin.wait(has_ended, _Progress().show, options.timeout)
+        if not has_ended(overview):
+            raise _timed_out(options, overview, f"{old.name} is removed, and its replacement goes on")
+        blocked = find_blocked(overview)
+        if options.as_json:
+            render.write_json({"server": old.name, "replaced": not blocked})
+        elif blocked:
+            write_error(f"{old.name} is removed, and the cluster goes on as soon as this is resolved: {blocked}")
+        else:
+            render.write_line(f"{old.name} is replaced.")
+        return ExitStatus.NO if blocked else ExitStatus.DONE
 
     return _with_admin(options, work)
 
@@ -532,7 +577,7 @@ def _timed_out(options: ConnectionOptions, overview: Overview, state: str) -> Un
 
 def _is_in_reserve(host: HostSummary) -> bool:
     has_members = any(each.gid != CONTROLLERS for each in host.servers)
-    return host.state == "active" and host.places > 0 and not host.silent_seconds and not has_members
+    return host.state == "active" and host.places > 0 and not (host.silent_seconds or has_members or host.too_old_for)
 
 
 def _cells(host: HostSummary) -> list[str]:
@@ -543,7 +588,7 @@ def _cells(host: HostSummary) -> list[str]:
     notes |= {"slow disk": host.slow_disk, "far": host.far_ms}
     state = ", ".join([state, *[note for note, applies in notes.items() if applies]])
     free = "-" if host.silent_seconds else f"{host.memory_bytes // 10**6}"
-    return [host.name, host.zone or "-", state, str(host.places), free, " ".join(servers) or "-"]
+    return [host.name, host.zone or "-", state, str(host.places), free, host.version or "-", " ".join(servers) or "-"]
 
 
 def _lines_of(overview: Overview) -> list[str]:

@@ -154,7 +154,9 @@ class MemberRequests(Handlers):
         found = [ensureDeferred(self._progress(replica, members, node)) for node in others]
         report = report_of(members, self._node, tuple(await gather(found)))
         chosen = None if self._chosen_at is None else self._parts.clock.seconds() - self._chosen_at
-        return Done(encode_report(msgspec.structs.replace(report, chosen_seconds=chosen)))
+        return Done(
+            encode_report(msgspec.structs.replace(report, chosen_seconds=chosen, level=self._parts.machine.level))
+        )
 
     async def _progress(self, replica: Replica, members: Members, node: NodeID) -> ServerProgress:
         """Return how far another member is. A learner that has not caught up says how much it has copied."""

@@ -82,6 +82,7 @@ function updateRow(row, host) {
     host.no_leaders && "no leaders",
     host.slow_disk && "slow disk",
     host.far_ms && "far",
+    host.too_old_for.length && `version ${host.version}`,
   ];
   const state = [host.state, ...notes.filter(Boolean)].join(", ");
   const free = [host.memory_bytes, host.disk_bytes].map((bytes) => formatBytes(isSilent ? null : bytes));

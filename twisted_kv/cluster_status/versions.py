@@ -1,0 +1,22 @@
+"""Describes which versions run in a cluster."""
+
+from __future__ import annotations
+
+from twisted_kv.cluster_status.hosts import host_of
+from twisted_kv.cluster_status.report import ClusterReport
+
+
+def version_lines(report: ClusterReport) -> list[str]:
+    """Return the line about the versions of the hosts. Without hosts there is one only if the servers differ.
+
+    A leader of the controllers of an older version does not know those of the hosts. Their servers then show them.
+    """
+    of_hosts = report.placement.versions if report.placement else {}
+    servers = [(host_of(each.endpoint), each.version) for members in report.all_groups.values() for each in members]
+    places: dict[str, list[str]] = {}
+    for place, version in dict.fromkeys(of_hosts.items() or servers):
+        places.setdefault(version or "unknown", []).append(place)
+    if len(places) == 1:
+        return [f"all hosts run version {min(places)}"] if of_hosts else []
+    listed = [f"{version} on {', '.join(names)}" for version, names in sorted(places.items())]
+    return [f"versions: {'; '.join(listed)}"] if listed else []
