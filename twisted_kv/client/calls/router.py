@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail
 
@@ -25,7 +25,6 @@ from twisted_kv.client.calls.transactions import (
     Transacted,
     decode_result,
     encode_transaction,
-    steps_to_add,
 )
 from twisted_kv.client.calls.turns import HotKeys, Turn
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, by_name
@@ -139,12 +138,6 @@ class Router(KeyRouter):
                     raise Unavailable("the read timed out: a group does not answer, or a key is locked") from None
         return result
 
-    def without_jobs(self, steps: Sequence[AnyStep | Enqueue]) -> list[AnyStep]:
-        """Replace each Enqueue by its steps. Jobs of one age are taken in the order of their names."""
-        numbers = iter(sorted([self.random.getrandbits(64) for step in steps if isinstance(step, Enqueue)]))
-        parts = [steps_to_add(step, next(numbers)) if isinstance(step, Enqueue) else (step,) for step in steps]
-        return [part for some in parts for part in some]
-
     def transact(
         self,
         when: Sequence[Is | Condition],
@@ -187,9 +180,9 @@ class Router(KeyRouter):
     async def commit(
         self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
     ) -> bool:
-        """Execute steps if the conditions hold; return whether they do."""
+        """Execute steps if the conditions hold; return whether they do. Tx has replaced each Enqueue by now."""
         if steps:
-            return bool(await self.transact(when, self.without_jobs(steps), (), timeout, turn))
+            return bool(await self.transact(when, cast("Sequence[AnyStep]", steps), (), timeout, turn))
         key, transaction, _ = encode_transaction(when, (), (), self.value_bytes_max)
         return (await self.read_steps(key, transaction, timeout)).succeeded
 

@@ -265,16 +265,6 @@ def _result(step: AnyStep, result: Any) -> Any:
     return int(result) if isinstance(step, Increment) else result
 
 
-def steps_to_add(job: Enqueue, number: int) -> tuple[Put, Put]:
-    """Return the steps that add a job to its queue. ``number``: 64 random bits, which name the job.
-
-    Raises:
-        WrongType, BadRequest: the name of the queue is invalid.
-    """
-    prefix, name = queue_prefix("queue", job.queue), f"{number:016x}"
-    return Put(f"{prefix}value/{name}", job.value), Put(f"{prefix}waiting/{name}", "0")
-
-
 def queue_prefix(kind: str, name: str) -> str:
     """Return the beginning of all keys of a lock.
 
