@@ -14,7 +14,9 @@ from twisted_kv.cluster_status.migration_progress import arriving_shards, format
 from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.cluster_status.problems import warning_lines
 from twisted_kv.cluster_status.redundancy import survived_lines
+from twisted_kv.cluster_status.regular_backups import backup_lines
 from twisted_kv.cluster_status.report import ClusterReport, MemberStatus, to_plain
+from twisted_kv.cluster_status.versions import version_lines
 from twisted_kv.consensus.types import Role
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
@@ -120,13 +122,13 @@ def write_status(report: ClusterReport, as_json: bool) -> None:
 
 
 def lines_below_table(report: ClusterReport) -> list[str]:
-    """Return what ``status`` and ``top`` print below their tables: redundancy, moving shards and problems."""
+    """Return what ``status`` and ``top`` print below their tables: redundancy, versions, backups, moves, problems."""
     moves = [
         f"shard {shard.shard} moves from group {shard.source} to {gid}: {format_progress(shard)}"
         for gid, members in report.groups.items()
         for shard in arriving_shards(members)
     ]
-    return [*survived_lines(report), *moves, *warning_lines(report)]
+    return [*survived_lines(report), *version_lines(report), *backup_lines(report), *moves, *warning_lines(report)]
 
 
 def _member_cells(member: MemberStatus) -> list[str]:

@@ -40,7 +40,7 @@ EDITS_LEVEL: Final = 2
 DROPPED_HOSTS_LEVEL: Final = 2
 """The table of hosts remembers deleted rows, whose certificates stay revoked."""
 LEADERS_LEVEL: Final = 3
-"""The table of hosts stores where leaders should run, and the maintenance of a host."""
+"""The table of hosts stores where leaders should run, the maintenance of a host, and regular backups."""
 EVICTION_LEVEL: Final = 3
 """The clock of a group ages its sessions, and the leader evicts them."""
 PIECES_LEVEL: Final = 3
