@@ -20,16 +20,16 @@ from twisted.internet.defer import DeferredList, TimeoutError
 
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.leases import Lease
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.client.calls.prefix_deletion import key_of_each_shard
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, REDIS_LISTENERS
 from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.commits import Commit
-from twisted_kv.redis.execution.flushing import key_of_each_shard
 from twisted_kv.state_machine.transactions import Step
 from twisted_kv.waiting import wait_for_all
 
-PREFIX: Final = "{redis:listeners}"
+PREFIX: Final = REDIS_LISTENERS
 LEASE_SECONDS: Final = 3.0
 LEAVE_SECONDS: Final = 1.0
 READ_SECONDS: Final = 2.0
