@@ -13,6 +13,7 @@ from twisted_kv.admin.member_admin import RETRY_SECONDS
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.members import GroupMember, ServerChange, encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, Iam
 from twisted_kv.web import server_changes
@@ -35,8 +36,11 @@ class Cluster:
         return succeed({endpoint: Iam(7, int(endpoint[1:]), "x") for endpoint in endpoints})
 
     def readdress(self, gid: int, endpoints: Any, *, timeout: float) -> Deferred[Any]:
-        self.endpoints = tuple(endpoints)
-        return succeed(None)
+        self.earlier, self.endpoints = self.endpoints, tuple(endpoints)
+        return succeed(Configuration(2))
+
+    def query(self, num: int, *, timeout: float) -> Deferred[Configuration]:
+        return succeed(Configuration(num, members=(GroupEntry(7, 1, self.earlier),)))
 
     def call_leader(self, endpoints: Any, verb: str, body: bytes, timeout: float) -> Deferred[Any]:
         request = CHANGE_MEMBERS.decode(body)
