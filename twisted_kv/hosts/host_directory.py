@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from twisted.logger import Logger
 
+from twisted_kv.admin.atomic_file import sync_directory, write_durably
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.hosts.supervisor import HostRecord
@@ -181,7 +182,7 @@ class HostDirectory:
         for replica in found:
             if (replica.gid, replica.node) in names:
                 replica.path.rename(self.path / names[replica.gid, replica.node])
-        _sync(self.path)
+        sync_directory(self.path)
 
     def delete_server(self, server: ServerRow) -> None:
         """Delete the files of a stopped server. This blocks. What cannot be deleted is logged, and left."""
@@ -189,7 +190,7 @@ class HostDirectory:
         # A directory that is half deleted must not be found as that of a server. A mount point cannot be renamed.
         with suppress(OSError):
             path = path.rename(self.path / f"{server.name}.{secrets.token_hex(4)}{TRASH_SUFFIX}")
-            _sync(self.path)
+            sync_directory(self.path)
         self._delete(path)
 
     def keep_server(self, server: ServerRow) -> None:
@@ -201,7 +202,7 @@ class HostDirectory:
         path = self.path / (server.name + KEPT_SUFFIX)
         try:
             (self.path / server.name).rename(path)
-            _sync(self.path)
+            sync_directory(self.path)
         except OSError:  # a mount point
             self.delete_server(server)
         else:
@@ -279,24 +280,3 @@ def read_access(path: str) -> tuple[list[str], Credentials | None]:
     address = record.row.address
     endpoints = [address.endpoint(), *filter(None, record.assignment.peers.get(CONTROLLERS, {}).values())]
     return endpoints, Credentials(*tls_files(directory.tls, "admin")) if address.scheme == "tls" else None
-
-
-def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
-    """Replace a file so that it is whole after a power failure, and never readable beyond its mode."""
-    unfinished = path.with_name(f".{path.name}.unfinished")
-    unfinished.unlink(missing_ok=True)
-    with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-        os.fchmod(file.fileno(), mode)
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(unfinished, path)
-    _sync(path.parent)
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

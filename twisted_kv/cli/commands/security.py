@@ -15,6 +15,7 @@ from typing import Any
 import click
 import msgspec
 
+from twisted_kv.admin.atomic_file import write_durably
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
@@ -31,7 +32,6 @@ from twisted_kv.client_environment import CredentialsFile, read_credentials_file
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.host_directory import write_durably
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.users import User, Verifier
 from twisted_kv.transport import scram
