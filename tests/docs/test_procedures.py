@@ -100,6 +100,7 @@ IN_OTHER_TESTS = (
     "Better directories are found after a recovery",
     "Recover the controllers",
     "A group of another cluster was joined",  # processes/test_processes_two_clusters.py
+    "Regular backups",  # hosts/run_s3_backups.py
 )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -40,8 +41,12 @@ def use_only(endpoint, path):
 def running_s3(weed, address, path):
     """Yield a client of the server."""
     path.mkdir()
-    identity = {"name": "test", "credentials": [{"accessKey": KEY_ID, "secretKey": SECRET}], "actions": ["Admin"]}
-    (path / "identities").write_text(json.dumps({"identities": [identity]}))
+    of_hosts = KEY_ID, SECRET, ["List:backups", "Read:backups", "Write:backups"]
+    identities = [
+        {"name": id, "credentials": [{"accessKey": id, "secretKey": secret}], "actions": actions}
+        for id, secret, actions in (of_hosts, ("owner", "made-up-owner", ["Admin"]))
+    ]
+    (path / "identities").write_text(json.dumps({"identities": identities}))
     use_only(f"http://{address}:8333", path / "no-configuration")
     options = [f"-dir={path}", f"-ip={address}", f"-ip.bind={address}", "-master.telemetry=false"]
     options += ["-s3", f"-s3.config={path}/identities", "-s3.port.iceberg=0", "-master.volumeSizeLimitMB=16"]
@@ -52,11 +57,13 @@ def running_s3(weed, address, path):
         with suppress(OSError), socket.create_connection((address, 8333)):
             return True
 
+    # SeaweedFS would make the keys in its environment those of an administrator.
+    environment = {name: value for name, value in os.environ.items() if "ACCESS_KEY" not in name}
     with open(path / "log", "wb") as log:
-        server = subprocess.Popen([weed, "server", *options], cwd=path, stdout=log, stderr=log)
+        server = subprocess.Popen([weed, "server", *options], cwd=path, env=environment, stdout=log, stderr=log)
     try:
         wait_until(listens, "the server for S3 listens")
-        yield s3fs.S3FileSystem(use_listings_cache=False)
+        yield s3fs.S3FileSystem(key="owner", secret="made-up-owner", use_listings_cache=False)
     finally:
         server.kill()
         server.wait()
@@ -88,10 +95,12 @@ def back_up_and_lose_all(hosts, storage):
     with Clerk(controllers, credentials=credentials, timeout=60) as clerk:
         for job in JOBS:
             clerk.queue("mail").put(job)
-    hosts.kv("host", "set", "--backup-to", TARGET, "--backup-every", 10, "--backup-keep", 2)
-    wait_until(lambda: "bucket does not exist" in backups(hosts).get("error", ""), "the missing bucket is reported")
-    storage.mkdir("backups")
+    for bucket in ("backups", "forbidden"):
+        storage.mkdir(bucket)
     storage.pipe_file(f"{TARGET}/notes.txt", b"not ours")
+    hosts.kv("host", "set", "--backup-to", "s3://forbidden/kv", "--backup-every", 10, "--backup-keep", 2)
+    assert "Denied" in wait_until(lambda: backups(hosts).get("error"), "the refusal is reported")
+    hosts.kv("host", "set", "--backup-to", TARGET)
     first = wait_until(lambda: backups(hosts).get("last"), "there is a backup")
     assert f"The last good backup, {TARGET}/backup-" in hosts.kv("status")
 
@@ -147,4 +156,5 @@ def main(weed):
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are ended
     main(sys.argv[1])
