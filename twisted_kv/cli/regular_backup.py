@@ -6,7 +6,6 @@ It runs the command ``backup`` on the host in DIR, and then deletes old backups.
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 import tempfile
 import threading
@@ -49,7 +48,7 @@ def take(data: str, folder: str, cluster: str, keep: str) -> None:
 
 def _end_with_parent(staging: Path) -> None:
     os.read(0, 1)
-    shutil.rmtree(staging, ignore_errors=True)
+    HostDirectory(staging.parent).delete_staged_backup(staging)
     os._exit(ExitStatus.INTERRUPTED)
 
 

@@ -226,16 +226,24 @@ class HostDirectory:
     def staging_backup(self) -> Iterator[Path]:
         """Yield a new directory for the files of a backup until they are uploaded. This blocks."""
         self._delete_staged_backups()
-        path = self.path / f"backup.{secrets.token_hex(4)}.unfinished"
+        path = self._new_staging_path()
         path.mkdir(mode=0o700)
         try:
             yield path
         finally:
-            shutil.rmtree(path, ignore_errors=True)
+            self.delete_staged_backup(path)
+
+    def delete_staged_backup(self, path: Path) -> None:
+        """Delete such a directory. It is renamed first, so that a running backup cannot upload what is left of it."""
+        with suppress(OSError):
+            shutil.rmtree(path.rename(self._new_staging_path()))
 
     def _delete_staged_backups(self) -> None:
         for name in filter(_STAGING_NAME.fullmatch, os.listdir(self.path)):
-            shutil.rmtree(self.path / name, ignore_errors=True)
+            self.delete_staged_backup(self.path / name)
+
+    def _new_staging_path(self) -> Path:
+        return self.path / f"backup.{secrets.token_hex(4)}.unfinished"
 
     def _delete(self, path: Path) -> None:
         try:
