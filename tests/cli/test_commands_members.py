@@ -10,6 +10,7 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted_kv.cli.commands import members
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.members import (
     GroupMember,
     Members,
@@ -54,6 +55,14 @@ class Group:
         made = [call[2] for call in self._changes if call[0] == "readdress"]
         return succeed(Owner("ours", "x", (made or [self.listed])[-1] if gid == 100 else ()))
 
+    def readdress(self, gid: int, endpoints: Any, timeout: float) -> Deferred[Configuration]:
+        self._changes.append(("readdress", gid, endpoints))
+        return self.query(len(self._changes), timeout)
+
+    def query(self, num: int = 0, timeout: float = 0) -> Deferred[Configuration]:
+        made = [call[2] for call in self._changes[:num] if call[0] == "readdress"]
+        return succeed(Configuration(num, members=(GroupEntry(100, 1, (made or [self.listed])[-1]),)))
+
     def probe(self, endpoints: list[str], timeout: float) -> Deferred[dict[str, Iam | None]]:
         nodes = {endpoint: node for node, endpoint in PROXIES.items() if node not in self.silent}
         return succeed({each: Iam(100, nodes[each], "x") if each in nodes else None for each in endpoints})
@@ -68,8 +77,8 @@ class Group:
 def group(monkeypatch: pytest.MonkeyPatch, command_line: CommandLine) -> Group:
     group = Group(command_line.calls)
     monkeypatch.setattr(members, "LeaderPool", lambda *arguments: group.call)
-    monkeypatch.setattr(command_line, "owner", group.owner, raising=False)
-    monkeypatch.setattr(command_line, "probe", group.probe, raising=False)
+    for name in ("owner", "probe", "query", "readdress"):
+        monkeypatch.setattr(command_line, name, getattr(group, name), raising=False)
     monkeypatch.setattr(command_line, "controllers", (), raising=False)
     return group
 
