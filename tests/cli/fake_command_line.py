@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
+from single_calls import SingleCalls
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
@@ -29,6 +30,7 @@ class CommandLine:
         self.calls: list[tuple[Any, ...]] = []
         self.answer: Any = None
         self.open = 0
+        self.router = SingleCalls(self)
         self.seconds = 0.0
         self.capture = capfdbinary
         monkeypatch.delenv(CONTROLLERS_VARIABLE, raising=False)
