@@ -124,7 +124,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     KEYS_EXPIRE: "a key with a time to live exists until that is over, and is deleted later",
     WATCHES: "a watch returns every change once and in order, or says that it begins again with the present state",
     LEASES: "the keys of a lease exist as long as its client believes in the lease",
-    LOCKS: "a lock or a job has one holder, a semaphore not too many, and the tokens grow from holder to holder",
+    LOCKS: "a lock or a job has one holder, a semaphore not too many; tokens grow, and a former holder commits nothing",
     SCAN_RESULTS: "a scan returns sorted keys without duplicates, and none that was never written",
     CALLS_RETURN: "every call returns, also if its Clerk is closed",
     READABLE: "all keys can be read after the faults have ended",

@@ -54,6 +54,10 @@ class WatchedChanges:
         if self._complete_since is None and not self._has_state:
             self._complete_since = self._revisions()
 
+    def is_early(self, change: Change) -> bool:
+        """Return whether the model has not reached a change. It gets those of a long command only at its end."""
+        return change.revision > self._model.revision_of(shard_of_key(change.key, self._shards))
+
     def add(self, change: Change) -> None:
         """Check the next change."""
         if not change.resync:

@@ -43,6 +43,7 @@ from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.workloads.administrators import CheckedControllerClerk
 from twisted_kv.simulation.workloads.coordination import WatchingClient
+from twisted_kv.simulation.workloads.fenced_writes import PREFIX as FENCED_PREFIX
 from twisted_kv.simulation.workloads.keys import BULK_PREFIX
 from twisted_kv.simulation.workloads.queues import PREFIX as QUEUE_PREFIX
 from twisted_kv.simulation.workloads.spanning import PREFIX as SPANNING_PREFIX
@@ -302,7 +303,7 @@ class RecoveryPhase:
                 chunk = await self._auditor.scan(shard, after, bytes_max, timeout=RECOVERY_SECONDS)
                 order = [*([] if after is None else [after]), *chunk.keys]
                 if order != sorted(set(order)) or any(
-                    key not in calls and not key.startswith((SPANNING_PREFIX, BULK_PREFIX, QUEUE_PREFIX))
+                    key not in calls and not key.startswith((SPANNING_PREFIX, BULK_PREFIX, QUEUE_PREFIX, FENCED_PREFIX))
                     for key in chunk.keys
                 ):
                     self._add_violation(

@@ -22,6 +22,7 @@ from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.simulation.checkers.watched_changes import WatchedChanges
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
+from twisted_kv.simulation.workloads.fenced_writes import FencedWriter
 from twisted_kv.simulation.world.world import between, chance, one_of
 
 WATCH_SECONDS: Final = (0.3, 4.0)
@@ -31,6 +32,8 @@ NEW_WATCH_SHARE: Final = 0.2
 SHARED_WATCH_SHARE: Final = 0.5
 """Share of clients that have another watch of the same keys."""
 WATCH_WAIT_SECONDS: Final = (0.05, 0.5)
+EARLY_SECONDS_MAX: Final = 10.0
+"""A change that the model has not reached after this time was never committed."""
 WATCH_PAUSE_SHARE: Final = 0.05
 WATCH_PAUSE_SECONDS: Final = (0.0, 1.0)
 
@@ -50,6 +53,8 @@ WRITE_SECONDS: Final = (0.0, 0.4)
 """A write arrives after a time between these."""
 RELEASED_SHARE: Final = 0.7
 """Share of locks that are released. The clients of the others disappear."""
+FENCED_SHARE: Final = 0.5
+"""Share of holders that end with a transaction that requires the lock."""
 
 
 class WatchingClient(ClerkOwner):
@@ -136,6 +141,9 @@ class WatchingClient(ClerkOwner):
         finally:
             if timeout.active():
                 timeout.cancel()
+        ends_at = self._clock.seconds() + EARLY_SECONDS_MAX
+        while self._changes.is_early(change) and self._clock.seconds() < ends_at:
+            await deferLater(self._clock, WATCH_WAIT_SECONDS[0])
         self._changes.add(change)
         self._position = change.position
         if chance(self._random, WATCH_PAUSE_SHARE):
@@ -225,12 +233,14 @@ class ProtectedResource:
     Attributes:
         violations: as texts.
         uses: number of clients that have held the lock.
+        tokens: of these clients.
     """
 
     def __init__(self, clock: IReactorTime, holders_max: int = 1, ahead_seconds: float = 0.0) -> None:
         self.holders_max = holders_max
         self.violations: list[str] = []
         self.uses = 0
+        self.tokens: list[int] = []
         self._clock = clock
         self._ahead_seconds = ahead_seconds
         self._holders: dict[Lock, int] = {}
@@ -240,6 +250,7 @@ class ProtectedResource:
     def enter(self, lock: Lock) -> None:
         """A client holds the lock now."""
         self.uses += 1
+        self.tokens.append(lock.token)
         self._holders[lock] = lock.token
         holding = [other for other in self._holders if not other.is_lost]
         if len(holding) > self.holders_max:
@@ -279,6 +290,7 @@ class LockClient(ClerkOwner):
         self.violations = resource.violations
         self._lock_name = lock_name
         self._resource = resource
+        self._writer = FencedWriter(self._clock, self._random, self._timeout, (lock_name, "other"), self.violations)
         self._acquiring: Deferred[Any] | None = None
 
     def stop(self) -> None:
@@ -297,7 +309,7 @@ class LockClient(ClerkOwner):
         except (KVError, CancelledError):
             pass
         else:
-            await self._hold(lock)
+            await self._hold(clerk, lock)
         finally:
             self._acquiring = None
         await clerk.close()
@@ -308,7 +320,7 @@ class LockClient(ClerkOwner):
             return clerk.semaphore(self._lock_name, self._resource.holders_max, ttl=ttl, wait=wait)
         return clerk.lock(self._lock_name, ttl=ttl, wait=wait)
 
-    async def _hold(self, lock: Lock) -> None:
+    async def _hold(self, clerk: Clerk, lock: Lock) -> None:
         self._acquiring = None
         self._resource.enter(lock)
         for _ in range(one_of(self._random, range(1, WRITES_MAX + 1))):
@@ -319,5 +331,12 @@ class LockClient(ClerkOwner):
                 self._clock.callLater(arrives, self._resource.write, lock, lock.token)
             await deferLater(self._clock, between(self._random, *WRITE_SECONDS))
         self._resource.leave(lock)
+        if self._resource.holders_max == 1 and chance(self._random, FENCED_SHARE):
+            try:
+                await self._writer.write_under(clerk, lock, self._resource.tokens)
+            except BadRequest as error:
+                self.violations.append(f"a transaction cannot require a lock: {error!r}")
+            except (KVError, CancelledError):
+                pass
         if chance(self._random, RELEASED_SHARE):
             await lock.release()

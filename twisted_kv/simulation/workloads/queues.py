@@ -20,6 +20,7 @@ from twisted_kv.client.coordination.job_queue import Job
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.workloads.coordination import TTL_SECONDS, ProtectedResource
+from twisted_kv.simulation.workloads.fenced_writes import FencedWriter
 from twisted_kv.simulation.world.world import between, chance, one_of
 
 PREFIX: Final = "queue/"
@@ -31,6 +32,9 @@ WORK_SECONDS: Final = (0.0, 0.4)
 OLDER_SHARE: Final = 0.25
 """Share of Clerks that use transactions, as older versions do."""
 SPANNING_SHARE: Final = 0.3
+FENCED_SHARE: Final = 0.5
+"""Share of jobs that are finished in a transaction."""
+ATTEMPTS_MAX: Final = (None, None, 2)
 
 
 class JobRecords:
@@ -67,6 +71,7 @@ class QueueClient(ClerkOwner):
         self._other_key = f"{PREFIX}{{{other_tag}}}/order"
         self._records = records
         self._count = 0
+        self._writer = FencedWriter(self._clock, self._random, self._timeout, (queue, other_tag), self.violations)
 
     async def _act(self) -> None:
         clerk = self._make_clerk()
@@ -74,7 +79,7 @@ class QueueClient(ClerkOwner):
         if chance(self._random, OLDER_SHARE):
             clerk.router._has_old_group_until = inf
         for _ in range(one_of(self._random, range(1, JOBS_MAX + 1))):
-            if self._stopping:
+            if self._stopping or clerk.is_closed:
                 break
             try:
                 await self._add_and_do(clerk)
@@ -88,8 +93,12 @@ class QueueClient(ClerkOwner):
         if chance(self._random, 0.5):
             self._count += 1
             others = [Put(self._other_key, "")] if chance(self._random, SPANNING_SHARE) else []
-            await clerk.transact(then=[*others, Enqueue(self._queue, f"{self._name}/{self._count}")])
-        job: Any = await self._for_a_while(clerk.queue(self._queue, ttl=one_of(self._random, TTL_SECONDS)).next())
+            value, delay = f"{self._name}/{self._count}", one_of(self._random, (0.0, 0.0, 0.3))
+            await clerk.transact(then=[*others, Enqueue(self._queue, value, delay)])
+        ttl, attempts_max = one_of(self._random, TTL_SECONDS), one_of(self._random, ATTEMPTS_MAX)
+        job: Any = await self._for_a_while(clerk.queue(self._queue, ttl=ttl, attempts_max=attempts_max).next())
+        if job.attempt > (attempts_max or inf):
+            self.violations.append(f"the job {job.value} begins although it has used its {attempts_max} attempts")
         if job.token > self._records.finished.get(job.value, inf):
             self.violations.append(f"the job {job.value} begins again after it was finished")
         resource = self._records.resources[job.value]
@@ -106,7 +115,10 @@ class QueueClient(ClerkOwner):
             await self._for_a_while(job.give_back(delay=one_of(self._random, (0.0, 0.3))))
             return
         with suppress(CancelledError):
-            await self._for_a_while(job.finish())
+            if not chance(self._random, FENCED_SHARE):
+                await self._for_a_while(job.finish())
+            elif not await self._writer.finish(clerk, job, self._records.resources[job.value].tokens):
+                return
             self._records.finished[job.value] = min(job.token, self._records.finished.get(job.value, job.token))
 
     async def _for_a_while(self, call: Deferred[Any]) -> Any:

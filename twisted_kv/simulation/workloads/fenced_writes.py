@@ -1,0 +1,109 @@
+"""Transactions that finish a job or require a lock, by clients that are frozen or killed meanwhile."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.calls.leases import Lease
+from twisted_kv.client.calls.optimistic import Tx
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.errors import BadRequest, KVError, LeaseLost
+from twisted_kv.simulation.world.world import between, chance, one_of
+
+PREFIX: Final = "fenced/"
+"""Of all keys that these transactions write."""
+FROZEN_SHARE: Final = 0.25
+FROZEN_SECONDS: Final = (0.0, 1.5)
+"""A client is frozen for so much longer than its time to live."""
+KILLED_SHARE: Final = 0.15
+KILLED_SECONDS: Final = (0.0, 0.03)
+"""A client is killed so long after its function has returned."""
+
+
+class FencedWriter:
+    """Makes the transactions of one client, and checks their results.
+
+    Args:
+        tags: of the keys; one is in the shard of the queue.
+        violations: gets them, as texts.
+    """
+
+    def __init__(
+        self, clock: IReactorTime, random: Random, timeout: float, tags: tuple[str, ...], violations: list[str]
+    ) -> None:
+        self._clock = clock
+        self._random = random
+        self._timeout = timeout
+        self._tags = tags
+        self._violations = violations
+
+    async def finish(self, clerk: Clerk, job: Any, tokens: list[int]) -> bool:
+        """Finish a job together with a write; return whether that is certain. ``tokens``: of its workers so far."""
+        keys = [f"{PREFIX}{{{tag}}}/{job.value}" for tag in self._tags]
+        mark = f"{job.token};"
+
+        async def write(tx: Tx) -> None:
+            tx.append(one_of(self._random, keys), mark)
+            tx.finish(job)
+
+        is_committed = await self._transact(clerk, job._lease, write, job.token, tokens)
+        if clerk.is_closed:
+            return bool(is_committed)
+        marks = "".join((await clerk.get_many(keys, timeout=self._timeout)).values())
+        if marks.count(";") > 1 or (is_committed is not None and is_committed != (marks == mark)):
+            outcome = {True: "committed", False: "refused", None: "unknown"}[is_committed]
+            self._violations.append(f"the job {job.value} has the writes {marks!r}; that of {mark} was {outcome}")
+        return bool(is_committed)
+
+    async def write_under(self, clerk: Clerk, lock: Any, tokens: list[int]) -> None:
+        """Store the token of a lock for one holder. ``tokens``: of its holders so far."""
+        key, token, before = f"{PREFIX}{{{one_of(self._random, self._tags)}}}/holder", lock.token, 0
+
+        async def write(tx: Tx) -> None:
+            nonlocal before
+            before = int(await tx.get(key, 0))
+            tx.put(key, str(token))
+            tx.require(lock)
+
+        is_committed = await self._transact(clerk, lock._lease, write, token, tokens)
+        if is_committed and before > token:
+            self._violations.append(f"the holder of token {token} has written after that of {before}")
+        if is_committed is False and not clerk.is_closed and await clerk.get(key, timeout=self._timeout) == str(token):
+            self._violations.append(f"the refused write of the holder of token {token} was executed")
+
+    async def _transact(self, clerk: Clerk, lease: Lease, write: Any, token: int, tokens: list[int]) -> bool | None:
+        """Return whether the transaction has committed, False after LeaseLost, and None if that is unknown."""
+        frozen = lease.ttl + between(self._random, *FROZEN_SECONDS) if chance(self._random, FROZEN_SHARE) else 0.0
+        is_killed, newest = chance(self._random, KILLED_SHARE), 0
+
+        def kill() -> None:
+            lease.forget()  # so that it is not revoked
+            clerk.close()
+
+        async def function(tx: Tx) -> None:
+            nonlocal frozen, newest
+            await write(tx)
+            if frozen:
+                lease._stop()
+                seconds, frozen = frozen, 0.0
+                await deferLater(self._clock, seconds)
+            if is_killed:
+                self._clock.callLater(between(self._random, *KILLED_SECONDS), kill)
+            newest = max(tokens)
+
+        try:
+            await clerk.transaction(function, timeout=self._timeout + frozen)
+        except LeaseLost:
+            return False
+        except BadRequest:
+            raise
+        except (KVError, CancelledError):
+            return None
+        if newest > token:
+            self._violations.append(f"the holder of token {token} has written although {newest} had taken over")
+        return True
