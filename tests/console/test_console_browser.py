@@ -303,6 +303,31 @@ def test_keys_and_values_are_never_markup(cluster: ServedCluster, console: Any) 
     assert page.locator("#keys img, #keys script").count() == 0
 
 
+def queue_rows(page: Any) -> list[list[str]]:
+    rows = "rows => rows.map(row => [...row.cells].map(cell => cell.textContent))"
+    return page.locator("#queues tbody tr").evaluate_all(rows)
+
+
+def test_queues_are_shown_with_their_counts(cluster: ServedCluster, console: Any) -> None:
+    cluster.kv("queue", "add", "mail", "bad")
+    cluster.kv("queue", "work", "mail", "--attempts-max", "1", "--wait", "0", "--", "false")
+    for arguments in (["mail", "1"], ["mail", "2"], ["<img src=x>\n", "later", "--delay", "1h"]):
+        cluster.kv("queue", "add", *arguments)
+    page = ready(console(cluster.page("200-1")))
+    assert page.locator("#queues-note").inner_text() == "Take the controls to see queues."
+    page.get_by_role("button", name="Take the controls").click()
+    dialog(page, "login-dialog").get_by_role("button", name="Take the controls").click()
+    page.get_by_role("button", name="Show queues").click()
+    page.wait_for_selector("#queues table")
+    later, (*mail, age) = queue_rows(page)
+    assert later == [r"<img src=x>\n", "0", "0", "1", "0", ""]
+    assert mail == ["mail", "2", "0", "0", "1"] and re.fullmatch(r"\d+ (s|min)", age)
+    for name in ("mail", "<img src=x>\n"):
+        cluster.kv("queue", "clear", name)
+    page.wait_for_selector('#queues-note:has-text("There are no queues")')
+    assert queue_rows(page) == []
+
+
 @pytest.fixture(scope="session")
 def tls_node(browser: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsNode]:
     node = TlsNode(tmp_path_factory.mktemp("tls"))
@@ -318,6 +343,8 @@ def test_a_user_sees_only_keys_that_he_may_read(tls_node: TlsNode, console: Any)
     tls_node.kv("put", "bob/1", "x")
     tls_node.kv("put", "other/1", "x")
     secret = tls_node.kv("user", "set", "bob", "--reads", "bob/", "--new-secret").split()[-1]
+    for name in ("own", "partly", "secret"):
+        tls_node.kv("queue", "add", name, "job")
     page = ready(console(tls_node.address, ignore_https_errors=True))
     page.locator("#enter").click()
     page.get_by_label("Name").fill("bob")
@@ -330,6 +357,13 @@ def test_a_user_sees_only_keys_that_he_may_read(tls_node: TlsNode, console: Any)
     page.get_by_role("button", name="Show keys").click()
     page.wait_for_selector('#keys-wrong:has-text("user bob may not read keys with this prefix")')
     assert page.get_by_role("button", name="Remove…").count() == 0, "he may change nothing"
+    tls_node.kv("user", "set", "bob", "--reads", "queue/{own}/", "--reads", "queue/{partly}/value/")
+    page.get_by_role("button", name="Show queues").click()
+    page.wait_for_selector("#queues table")
+    assert [row[0] for row in queue_rows(page)] == ["own"]
+    page.locator("#enter").click()
+    page.wait_for_selector('#queues-note:has-text("Log in to see queues.")')
+    assert queue_rows(page) == []
 
 
 def test_the_keys_come_first_on_a_small_store(cluster: ServedCluster, tls_node: TlsNode, console: Any) -> None:

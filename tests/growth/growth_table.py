@@ -19,9 +19,11 @@ from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.admin.compare_replicas import ReplicaComparison
 from twisted_kv.admin.restore import restore
+from twisted_kv.client.coordination.stored_jobs import count_queues, steps_to_fail
 from twisted_kv.cluster_status.collector import cluster_status
 from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_HELD_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.keys.job_names import job_name
 
 Work = Callable[[Cluster], Any]
 
@@ -406,6 +408,41 @@ async def begin_jobs(c: Cluster, numbers: range, worker: dict[str, Any] | None, 
         await c.clerk.transact(then=steps)
 
 
+async def delay_jobs(c: Cluster, numbers: range) -> None:
+    for part in in_parts(numbers, 250):
+        await c.clerk.transact(then=[Enqueue(NAME, "job", delay=LONG, id=str(number)) for number in part])
+
+
+async def fail_jobs(c: Cluster, numbers: range) -> None:
+    for part in in_parts(numbers, 250):
+        names = [job_name(0, number, str(number)) for number in part]
+        await c.clerk.transact(then=[s for name in names for s in steps_to_fail(f"queue/{TAG}/", name, "job", 1, "")])
+
+
+async def add_and_cancel(c: Cluster) -> None:
+    queue = c.clerk.queue(NAME)
+    await c.clerk.transact(then=[Enqueue(NAME, "job", delay=LONG, id="own")])
+    for id in ("own", await queue.put("job", delay=LONG), "unknown"):
+        await queue.cancel(id)
+
+
+async def fail_and_retry(c: Cluster) -> None:
+    queue = c.clerk.queue(NAME, attempts_max=1)
+    job = await queue.next()
+    await job.give_back()
+    assert await queue.retry(job.id)
+
+
+async def finish_in_transaction(c: Cluster) -> None:
+    job = await c.clerk.queue(NAME).next()
+    await c.clerk.transaction(lambda tx: (tx.put(KEY, "1"), tx.finish(job)))
+
+
+async def write_under_lock(c: Cluster) -> None:
+    async with c.clerk.lock(names_in_shard(1)[0]) as lock:
+        await c.clerk.transaction(lambda tx: (tx.put(KEY, "1"), tx.require(lock)))
+
+
 async def run_jobs(c: Cluster, numbers: range) -> None:
     for part in in_parts(numbers, 1000):
         c.kept[f"lease {part[0]}"] = lease = await c.clerk.lease(LONG)
@@ -555,7 +592,27 @@ async def restart_from_checkpoint(c: Cluster) -> None:
     await start(c)
 
 
-QUEUE_ROWS = [JOB, Row("queue: count", lambda c: c.clerk.queue(NAME).count())]
+def first_jobs(state: Any) -> Row:
+    return Row(f"queue: ten {state} jobs", lambda c: c.clerk.queue(NAME).jobs(state, limit=10))
+
+
+def clearing(grow: Callable[[Cluster, range], Any]) -> Row:
+    return linear("queue: clear", lambda c: c.clerk.queue(NAME).clear(), after=lambda c: grow(c, range(c.size)))
+
+
+def put_job(c: Cluster) -> Any:
+    return c.clerk.queue(NAME).put("job")
+
+
+QUEUE_ROWS = [
+    JOB,
+    Row("queue: count, counts", lambda c: together([c.clerk.queue(NAME).count(), count_queues(c.clerk, 10)])),
+    Row("queue: put with a delay, cancel", add_and_cancel),
+    Row("queue: fail, retry", fail_and_retry, before=put_job, after=finish_in_transaction),
+    Row("transaction: finish a job", finish_in_transaction, before=put_job),
+    METRICS,
+]
+IDLE_WORKER = Row("queue: next until a limit", lambda c: c.clerk.queue(NAME).next(wait=0.01))
 WAITING_WORKER = Row("queue: a worker waits", wait_for_job)
 
 TABLE = [
@@ -573,6 +630,7 @@ TABLE = [
             Row("transaction: in two groups", lambda c: c.clerk.transaction(transfer)),
             Row("transaction: count", lambda c: c.clerk.transaction(partial(scan_and_put, 0))),
             Row("transaction: ten items", lambda c: c.clerk.transaction(partial(scan_and_put, 10))),
+            Row("transaction: require a lock", write_under_lock),
             Row("get_many", lambda c: c.clerk.get_many([KEY, OTHER_KEY], atomic=True)),
             Row("put_many, delete_many", put_and_delete_many),
             Row("increment: with a time to live", lambda c: c.clerk.increment(TAG + "n", ttl=LONG)),
@@ -685,6 +743,10 @@ TABLE = [
         [
             *QUEUE_ROWS,
             Row("queue: give_back", give_job_back),
+            first_jobs("waiting"),
+            linear("queue: all jobs", lambda c: c.clerk.queue(NAME).jobs()),
+            clearing(add_jobs),
+            after(restart_from_checkpoint, METRICS, "a restart"),
             after(restart_from_checkpoint, JOB, "a restart"),
             after(move_there_and_back, JOB, "a move"),
             JOB._replace(name="queue: after these"),
@@ -693,12 +755,24 @@ TABLE = [
     Dimension(
         "waiting jobs in each of 20 queues", 10, add_to_queues, [Row("queue: a job of each", do_job_of_each_queue)]
     ),
-    Dimension("running jobs", 100, run_jobs, [*QUEUE_ROWS, WAITING_WORKER]),
+    Dimension("running jobs", 100, run_jobs, [*QUEUE_ROWS, WAITING_WORKER, first_jobs("running")]),
     Dimension(
         "delayed jobs",
         100,
         lambda c, numbers: begin_jobs(c, numbers, {"ttl": LONG}, True),
         [*QUEUE_ROWS, WAITING_WORKER],
+    ),
+    Dimension(
+        "jobs that were added with a delay",
+        100,
+        delay_jobs,
+        [*QUEUE_ROWS, WAITING_WORKER, IDLE_WORKER, *map(first_jobs, ("delayed", "waiting")), clearing(delay_jobs)],
+    ),
+    Dimension(
+        "failed jobs",
+        100,
+        fail_jobs,
+        [*QUEUE_ROWS, WAITING_WORKER, IDLE_WORKER, first_jobs("failed"), clearing(fail_jobs)],
     ),
     Dimension("abandoned jobs", 100, lambda c, numbers: begin_jobs(c, numbers, None), QUEUE_ROWS),
     waiters_for("waiters for a lock", lambda clerk: clerk.lock(NAME, ttl=LONG)),

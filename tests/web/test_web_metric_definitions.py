@@ -7,7 +7,7 @@ import pytest
 from twisted_kv.web.metric_definitions import MEMBER, METRICS
 
 LABELS = {*MEMBER, "shard", "peer", "verb", "outcome", "reason", "role", "operation", "direction", "result"}
-LABELS |= {"api", "code", "home", "waits_for", "server", "host"}
+LABELS |= {"api", "code", "home", "waits_for", "server", "host", "queue", "state"}
 VERSIONS = {"version", "twisted", "python", "sqlite"}
 
 
@@ -25,6 +25,6 @@ def test_names_follow_the_conventions_of_prometheus(name: str) -> None:
 
 
 def test_labels() -> None:
-    """No label contains a key, a value or a name that a user chose."""
+    """No label contains a key or a value. The number of queues is limited (test_web_queue_counts.py)."""
     assert {label for metric in METRICS.values() for label in metric.labels} == LABELS | VERSIONS
     assert [name for name, metric in METRICS.items() if VERSIONS & {*metric.labels}] == ["twisted_kv_build_info"]

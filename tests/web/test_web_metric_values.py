@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from fake_server import (
 from twisted.internet.task import Clock
 
 import twisted_kv.web
+from twisted_kv import JobCounts
 from twisted_kv.cluster_status.report import BackupStatus
 from twisted_kv.consensus.types import Role
 from twisted_kv.hosts.messages import HostSummary, Overview, StepSummary
@@ -213,6 +215,7 @@ def test_hosts_and_placement() -> None:
 
 def test_every_metric_has_a_value(tmp_path: Path) -> None:
     view = group_view(tmp_path, Replica(), memory_limit=1 << 30)
+    view = replace(view, queues=Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False))
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned | {name for name, _ in of_hosts()} == METRICS.keys()

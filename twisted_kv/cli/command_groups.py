@@ -35,6 +35,7 @@ COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
     "backups": ("load", "dump", "copy-redis", "backup", "verify-backup", "restore"),
     "coordination": ("watch", "lock", "once", "elect", "holders"),
+    "queues": ("queue",),
     "jobs": ("mapreduce",),
     "hosts": ("host", "balance"),
     "groups": ("join", "leave", "move", "query", "readdress", "plan"),

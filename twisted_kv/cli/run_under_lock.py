@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.cli import process_group
 from twisted_kv.cli.command_runner import ExitStatus, last_interrupt, write_error
+from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.once import Once
 from twisted_kv.errors import CommandRefused
@@ -76,13 +77,13 @@ class _Child(ProcessProtocol):
         transport.writeToChild(process_group.REQUESTS_FD, process_group.REQUEST.pack(signum, seconds))
 
 
-def start_group(reactor: Any, command: Sequence[str], variables: Mapping[str, str]) -> _Child:
+def start_group(reactor: Any, command: Sequence[str], variables: Mapping[str, str], stdin: int = 0) -> _Child:
     """Start a program in a process group of its own, with these environment variables besides those of this process."""
     child = _Child()
     # Twisted resets signals that nohup ignores.
     ignored = "1" if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else ""
     script = [sys.executable, "-I", "-S", process_group.__file__, ignored]
-    files = {0: 0, 1: 1, 2: 2, process_group.REQUESTS_FD: "w", process_group.GROUP_FD: "r"}
+    files = {0: stdin, 1: 1, 2: 2, process_group.REQUESTS_FD: "w", process_group.GROUP_FD: "r"}
     # Ctrl-C would end the new process until it ignores that.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, process_group.LEFT_TO_PARENT)
     try:
@@ -121,11 +122,18 @@ async def run_once(job: Once, command: Sequence[str], report: Callable[[Any], No
 
 async def run_while_held(lock: Lock, command: Sequence[str]) -> int:
     """Run a program, and end it before the lock is lost; return the exit status for this command."""
+    return await run_guarded(lock, "lock", command, {TOKEN_VARIABLE: str(lock.token)})
+
+
+async def run_guarded(
+    held: Lock | Lease, noun: str, command: Sequence[str], variables: Mapping[str, str], stdin: int = 0
+) -> int:
+    """Do the same for a lock or the lease of a job. ``noun`` names it in messages."""
     from twisted.internet import reactor as installed
 
     reactor: Any = installed
-    child = start_group(reactor, command, {TOKEN_VARIABLE: str(lock.token)})
-    guard = _Guard(reactor, lock, child, command[0])
+    child = start_group(reactor, command, variables, stdin)
+    guard = _Guard(reactor, held, noun, child, command[0])
     try:
         status = await child.ended
     except CancelledError:
@@ -133,16 +141,17 @@ async def run_while_held(lock: Lock, command: Sequence[str]) -> int:
         raise
     finally:
         guard.stop()
-    return ExitStatus.NO if guard.has_ended_program or lock.is_lost else status
+    return ExitStatus.NO if guard.has_ended_program or held.is_lost else status
 
 
 class _Guard:
     """Ends a program so early that it can be killed before the lock is lost."""
 
-    def __init__(self, reactor: Any, lock: Lock, child: _Child, name: str) -> None:
+    def __init__(self, reactor: Any, lock: Lock | Lease, noun: str, child: _Child, name: str) -> None:
         self.has_ended_program = False
         self._reactor = reactor
         self._lock = lock
+        self._noun = noun
         self._child = child
         self._name = name
         self._needed_seconds = min(KILL_SECONDS, lock.ttl / 2)
@@ -166,7 +175,7 @@ class _Guard:
         self.has_ended_program = True
         self._child.send(signal.SIGTERM)
         reason = "cannot be renewed" if left else "was lost"
-        write_error(f"the lock {reason}: {self._name} is being ended")
+        write_error(f"the {self._noun} {reason}: {self._name} is being ended")
 
 
 async def _end(child: _Child) -> None:

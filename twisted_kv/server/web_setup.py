@@ -16,6 +16,7 @@ from twisted_kv.access.client_cache import ClientCache, IClosable
 from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.coordination.stored_jobs import count_queues
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.host_admin import HostAdmin
@@ -35,6 +36,7 @@ from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.endpoints import loopback_only
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.web.monitor import ServerMonitor
+from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_changes import ServerChanges
 from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
 
@@ -104,6 +106,7 @@ class WebSetup:
                 _controllers_of_group(settings, member),
                 _loads(member),
                 partial(_operations, member),
+                QueueCounts(member),
             )
             for settings, member in members
         ]
@@ -229,7 +232,10 @@ def _controller_functions(clerk: ControllerClerk) -> Mapping[str, Callable[..., 
 
 
 def _key_functions(clerk: Clerk) -> Mapping[str, Callable[..., Any]]:
-    return {"page": clerk.router.read_page, "entry": clerk.entry}
+    def queues(count_max: int, timeout: float) -> Any:
+        return ensureDeferred(count_queues(clerk, count_max, timeout))
+
+    return {"page": clerk.router.read_page, "entry": clerk.entry, "queues": queues}
 
 
 def _controllers(members: Sequence[MemberWithSettings]) -> tuple[str, ...]:

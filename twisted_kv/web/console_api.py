@@ -21,12 +21,12 @@ from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
 from twisted_kv.web.console_actions import ControllerFunctions, list_servers, make_change, plan
 from twisted_kv.web.console_auth import ConsoleAuth
-from twisted_kv.web.console_keys import KeyFunctions, read_keys, read_value
+from twisted_kv.web.console_keys import KeyFunctions, read_keys, read_queues, read_value
 from twisted_kv.web.restricted_http import HttpAnswer, Page, header_text
 
 JSON: Final = b"application/json"
 HEADER: Final = "x-twisted-kv"
-POSTS: Final = (b"login", b"logout", b"plan", b"act", b"servers", b"keys", b"value")
+POSTS: Final = (b"login", b"logout", b"plan", b"act", b"servers", b"keys", b"value", b"queues")
 
 
 class ConsoleApi:
@@ -65,6 +65,7 @@ class ConsoleApi:
             b"servers": self._post_page(self._list_servers),
             b"keys": self._post_page(self._read_keys),
             b"value": self._post_page(self._read_value),
+            b"queues": self._post_page(self._read_queues),
         }
 
     def _get_login(self, request: Request) -> HttpAnswer:
@@ -152,6 +153,9 @@ class ConsoleApi:
 
     async def _read_value(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         return await read_value(self._key_functions(self._require_reader(gate, request).caller), asked)
+
+    async def _read_queues(self, gate: ConsoleAuth, request: Request, _: dict[str, Any]) -> dict[str, Any]:
+        return await read_queues(self._key_functions(self._require_reader(gate, request).caller))
 
     def _require_reader(self, gate: ConsoleAuth, request: Request) -> Login:
         person = self._require_login(gate, request)

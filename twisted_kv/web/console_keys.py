@@ -1,4 +1,4 @@
-"""Reads keys and values for the console, with the rights of the user who is logged in.
+"""Reads keys, values and the counts of queues for the console, with the rights of the user who is logged in.
 
 Keys arrive in Base64: they may have 4,096 bytes, and the header that contains the arguments of a request has a limit.
 """
@@ -25,10 +25,12 @@ PAGE_BYTES: Final = 16 * MIB
 """A page ends after so many bytes of values: these are read to learn their sizes."""
 TEXT_CHARACTERS_MAX: Final = 20_000
 DATA_BYTES_MAX: Final = 4_096
+QUEUES_MAX: Final = 100
 READ_TIMEOUT_SECONDS: Final = 5.0
 
 KeyFunctions = Mapping[str, Callable[..., Deferred[Any]]]
-"""``page`` and ``entry``: the methods ``_read_page`` and ``entry`` of a Clerk of the user."""
+"""``page`` and ``entry``: the methods ``_read_page`` and ``entry`` of a Clerk of the user. ``queues``:
+``count_queues`` with that Clerk."""
 
 
 async def read_keys(functions: KeyFunctions, users: Users, caller: str, asked: Mapping[str, Any]) -> dict[str, Any]:
@@ -74,6 +76,13 @@ async def read_value(functions: KeyFunctions, asked: Mapping[str, Any]) -> dict[
         return {"size": size_of(entry.value), "text": text, "is_cut": len(text) < len(entry.value)}
     data = entry.value[:DATA_BYTES_MAX]
     return {"size": size_of(entry.value), "hex": data.hex(" "), "is_cut": len(data) < len(entry.value)}
+
+
+async def read_queues(functions: KeyFunctions) -> dict[str, Any]:
+    """Return ``queues``, the name and the counts of the first queues that the user may read, and ``has_more``."""
+    found = await functions["queues"](QUEUES_MAX + 1, timeout=READ_TIMEOUT_SECONDS)
+    queues = [{"name": name, **msgspec.structs.asdict(counts)} for name, counts in found.items()]
+    return {"queues": queues[:QUEUES_MAX], "has_more": len(queues) > QUEUES_MAX}
 
 
 def readable_prefixes(users: Users, caller: str, prefix: str) -> list[str]:

@@ -1,7 +1,7 @@
 """All metrics: name, kind, labels and help text. docs/reference/metrics.md explains them; ``samples`` has their values.
 
 Names follow the conventions of Prometheus: base units, and ``_total`` for counters. The number of values of a label is
-limited: no label contains a key, a value or a name that a user chose.
+limited: no label contains a key or a value, and only ``queue`` a name that a program chose (web/queue_counts).
 """
 
 from __future__ import annotations
@@ -118,6 +118,9 @@ _OF_GROUPS: Final = (
     ),
     Metric("twisted_kv_expiring_keys", "gauge", "Keys with a time to live or a lease."),
     Metric("twisted_kv_leases", "gauge", "Leases, in all shards held."),
+    Metric("twisted_kv_queue_jobs", "gauge", "Jobs of a queue that this leader serves.", ("queue", "state")),
+    Metric("twisted_kv_queue_oldest_job_seconds", "gauge", "Age of the oldest due job of the queue.", ("queue",)),
+    Metric("twisted_kv_queues_omitted", "gauge", "1: the group has more queues than its metrics show."),
     Metric("twisted_kv_watches", "gauge", "Requests of watches that wait for changes at this leader."),
     Metric("twisted_kv_watch_history_bytes", "gauge", "Size of the changes that are kept for watches."),
     Metric("twisted_kv_transactions_total", "counter", "Transactions applied."),

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import twisted
 from twisted_kv._version import __version__
+from twisted_kv.client.coordination.stored_jobs import JOB_STATES
 from twisted_kv.cluster_status.redundancy import count_ready_spares
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import NOBODY, Role
@@ -28,6 +29,7 @@ from twisted_kv.state_machine.commands import Expired, Refused, WrongGroup
 from twisted_kv.storage.schema import DATA, LOG
 from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Busy, NotLeading, Rejected, Unsettled
 from twisted_kv.web.peer_probes import Probes
+from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_view import IRefusalCounters, MemberView, ServerView
 
 OUTCOMES: Final[Mapping[type, str]] = {
@@ -250,6 +252,16 @@ def _of_group(view: MemberView, status: MemberStatus, probes: Probes) -> Values:
     yield "migration_arrived_bytes", (), sum(copy.bytes for copy in status.arriving)
     yield "migration_expected_bytes", (), sum(copy.total_bytes for copy in status.arriving)
     yield from _of_shards(view)
+    if view.queues is not None:
+        yield from _of_queues(view.queues)
+
+
+def _of_queues(queues: QueueCounts) -> Values:
+    for name, counts in queues.read().items():
+        for state in JOB_STATES:
+            yield "queue_jobs", (name, state), getattr(counts, state)
+        yield "queue_oldest_job_seconds", (name,), counts.oldest_seconds
+    yield "queues_omitted", (), queues.has_more
 
 
 def _of_shards(view: MemberView) -> Values:

@@ -17,6 +17,7 @@ from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.listener import ListeningPort
 from twisted_kv.transport.network import PBNetwork
+from twisted_kv.web.queue_counts import QueueCounts
 
 
 class IRedisListener(Protocol):
@@ -76,6 +77,7 @@ class MemberView:
         data: its directory.
         loads: returns size and operations of the shards that it holds; a controller has none.
         operations: returns the number of operations since the start, by kind; a controller has none.
+        queues: counts the jobs of its queues.
     """
 
     kind: str
@@ -87,6 +89,7 @@ class MemberView:
     controllers: Sequence[str] = ()
     loads: Callable[[], Sequence[ShardStats]] = tuple
     operations: Callable[[], Mapping[str, int]] = dict
+    queues: QueueCounts | None = None
 
     @property
     def peers(self) -> Mapping[int, str]:

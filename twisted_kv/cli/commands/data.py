@@ -257,8 +257,8 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
 
     Exits with 1 if its conditions do not hold, and with 2 if it is invalid.
 
-    Prints the results as JSON. Steps are put, append, delete, increment, get and enqueue. Conditions are revision,
-    created, version, value and exists. If FILE is -, standard input is read.
+    Prints the results as JSON. Steps are put, append, delete, increment, get and enqueue, which also takes
+    delay and id. Conditions are revision, created, version, value and exists. If FILE is -, standard input is read.
 
     \b
     {"when": [{"key": "cart/42", "exists": false}],

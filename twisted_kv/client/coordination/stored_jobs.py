@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final, Literal
 
 import msgspec
@@ -14,7 +15,7 @@ from twisted_kv.client.calls.new_jobs import ID_SECONDS, id_key
 from twisted_kv.client.calls.prefix_deletion import delete_ranges
 from twisted_kv.client.calls.transactions import Delete, Is, Put
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, by_name
+from twisted_kv.errors import BadRequest, NotAuthorized, by_name
 from twisted_kv.state_machine.keys.job_names import (
     COUNTED_KINDS,
     ID_CHARACTERS_MAX,
@@ -85,7 +86,7 @@ def steps_to_fail(prefix: str, name: str, value: Any, attempts: int, error: str)
     return [*map(Delete, job_keys(prefix, name)), Put(failed, facts), Put(failed_value, value)]
 
 
-async def count_queues(clerk: KeyCalls, count_max: int, timeout: float | None = None) -> dict[str, JobCounts]:
+async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None = None) -> dict[str, JobCounts]:
     """Return the counts of the first queues that the user may read, by their names. Each takes two requests."""
     found: dict[str, JobCounts] = {}
     start = ""
@@ -95,7 +96,8 @@ async def count_queues(clerk: KeyCalls, count_max: int, timeout: float | None = 
             break
         name, start = queue_of(keys[0])
         if name:
-            found[name] = await StoredJobs(clerk, f"queue/{{{name}}}/", timeout).counts()
+            with suppress(NotAuthorized):  # the user may read only some of its keys
+                found[name] = await StoredJobs(clerk, f"queue/{{{name}}}/", timeout).counts()
     return found
 
 
@@ -191,8 +193,9 @@ class StoredJobs:
     async def _collect(self, state: str, kind: str, found: dict[str, StoredJob], count: int) -> None:
         """Add the jobs of a state that have a key of this kind, until ``found`` has so many."""
         start, end = range_of_kind(self._prefix, kind)
+        page_jobs = min(PAGE_JOBS, count - len(found))
         while len(found) < count:
-            ((_, stored),) = await self._read([Step(READ_STEP, start, end=end, keys_max=PAGE_JOBS)])
+            ((_, stored),) = await self._read([Step(READ_STEP, start, end=end, keys_max=page_jobs)])
             entries = [Entry(*each) for each in stored]
             jobs = self._failed_jobs(entries) if state == "failed" else await self._present_jobs(entries)
             chosen = [name for name, job in jobs.items() if job.state == state][: count - len(found)]
@@ -201,9 +204,9 @@ class StoredJobs:
             for key, name in keys.items():
                 if values[key] is not None:
                     found[name] = msgspec.structs.replace(jobs[name], value=values[key])
-            if len(entries) < PAGE_JOBS:
+            if len(entries) < page_jobs:
                 break
-            start = entries[-1].key + "\0"
+            start, page_jobs = entries[-1].key + "\0", PAGE_JOBS
 
     def _failed_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
         """Return jobs by their names, without their values."""

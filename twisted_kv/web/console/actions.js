@@ -3,6 +3,7 @@
 import * as groups from "./groups.js";
 import * as hosts from "./hosts.js";
 import * as keys from "./keys.js";
+import * as queues from "./queues.js";
 import * as map from "./shard_map.js";
 import * as servers from "./servers.js";
 import { byId, h, ownerName, setAttribute, setText } from "./formats_and_elements.js";
@@ -30,6 +31,7 @@ function setLogin(next) {
   groups.setActions(login.may_change ? { leave, changeServers: servers.open } : null);
   hosts.setActions(login.may_change ? plan : null);
   keys.setLogin(login);
+  queues.setLogin(login);
   showMover();
 }
 
@@ -129,6 +131,7 @@ export function start() {
     showMover();
   });
   keys.start(fetchLogin);
+  queues.start(fetchLogin);
   servers.start(plan);
   fetchLogin();
 }

@@ -19,13 +19,14 @@ export function setLogin(login) {
   reader = login.name;
   byId("keys-form").hidden = !may;
   byId("keys-closed").hidden = may;
-  setText(byId("keys-closed"), whyClosed(login));
+  setText(byId("keys-closed"), whyClosed(login, "keys"));
 }
 
-function whyClosed(login) {
-  if (login.way_in === null) return "This server shows no keys: it has no login, and other machines can reach it.";
-  if (!login.shows_keys) return "Controllers cannot read keys. Use the console of a member of a group.";
-  return login.way_in === "press" ? "Take the controls to see keys." : "Log in to see keys.";
+/** Return why the keys or the queues are not shown. */
+export function whyClosed(login, things) {
+  if (login.way_in === null) return `This server shows no ${things}: it has no login, and other machines can reach it.`;
+  if (!login.shows_keys) return `Controllers cannot read ${things}. Use the console of a member of a group.`;
+  return login.way_in === "press" ? `Take the controls to see ${things}.` : `Log in to see ${things}.`;
 }
 
 function clear() {
@@ -40,7 +41,7 @@ function encode(text) {
 }
 
 /** Return the text as nodes; control characters are shown as escapes. */
-function visible(text) {
+export function visible(text) {
   const escape = (character) => ({ "\n": "\\n", "\r": "\\r", "\t": "\\t" })[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`;
   return text.split(CONTROLS).map((part, index) => (index % 2 ? h("span", { class: "control" }, Array.from(part, escape).join("")) : part));
 }

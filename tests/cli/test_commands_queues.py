@@ -1,0 +1,64 @@
+"""``twisted-kv queue`` with a real store and real programs."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from twisted_kv.blocking import Clerk
+from twisted_kv.testing import RealStore
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[str]:
+    with RealStore() as store:
+        yield store.endpoint
+
+
+def command(node: str, *arguments: str) -> list[str]:
+    return [sys.executable, "-m", "twisted_kv.cli", "-c", node, "queue", *arguments]
+
+
+def run(node: str, *arguments: str, feed: bytes = b"") -> tuple[int, bytes, str]:
+    ended = subprocess.run(command(node, *arguments), input=feed, capture_output=True, timeout=120, check=False)
+    return ended.returncode, ended.stdout, ended.stderr.decode()
+
+
+def test_jobs_are_added_done_failed_and_changed(node: str) -> None:
+    assert run(node, "add", "q", "-", "--id", "good", feed=b"\xff\0") == (0, b"good\n", "")
+    assert run(node, "add", "q", "x\ty", "--id", "bad", "--json") == (0, b'{"id": "bad"}\n', "")
+    later = run(node, "add", "q", "later", "--delay", "1h")[1].decode().strip()
+    script = 'cat; echo " $TWISTED_KV_JOB_ID $TWISTED_KV_ATTEMPT"; [ $TWISTED_KV_JOB_ID = good ] || exit 3'
+    status, out, errors = run(node, "work", "q", "--attempts-max", "1", "--wait", "0", "--", "sh", "-c", script)
+    assert (status, out) == (0, b"\xff\0 good 1\nx\ty bad 1\n") and "attempt 1 of the job 'bad' has failed" in errors
+    listed = f"{later}\tdelayed\t0\tlater\nbad\tfailed\t1\tx\\ty\tsh has ended with status 3\n"
+    assert run(node, "jobs", "q") == (0, listed.encode(), "")
+    assert run(node, "list")[1].split() == b"queue waiting running delayed failed oldest q 0 0 1 1 -".split()
+    assert run(node, "retry", "q", later, "bad") == (
+        1,
+        b"",
+        f"twisted-kv: the job '{later}' is not among the failed ones\n",
+    )
+    assert json.loads(run(node, "cancel", "q", later, "--json")[1]) == {"id": later, "cancelled": True}
+    counts = json.loads(run(node, "list", "q", "--json")[1])
+    assert counts.pop("oldest_seconds") > 0
+    assert counts == {"name": "q", "waiting": 1, "running": 0, "delayed": 0, "failed": 0}
+    assert run(node, "clear", "q") == (0, b"1\n", "")
+
+
+def test_a_worker_that_is_ended_gives_its_job_back(node: str) -> None:
+    with Clerk(node) as clerk:
+        clerk.queue("ended").put("job")
+        working = command(node, "work", "ended", "--ttl", "1000", "--", "sh", "-c", "echo begun; exec sleep 1000")
+        with subprocess.Popen(working, stdout=subprocess.PIPE) as worker:
+            assert worker.stdout is not None and worker.stdout.readline() == b"begun\n"
+            worker.terminate()
+            assert worker.wait(120) == 128 + signal.SIGTERM
+        assert [(job.state, job.attempts) for job in clerk.queue("ended").jobs()] == [("waiting", 1)]

@@ -1,0 +1,54 @@
+"""The leader of a group counts a limited number of queues, in slices, and sorts no shard without a queue."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from twisted_kv import Enqueue
+from twisted_kv.testing import SimulatedCluster
+from twisted_kv.web import queue_counts
+from twisted_kv.web.metric_values import _of_queues
+from twisted_kv.web.queue_counts import QueueCounts
+
+
+@pytest.fixture
+def cluster() -> Iterator[SimulatedCluster]:
+    with SimulatedCluster(groups=1, controllers=1, shards=4) as cluster:
+        cluster.pass_time(1)  # the group raises its feature level
+        yield cluster
+
+
+def members(cluster: SimulatedCluster) -> list[Any]:
+    """Return the members of the group, the leader first."""
+    names = sorted(cluster.groups[100], key=lambda name: name != cluster.leader(100))
+    running = map(cluster._open_cluster.running, names)
+    return [SimpleNamespace(machine=each.machine, replica=each.member.replica) for each in running]
+
+
+def test_only_the_leader_reports_a_queue(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+    clerk._unix_time = lambda: time.time() - 1000
+    cluster.run(clerk.put_many(dict.fromkeys(map(str, range(20)), "")))
+    cluster.run(clerk.transact(then=[Enqueue("mail", "1"), Enqueue("mail", "2"), Enqueue("mail", "3", delay=5000)]))
+    leader, follower, _ = members(cluster)
+    *jobs, (_, _, age), omitted = _of_queues(QueueCounts(leader))
+    numbers = {"waiting": 2, "running": 0, "delayed": 1, "failed": 0}
+    assert jobs == [("queue_jobs", ("mail", state), number) for state, number in numbers.items()]
+    assert isinstance(age, float) and 1000 <= age < 2000 and omitted == ("queues_omitted", (), False)
+    assert sum(copy.contents.keys._order is not None for copy in leader.machine.served_copies) == 1
+    assert QueueCounts(follower).read() == {}
+
+
+def test_long_counting_goes_on_in_the_background(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_counts, "QUEUES_MAX", 3)
+    for name in "abcd":
+        cluster.run(cluster.clerk().transact(then=[Enqueue(name, "job")] * 900))
+    counts = QueueCounts(members(cluster)[0])
+    assert counts.read() == {}
+    cluster.pass_time(1)
+    assert [each.waiting for each in counts.read().values()] == [900] * 3 and counts.has_more
