@@ -121,22 +121,34 @@ def test_a_job_that_fails_is_done_again(cluster: SimulatedCluster) -> None:
     assert cluster.run(queue.count()) == 0
 
 
-def test_a_worker_continues_after_errors(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
-    clerk, attempts = cluster.clerk(), []
+def test_a_worker_continues_after_errors_and_stops(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
+    """The recipe is for threads: here each of its calls lets the simulated time pass."""
+    queue, attempts, begun = cluster.clerk().queue("mixed", attempts_max=5), [], cluster.now
 
-    async def do(value: str) -> None:
-        attempts.append(value)
-        if value == "bad":
-            raise ValueError
+    class BlockingJob:
+        def __init__(self, job: Any) -> None:
+            self.job, self.value = job, job.value
 
-    for value in ("bad", "good"):
-        cluster.run(clerk.queue("mixed").put(value))
-    worker = cluster.start(recipes["work_on"](clerk, "mixed", do))
-    cluster.pass_time(60)
-    assert sorted(attempts) == ["bad"] * 5 + ["good"]
-    assert [cluster.run(clerk.queue(name).count()) for name in ("mixed", "mixed-failed")] == [0, 1]
-    worker.addErrback(lambda _: None)
-    worker.cancel()
+        def __enter__(self) -> None:
+            attempts.append(self.value)
+
+        def __exit__(self, *error: object) -> None:
+            cluster.run(self.job.__aexit__(*error))
+
+    def take(wait: float) -> BlockingJob | None:
+        job = cluster.run(queue.next(wait=wait))
+        return job and BlockingJob(job)
+
+    def open_queue(name: str, attempts_max: int) -> Any:
+        assert attempts_max == 5
+        return SimpleNamespace(next=take)
+
+    for value in ("bad", "1"):
+        cluster.run(queue.put(value))
+    stop = SimpleNamespace(is_set=lambda: cluster.now > begun + 40, wait=cluster.pass_time)
+    recipes["work_on"](SimpleNamespace(queue=open_queue), "mixed", int, stop)
+    assert sorted(attempts) == ["1"] + ["bad"] * 5
+    assert [(job.state, job.error[:10]) for job in cluster.run(queue.jobs())] == [("failed", "ValueError")]
 
 
 def test_rate_limit(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:

@@ -123,7 +123,7 @@ from twisted_kv import NotAuthorized
 shop.add_stock("lamp", 1)
 print(shop.place_order("1", "lamp", 1))
 with shop.clerk.queue("shop").next() as job:
-    shop.ship(job.value)
+    shop.ship(job)
 print(shop.get_order("1")["state"])
 try:
     shop.clerk.put("other", "")
