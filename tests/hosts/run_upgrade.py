@@ -1,9 +1,10 @@
-"""Upgrades three hosts of each release one at a time, as docs/operate/upgrade.md says.
+"""Upgrades four hosts of each release one at a time, as docs/operate/upgrade.md says.
 
 ``python run_upgrade.py [COMMIT]…`` starts from the given commits of RELEASES, or from all.
 
 The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
-returns to the old version on the way, and some are killed instead of stopped.
+returns to the old version on the way, and some are killed instead of stopped. The fourth host is in reserve:
+it has no member of any group, so its listener is still old when the feature level has risen.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack, chdir, suppress
 from pathlib import Path
 
 from cryptography.x509 import load_pem_x509_certificate
 from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
+from redis import ResponseError
 from upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 
 from twisted_kv.blocking import Clerk
@@ -35,6 +37,8 @@ CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
 RELEASES = {LEVEL_2: 2, LEVEL_1: 1}
 """Commit → its feature level."""
 HOSTS = (1, 2, 3)
+RESERVE = 4
+TOO_OLD = "could not take over a server of"
 RESTARTS = (
     (1, "new", signal.SIGTERM),
     (2, "new", signal.SIGKILL),
@@ -94,8 +98,11 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
     token = hosts.kv("host", "init").splitlines()[-1]
     for number in HOSTS[1:]:
         hosts.start(number, "--join", token, *listener(number), servers=2)
-    placed = hosts.settle(*HOSTS)
-    file, addresses = hosts.credentials(), [*map(hosts.address, HOSTS)]
+    hosts.settle(*HOSTS)  # otherwise the host in reserve may get a controller
+    hosts.start(RESERVE, "--join", token, *listener(RESERVE), servers=0)
+    placed = hosts.settle(*HOSTS, RESERVE)
+    assert placed[RESERVE] == []
+    file, addresses = hosts.credentials(), [*map(hosts.address, (*HOSTS, RESERVE))]
     controllers, credentials = read_credentials_file(str(file))
     clerk = stack.enter_context(Clerk(controllers, credentials=credentials, timeout=LIMIT_SECONDS))
     wait_until(lambda: hosts.run("--credentials", file, "put", "count", 0, status=None) == "", "the user is known")
@@ -110,7 +117,7 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         use(version)
         applications.append(Application(version, file, addresses))
         stack.callback(applications[-1].process.kill)
-    report(f"three hosts of {commit} run {placed}")
+    report(f"four hosts of {commit} run {placed}")
 
     for number, version, signum in RESTARTS:
         for application in applications:
@@ -128,6 +135,16 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         report(f"host {number} got {signum.name}, and runs the {version} version")
     wait_until(lambda: levels() == {FEATURE_LEVEL}, "the feature level has risen")
     report(f"all servers have feature level {FEATURE_LEVEL}")
+    for application in applications:
+        application.wait_for_more()
+    refused = change_stream_with_group(file, new=addresses[0], old=addresses[-1])
+    assert refused == (3 if commit == LEVEL_1 else 0)
+    report(f"the old listener in reserve has kept a consumer group, and {refused} of its changes were refused")
+    wait_until(lambda: TOO_OLD in hosts.kv("host", "list"), "host list warns of the old host")
+    hosts.kill(RESERVE, signum=signal.SIGTERM)
+    hosts.restart(RESERVE, "--servers", 0, *listener(RESERVE))
+    wait_until(lambda: TOO_OLD not in hosts.kv("host", "list", status=None), "the warning has ended")
+    report("the host in reserve runs the new version")
     for number in HOSTS[:2]:
         assert "may stop now" in hosts.kv("host", "maintain", hosts.address(number))
         hosts.kill(number, signum=signal.SIGTERM)
@@ -142,19 +159,36 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         assert [*clerk.keys(f"lock/{{{application.name}}}/")], "it still holds its lock"
         application.process.communicate(timeout=LIMIT_SECONDS)
     counts = check_data(clerk, file, addresses, applications)
-    assert hosts.settle(*HOSTS) == placed
+    assert hosts.settle(*HOSTS, RESERVE) == placed
     for version in packages:
         use(version)
         hosts.kv("status")
         hosts.kv("host", "list")
         hosts.kv("hash")
-    for number in HOSTS:
-        for name in ("host", "admin", *placed[number]):
+    for number in (*HOSTS, RESERVE):
+        # The names of the first two show their host, so these alone are not renewed.
+        for name in ("host", "admin", *placed[number]) if placed[number] else ():
             pem = (hosts.data(number) / "tls" / f"{name}.pem").read_bytes()
-            assert load_pem_x509_certificate(pem).subject.get_attributes_for_oid(HOST_ATTRIBUTE), "it can be revoked"
+            subject = load_pem_x509_certificate(pem).subject
+            assert subject.get_attributes_for_oid(HOST_ATTRIBUTE), f"{name} of host {number} can be revoked"
         errors = [line for line in hosts.log(number).splitlines() if "#critical" in line or "#error" in line]
         assert not errors, errors
     report(f"all that was acknowledged is there: {counts}")
+
+
+def change_stream_with_group(file: Path, new: str, old: str) -> int:
+    """Check that an old listener erases no consumer group; return how many of its three changes were refused."""
+    with connect_to_redis(file, new) as first, connect_to_redis(file, old) as second:
+        ids = [second.xadd("orders", {"number": number}) for number in range(5)]
+        first.xgroup_create("orders", "workers", "0")
+        first.xreadgroup("workers", "ann", {"orders": ">"}, count=3)
+        refused = 3
+        for change in (("XADD", "orders", "*", "a", "b"), ("XDEL", "orders", ids[4]), ("XTRIM", "orders", "MAXLEN", 4)):
+            with suppress(ResponseError):
+                second.execute_command(*change)
+                refused -= 1
+            assert [group["pending"] for group in first.xinfo_groups("orders")] == [3]
+    return refused
 
 
 def is_serving(hosts: RealHosts) -> bool:
