@@ -368,6 +368,7 @@ MOVE = linear("move: of a shard", lambda c: move(c, OTHER_GID), after=lambda c: 
 SNAPSHOT = linear("snapshot: for a follower", catch_up, before=fall_behind)
 COMPARISON = linear("comparison: of replicas", compare)
 BACKUP = linear("backup", back_up)
+DELETION = linear("delete_prefix", lambda c: c.clerk.delete_prefix(KEYS), after=lambda c: put_keys(c, range(c.size)))
 
 
 # ── values ──
@@ -682,7 +683,6 @@ TABLE = [
             RESTART,
             COMPARISON,
             BACKUP,
-            linear("delete_prefix", lambda c: c.clerk.delete_prefix(KEYS), after=lambda c: put_keys(c, range(c.size))),
             linear("leave, join, move", leave, after=join),
             linear("trimming: of the history", lambda c: c.sleep(4), before=wait_for_trimming),
             linear(
@@ -691,6 +691,15 @@ TABLE = [
                 before=Cluster.connect_listeners,
                 after=lambda c: put_keys(c, range(c.size)),
             ),
+        ],
+    ),
+    Dimension(
+        "keys that are deleted",
+        500,
+        put_keys,
+        [
+            DELETION._replace(name="delete_prefix: first after a restart", growth="-", before=restart_from_checkpoint),
+            DELETION._replace(before=lambda c: c.clerk.count(KEYS)),  # this sorts the keys
         ],
     ),
     Dimension("keys, with three members", 300, put_keys, [PUT, SNAPSHOT], members=3),
