@@ -29,7 +29,7 @@ def ended(times, reason=CRASHED, words="a bug", seconds=3600, listens=True):
     """Return a server that has run for some time and ended, so often."""
     clock = Clock()
     clock.spawnProcess = Mock()
-    child = _ServerProcess(ServerRow(1, 2, 2), clock)
+    child = _ServerProcess(ServerRow(1, 2, 2), clock, Mock())
     child.update({"data": "", "listen": "", "compare-seconds": 3600})
     for _ in range(times):
         clock.advance(60)
@@ -42,9 +42,9 @@ def ended(times, reason=CRASHED, words="a bug", seconds=3600, listens=True):
 
 
 def test_a_server_is_failing_after_three_crashes_or_two_differences():
-    assert [ended(times).is_failing for times in (2, 3)] == [False, True] and not ended(3).has_differed
+    assert [ended(times).is_failing for times in (2, 3)] == [False, True] and not ended(3)._on_differed.called
     assert [ended(times, words=DIFFERS).is_failing for times in (1, 2)] == [False, True]
-    assert ended(3, ProcessTerminated(signal=signal.SIGSEGV)).is_failing and ended(1, words=DIFFERS).has_differed
+    assert ended(3, ProcessTerminated(signal=signal.SIGSEGV)).is_failing and ended(1, words=DIFFERS)._on_differed.called
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,8 @@ def test_only_the_last_directory_that_has_differed_is_kept_and_it_is_not_taken_o
     put(tmp_path, "mine.kept/log.sqlite")
     for server in (SERVER, ServerRow(1, 4, 2)):
         make_replica(tmp_path / server.name)
-        directory.keep_server(server)
+        directory.mark_differed(server)
+        HostDirectory(tmp_path).delete_server(server)
     directory.empty_trash()
     assert sorted(os.listdir(tmp_path)) == ["group-1-4.kept", "mine.kept"] and directory.find_replicas() == []
     directory.delete_kept()

@@ -37,6 +37,7 @@ RECORD_FILE: Final = "host.json"
 INIT_FILE: Final = "init.json"
 PAUSE_FILE: Final = "paused"
 TRASH_SUFFIX: Final = ".deleted"
+DIFFERED_SUFFIX: Final = ".differed"
 KEPT_SUFFIX: Final = ".kept"
 SERVER_NAME: Final = r"(controller|group-\d+)-\d+"
 _TRASH_NAME: Final = re.compile(rf"{SERVER_NAME}\.[0-9a-f]{{8}}\{TRASH_SUFFIX}")
@@ -186,31 +187,35 @@ class HostDirectory:
 
     def delete_server(self, server: ServerRow) -> None:
         """Delete the files of a stopped server. This blocks. What cannot be deleted is logged, and left."""
-        path = self.path / server.name
+        path, mark = self.path / server.name, self.path / (server.name + DIFFERED_SUFFIX)
+        if mark.exists():
+            with suppress(OSError):  # a mount point
+                self._keep(path)
+                mark.unlink()
         # A directory that is half deleted must not be found as that of a server. A mount point cannot be renamed.
         with suppress(OSError):
             path = path.rename(self.path / f"{server.name}.{secrets.token_hex(4)}{TRASH_SUFFIX}")
             sync_directory(self.path)
         self._delete(path)
 
-    def keep_server(self, server: ServerRow) -> None:
-        """Set the directory of a stopped server aside, in place of the one before it. This blocks.
+    def mark_differed(self, server: ServerRow) -> None:
+        """Let ``delete_server`` keep the directory of a server whose data has differed from that of its group.
 
         It may be the only one with the right data, if the other members were started from older copies.
         """
-        self.delete_kept()
-        path = self.path / (server.name + KEPT_SUFFIX)
-        try:
-            (self.path / server.name).rename(path)
+        with suppress(OSError):
+            (self.path / (server.name + DIFFERED_SUFFIX)).touch()
+
+    def _keep(self, path: Path) -> None:
+        if path.exists():
+            self.delete_kept()
+            kept = path.rename(path.with_suffix(KEPT_SUFFIX))
             sync_directory(self.path)
-        except OSError:  # a mount point
-            self.delete_server(server)
-        else:
             text = "The data of {server} has differed from that of its group, and is kept in {path}"
-            self.log.warn(text, event="directory_kept", server=server.name, path=str(path))
+            self.log.warn(text, event="directory_kept", server=path.name, path=str(kept))
 
     def delete_kept(self) -> None:
-        """Delete the directory that was set aside. This blocks."""
+        """Delete the directory that was kept. This blocks."""
         for path in self.path.glob(f"*{KEPT_SUFFIX}"):
             if re.fullmatch(SERVER_NAME, path.stem):
                 self._delete(path)

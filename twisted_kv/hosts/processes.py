@@ -96,7 +96,7 @@ class ChildProcesses:
         options = self._options_of(server, addresses)
         if options is not None and self._checks.running:
             if server.name not in self._children:
-                self._children[server.name] = _ServerProcess(server, self._reactor)
+                self._children[server.name] = _ServerProcess(server, self._reactor, self._directory.mark_differed)
             self._children[server.name].update(options)
 
     def stop(self, server: ServerRow, delete: bool) -> Deferred[None]:
@@ -153,8 +153,7 @@ class ChildProcesses:
             await child.stop()
             self._stopping.discard(child)
         if delete:
-            remove = self._directory.keep_server if child and child.has_differed else self._directory.delete_server
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), remove, server)
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._directory.delete_server, server)
 
     def _check(self) -> None:
         paused = self._directory.paused()
@@ -165,18 +164,18 @@ class ChildProcesses:
 class _ServerProcess(ProcessProtocol):
     """One server, over all its restarts.
 
-    Attributes:
-        has_differed: whether it has ended because its data differed from that of its group.
+    Args:
+        on_differed: called when it has ended because its data differed from that of its group.
     """
 
     log = Logger()
 
-    def __init__(self, server: ServerRow, reactor: Any) -> None:
+    def __init__(self, server: ServerRow, reactor: Any, on_differed: Callable[[ServerRow], None]) -> None:
         self._server = server
         self._reactor = reactor
         self.state = ProcessState()
         self.claim_bytes = 0
-        self.has_differed = False
+        self._on_differed = on_differed
         self._failures = 0
         self._failed_at = 0.0
         self._options: Mapping[str, Any] = {}
@@ -299,7 +298,8 @@ class _ServerProcess(ProcessProtocol):
             # A restart repairs damaged memory, so the second difference is one on the disk.
             differs = _DIFFERS in self._last_words
             self._failures, self._failed_at = self._recent_failures() + 1 + differs, self._reactor.seconds()
-            self.has_differed |= differs
+            if differs:
+                self._on_differed(self._server)
         why = self._with_own_advice(self._last_words)
         self._on_ended(why or (f"signal {signum}" if signum else reason.getErrorMessage()))
 
