@@ -124,7 +124,7 @@ def test_signatures_of_the_functions() -> None:
         "append": "key, value, if_revision",
         "delete": "key, if_revision",
         "put_hash": "key, value",
-        "increment": "key, by",
+        "increment": "key, by, ttl",
         "entry": "key",
         "transact": "transaction",
         "items": "prefix, start, limit",
