@@ -42,7 +42,7 @@ PIECE_KEYS = 500
 PIECE_BYTES: Final = 256 * KIB
 PIECE_KEYS_MIN: Final = 3
 """Fewer keys cost less in single calls."""
-KEYS_IN_FLIGHT: Final = 3000
+KEYS_IN_FLIGHT: Final = 2000
 READ_KEYS: Final = 250
 READS_IN_FLIGHT: Final = 4
 
