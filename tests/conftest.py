@@ -134,7 +134,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Iterator[None]:
 
 @pytest.fixture
 def new_seed() -> int:
-    """Return a new random seed; in CI it depends on ``.ci/seed``, so that a commit always gets the same."""
+    """Return a new random seed; in CI it depends on the seed of ``.ci/run``, so that a commit always gets the same."""
     return Random(os.environ.get("TWISTED_KV_SEED")).getrandbits(31)
 
 

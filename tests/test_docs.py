@@ -172,7 +172,7 @@ def anchors_of(document: Path) -> set[str]:
 
 def test_links_between_documents_are_valid() -> None:
     for document in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "tests").rglob("*.md")]:
-        if document.parent.name == "released":
+        if document.parent.name == "upgrades":
             continue  # the pages of an earlier version
         for target, anchor in re.findall(r"\]\(([^)#:\s]*?)(?:#([^)]*))?\)", document.read_text()):
             linked = document.parent / target if target else document

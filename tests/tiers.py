@@ -17,7 +17,7 @@ import pytest
 DURATIONS = Path(__file__).with_name("durations.tsv")
 QUICK_SECONDS = 0.2
 """A test function is slow if all its cases together take longer."""
-SEPARATE_MARKS = ("long", "shim", "hosts", "console")
+SEPARATE_MARKS = ("long", "shim", "hosts", "console", "bugs")
 """Tests with these marks have stages of their own in .ci/run."""
 
 

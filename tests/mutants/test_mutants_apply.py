@@ -16,6 +16,8 @@ from mutant_list import ROOT, Change, DoesNotApply, Mutant, all_mutants, read_so
 
 MUTANTS = all_mutants()
 
+pytestmark = pytest.mark.bugs
+
 
 def global_names(table: symtable.SymbolTable) -> Iterator[str]:
     """Yield the global names that a scope and those within it use."""

@@ -1,6 +1,7 @@
 """Upgrades four hosts of each release one at a time, as docs/operate/upgrade.md says.
 
-``python run_upgrade.py [COMMIT]…`` starts from the given commits of RELEASES, or from all.
+``python run_upgrade.py [COMMIT]…`` starts from the given releases, or from all that have hosts. ``--short`` starts from
+the last one, restarts each host only once, and leaves out the maintenance.
 
 The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
 returns to the old version on the way, and some are killed instead of stopped. The fourth host is in reserve:
@@ -21,7 +22,7 @@ from contextlib import ExitStack, chdir, suppress
 from pathlib import Path
 
 from cryptography.x509 import load_pem_x509_certificate
-from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
+from old_versions import LEVEL_1, RELEASES, ROOT, extract
 from redis import ResponseError
 from upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 
@@ -30,11 +31,11 @@ from twisted_kv.client_environment import read_credentials_file
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE
 
-sys.path.append(str(Path(__file__).resolve().parent.parent))
-from old_versions import LEVEL_1, LEVEL_2, ROOT, extract
+sys.path.append(str(Path(__file__).resolve().parent.parent / "hosts"))
+from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
-RELEASES = {LEVEL_2: 2, LEVEL_1: 1}
+LEVELS = {release.commit: release.level for release in reversed(RELEASES) if release.has_hosts}
 """Commit → its feature level."""
 HOSTS = (1, 2, 3)
 RESERVE = 4
@@ -46,10 +47,12 @@ RESTARTS = (
     (3, "new", signal.SIGTERM),
     (1, "new", signal.SIGKILL),
 )
+SHORT_RESTARTS = ((1, "new", signal.SIGTERM), (2, "new", signal.SIGKILL), (3, "new", signal.SIGTERM))
+IS_SHORT = "--short" in sys.argv
 STORED_MEMBERS = [f"stored-{number}" for number in range(2000)]
 """So many that each collection has several pages."""
 STORED_JOBS = [f"stored-{number}" for number in range(100)]
-CHANGES_PER_STEP = 10
+CHANGES_PER_STEP = 3 if IS_SHORT else 10
 
 
 class Application:
@@ -72,7 +75,7 @@ class Application:
 
 
 def main() -> None:
-    for commit in sys.argv[1:] or RELEASES:
+    for commit in [RELEASES[-1].commit] if IS_SHORT else sys.argv[1:] or LEVELS:
         with tempfile.TemporaryDirectory() as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
             run_trial(hosts, commit, {"old": extract(commit, Path(path) / "old"), "new": ROOT}, stack)
 
@@ -119,10 +122,10 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         stack.callback(applications[-1].process.kill)
     report(f"four hosts of {commit} run {placed}")
 
-    for number, version, signum in RESTARTS:
+    for number, version, signum in SHORT_RESTARTS if IS_SHORT else RESTARTS:
         for application in applications:
             application.wait_for_more()
-        assert levels() == {RELEASES[commit]}
+        assert levels() == {LEVELS[commit]}
         use("new")
         hosts.kv("host", "maintain", hosts.address(number), status=1)  # it waits for the feature level
         hosts.kill(number, signum=signum)
@@ -145,14 +148,14 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
     hosts.restart(RESERVE, "--servers", 0, *listener(RESERVE))
     wait_until(lambda: TOO_OLD not in hosts.kv("host", "list", status=None), "the warning has ended")
     report("the host in reserve runs the new version")
-    for number in HOSTS[:2]:
+    for number in () if IS_SHORT else HOSTS[:2]:
         assert "may stop now" in hosts.kv("host", "maintain", hosts.address(number))
         hosts.kill(number, signum=signal.SIGTERM)
         hosts.restart(number)
         hosts.admin = number
         wait_until(lambda: is_serving(hosts), f"host {number} serves")
         hosts.kv("host", "maintain", hosts.address(number), "--end")
-    report("two hosts were restarted, each in a maintenance")
+        report(f"host {number} was restarted in a maintenance")
 
     for application in applications:
         application.wait_for_more()

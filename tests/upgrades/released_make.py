@@ -4,7 +4,7 @@ Run it by the interpreter of an environment in which the released commit is inst
 
     git worktree add ../released 1e0e027
     python3 -m venv ../released/.venv && ../released/.venv/bin/pip install -e '../released[test]'
-    ../released/.venv/bin/python tests/released/released_make.py
+    ../released/.venv/bin/python tests/upgrades/released_make.py
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes the directories of an older version: ``tests/old_directories/write_old_directory.py REVISION``.
+"""Writes the directories of an older version: ``tests/upgrades/write_old_directory.py REVISION``.
 
 It runs in a clone with the packages that this revision needs. The revision is extracted from git into a temporary
 directory, and its own server and clients write the data below. The server is killed twice, so each kind of data is
