@@ -19,7 +19,7 @@ from setuptools.command.build_ext import build_ext
 IS_REQUIRED = os.environ.get("TWISTED_KV_COMPILED") == "required"
 IS_REQUESTED = IS_REQUIRED or os.environ.get("TWISTED_KV_COMPILED") == "1"
 COMPILED = {
-    "twisted_kv": "callers codec deadlines fast_deferred",
+    "twisted_kv": "codec",
     "twisted_kv/client/batching": (
         "batcher group_client key_router load_shedding pending_calls read_batcher write_batcher"
     ),
@@ -35,6 +35,7 @@ COMPILED = {
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_handlers",
     "twisted_kv/replica/log": "fair_queue log_writer peer_messages pending proposals ready_loop",
+    "twisted_kv/scheduling": "callers deadlines fast_deferred",
     "twisted_kv/state_machine": "key_shards operations parted_dict sessions",
     "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",
     "twisted_kv/state_machine/keys": "key_order key_table records transaction_checks transaction_execution",

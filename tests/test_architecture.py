@@ -33,11 +33,12 @@ FORMER_NAMES = {
     "twisted_kv.admin.__main__": "twisted_kv.cli.__main__",
     "twisted_kv.admin.cli": "twisted_kv.cli.all_commands",
     "twisted_kv.client.watches": "twisted_kv.client.coordination.watches",
+    "twisted_kv.client_environment": "twisted_kv.settings.client_environment",
     "twisted_kv.machines": "twisted_kv.state_machine",
     "twisted_kv.service": "twisted_kv.server",
     "twisted_kv.transport.wire": MESSAGES,
 }
-"""Modules that only import others under a name of the first release."""
+"""Modules that only import others under a name of an earlier release."""
 
 PUBLIC_TWICE = ("Entry", "Append")
 """Names of public classes of the clients that the documented consensus library has, too."""

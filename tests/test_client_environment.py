@@ -11,7 +11,7 @@ import pytest
 
 from twisted_kv import BadRequest, Credentials
 from twisted_kv.blocking import Clerk
-from twisted_kv.client_environment import find_controllers, find_credentials
+from twisted_kv.settings.client_environment import find_controllers, find_credentials
 from twisted_kv.testing import RealStore
 
 TLS = ["tls:kv1:7001"]

@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.task import Clock
 
-from twisted_kv.deadlines import Deadlines
+from twisted_kv.scheduling.deadlines import Deadlines
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ import twisted_kv
 from twisted_kv import errors
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.server_settings import options_of
+from twisted_kv.settings.server_settings import options_of
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -155,7 +155,7 @@ def test_every_option_is_in_the_document(kind: str) -> None:
 def test_the_configuration_file_in_the_document_is_valid() -> None:
     import tomllib
 
-    from twisted_kv.server_settings import settings_from
+    from twisted_kv.settings.server_settings import settings_from
 
     [text] = blocks(OPTIONS, "toml")
     assert settings_from("controller", {}, tomllib.loads(text)).node == 1

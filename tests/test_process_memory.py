@@ -11,8 +11,14 @@ from hypothesis import strategies as st
 from twisted_kv.constants import MIB
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.memory_shares import claim_of, divide
-from twisted_kv.process_memory import LIMIT_BYTES_MIN, ProcessMemory, capacity_of, check_resource_limits, limit_for
-from twisted_kv.server_settings import BadSettings, settings_from
+from twisted_kv.memory.process_memory import (
+    LIMIT_BYTES_MIN,
+    ProcessMemory,
+    capacity_of,
+    check_resource_limits,
+    limit_for,
+)
+from twisted_kv.settings.server_settings import BadSettings, settings_from
 
 GIB = 1024 * MIB
 MACHINE = {"proc/meminfo": "MemTotal:  8388608 kB\nMemFree: 1 kB\nMemAvailable:  6291456 kB\n"}

@@ -8,12 +8,12 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from twisted_kv.callers import Share
 from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
-from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.memory.process_memory import ProcessMemory
+from twisted_kv.memory.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.replica.log.fair_queue import FairQueue
-from twisted_kv.request_memory import ALWAYS_BYTES, request_memory
+from twisted_kv.scheduling.callers import Share
 from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads, UploadTurns
 
 

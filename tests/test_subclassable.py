@@ -2,8 +2,8 @@
 
 from handler_context import context_of
 
+from twisted_kv._version import mypyc_attr
 from twisted_kv.replica.handlers.base import Handlers
-from twisted_kv.subclassable import mypyc_attr
 
 
 def test_a_class_inherits_from_a_marked_one():

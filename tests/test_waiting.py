@@ -4,7 +4,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
-from twisted_kv.waiting import gather, wait_for_all
+from twisted_kv.scheduling.waiting import gather, wait_for_all
 
 
 def test_gather_fails_at_once_with_the_error_itself() -> None:

@@ -1,9 +1,18 @@
-"""The version, in one place, and whether this installation is compiled."""
+"""The version, in one place, and what the package needs to know about its compiled build."""
 
 from functools import cache
 from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
 
 __version__ = "0.3.0.dev0"
+
+if TYPE_CHECKING:
+    from mypy_extensions import mypyc_attr as mypyc_attr
+else:  # not in the compiled modules, where the type checker takes this branch for unreachable
+
+    def mypyc_attr(**_: Any) -> Any:
+        """Return a decorator that only the compiler reads. It lets interpreted classes inherit from a compiled one."""
+        return lambda cls: cls
 
 
 @cache

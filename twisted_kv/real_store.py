@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 import twisted_kv
 from twisted_kv.adapters.asyncio_reactor import LoopReactor
 from twisted_kv.server.node import client_endpoint, node_server
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 
 START_SECONDS: Final = 60.0
 MEMORY: Final = "/dev/shm"

@@ -27,7 +27,7 @@ from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import make_group_member
 from twisted_kv.server.group import Options
 from twisted_kv.server.server import ListeningServer, ServerParts
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.network import PBNetwork
 

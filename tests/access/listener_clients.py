@@ -26,7 +26,7 @@ from twisted_kv.etcd.grpc_messages import METHODS
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.server import ServerParts
 from twisted_kv.server_process.reactor_lag import ReactorLag
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport import scram
 from twisted_kv.web.console_auth import ConsoleAuth

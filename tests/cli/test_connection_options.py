@@ -14,9 +14,9 @@ from fake_command_line import CommandLine
 from twisted_kv.cli import options
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.options import ConnectionOptions
-from twisted_kv.client_environment import SECRET_FILE_BYTES_MAX
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import CommandRefused, NotAuthorized, ValueTooLarge
+from twisted_kv.settings.client_environment import SECRET_FILE_BYTES_MAX
 
 
 @pytest.mark.parametrize(("given", "value"), [(b" text \n", " text \n"), (b"", ""), (b"\xff\n", b"\xff\n")])

@@ -25,7 +25,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.member import Member
 from twisted_kv.server import factory
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer

@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from twisted_kv.server import host, node
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 
 DEPLOY = Path(__file__).resolve().parents[2] / "docs" / "deploy"
 OPTIONS: Mapping[str, Any] = {"kv-host": host.Options, "kv-node": node.Options}

@@ -12,7 +12,7 @@ from deployed_server_checks import DEPLOY, check_no_secrets, pod_arguments, sett
 
 from twisted_kv._version import __version__
 from twisted_kv.server.twistd_service import STOP_SECONDS
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.web.server import INDEX
 
 FOLDER = DEPLOY / "kubernetes"

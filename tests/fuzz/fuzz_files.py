@@ -23,7 +23,7 @@ from fuzz_values import mutate, one_of, up_to
 from twisted_kv.cli.options import ConnectionOptions
 from twisted_kv.errors import StartRefused
 from twisted_kv.server import controller, group, host, node
-from twisted_kv.server_settings import Settings, options_of
+from twisted_kv.settings.server_settings import Settings, options_of
 from twisted_kv.storage.directory import open_directory
 
 SERVICES: dict[str, Any] = {"controller": controller, "group": group, "node": node, "host": host}

@@ -22,7 +22,7 @@ from twisted_kv.server import factory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.node import node_server
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport.network import PBNetwork
 

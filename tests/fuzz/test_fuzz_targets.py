@@ -171,7 +171,7 @@ def test_unbounded_parts_are_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
 @pytest.mark.usefixtures("quick")
 def test_a_traceback_on_the_command_line_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Operators get one clear line."""
-    from twisted_kv import server_settings as settings_module
+    from twisted_kv.settings import server_settings as settings_module
 
     options = tuple(
         option

@@ -34,7 +34,7 @@ from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.real_store import memory_directory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.simulation.world.links import Conditions, Links
 from twisted_kv.simulation.world.tcp_reactor import HostReactor, SimulatedSocket, TcpConnections
 from twisted_kv.simulation.world.world import World

@@ -17,7 +17,7 @@ from pathlib import Path
 from twisted_kv import KVError
 from twisted_kv.admin.local_cluster import twistd
 from twisted_kv.blocking import Clerk
-from twisted_kv.client_environment import read_credentials_file
+from twisted_kv.settings.client_environment import read_credentials_file
 from twisted_kv.storage.read_only import process_with_lock
 
 LIMIT_SECONDS = 300.0

@@ -21,7 +21,7 @@ import s3fs
 from real_hosts import RealHosts, wait_until
 
 from twisted_kv.blocking import Clerk
-from twisted_kv.client_environment import read_credentials_file
+from twisted_kv.settings.client_environment import read_credentials_file
 
 KEY_ID, SECRET, WRONG_SECRET = "made-up-id", "made-up-secret", "another-made-up-secret"
 TARGET = "s3://backups/kv"

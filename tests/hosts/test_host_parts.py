@@ -15,7 +15,6 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.admin.certs import utc_now
-from twisted_kv.client_environment import CredentialsFile, find_controllers, find_credentials, read_credentials_file
 from twisted_kv.constants import PLACES_MAX
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
@@ -35,7 +34,13 @@ from twisted_kv.hosts.messages import (
 )
 from twisted_kv.hosts.supervisor import RETRY_SECONDS, HostRecord, ProcessState, Supervisor
 from twisted_kv.hosts.tokens import JoinToken, parse_token
-from twisted_kv.server_settings import BadSettings, settings_from
+from twisted_kv.settings.client_environment import (
+    CredentialsFile,
+    find_controllers,
+    find_credentials,
+    read_credentials_file,
+)
+from twisted_kv.settings.server_settings import BadSettings, settings_from
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings
 from twisted_kv.transport.broker import UNAUTHENTICATED
 from twisted_kv.transport.protocol import IAM, Iam

@@ -14,9 +14,9 @@ from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv.constants import MIB
-from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.memory.process_memory import ProcessMemory
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.redis.lua import processes as lua_processes
-from twisted_kv.request_memory import request_memory
 
 pytestmark = pytest.mark.process
 

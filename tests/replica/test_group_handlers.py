@@ -8,12 +8,12 @@ from handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from twisted_kv.callers import Caller
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log.fair_queue import RETRY_SECONDS
 from twisted_kv.replica.stats import Stats
+from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     READS,

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted_kv.access import client_cache
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.commands import ShardPosition
 
 

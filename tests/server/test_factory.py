@@ -14,7 +14,7 @@ from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.server import factory
 from twisted_kv.server.factory import CORES, fresh_random, make_controller, make_group_member
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport import protocol
 

@@ -14,7 +14,7 @@ from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.server import factory
 from twisted_kv.server.factory import make_controller, warn_about_ineffective_options
-from twisted_kv.server_settings import Settings, settings_from
+from twisted_kv.settings.server_settings import Settings, settings_from
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster, QueryConfiguration
 from twisted_kv.storage.disk_executor import DirectDisk

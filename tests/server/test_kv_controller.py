@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.server import controller
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.directory import ReplicaDirectory
 
 PEERS = {1: "tcp:a:1", 2: "tcp:b:1", 3: "tcp:c:1"}

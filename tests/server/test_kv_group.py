@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.server import group
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.storage.directory import ReplicaDirectory

@@ -20,7 +20,7 @@ from twisted_kv.server.node import (
     replica_settings,
     single_members,
 )
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.transport.protocol import ANSWERS, CHANGE_MEMBERS, ChangeMember, WrongCluster

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.server_settings import (
+from twisted_kv.settings.server_settings import (
     BadSettings,
     read_client_endpoint,
     read_directory,

@@ -10,7 +10,7 @@ from twisted_kv.server.controller import Options as ControllerOptions
 from twisted_kv.server.group import Options as GroupOptions
 from twisted_kv.server.node import Options as NodeOptions
 from twisted_kv.server.options import ServiceOptions
-from twisted_kv.server_settings import options_of
+from twisted_kv.settings.server_settings import options_of
 
 CONTROLLER = "--node 1 --data d --listen tcp:0:interface=127.0.0.1 --peer 1=tcp:127.0.0.1:1 --peer 2=tcp:127.0.0.1:2"
 

@@ -14,7 +14,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.server.redis_setup import RedisSetup
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 
 
 class Network:

@@ -14,7 +14,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.server.web_setup import WebSetup
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import KV_READ

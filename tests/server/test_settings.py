@@ -8,7 +8,7 @@ import pytest
 
 from twisted_kv.constants import LOG_BYTES_MAX_DEFAULT
 from twisted_kv.credentials import Credentials
-from twisted_kv.server_settings import (
+from twisted_kv.settings.server_settings import (
     NODE_LISTEN,
     BadSettings,
     Kind,

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 from twisted.scripts._twistd_unix import UnixApplicationRunner
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.server import twistd_service
 from twisted_kv.server.twistd_service import STOP_SECONDS, ServerService, StartFailed, error_text
 from twisted_kv.server_process import garbage

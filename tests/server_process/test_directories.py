@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 from twisted_kv.errors import StartRefused
 from twisted_kv.server_process import directories as module
 from twisted_kv.server_process.directories import CHECK_SECONDS, Directories
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.disk_executor import DirectDisk
 

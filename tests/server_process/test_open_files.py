@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from twisted_kv.server_process.open_files import connections_max
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the limit is raised only there")

@@ -14,7 +14,7 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
-from twisted_kv.request_memory import request_memory
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.transport.chunks import Uploads
 from twisted_kv.transport.connection import MISSING_SECONDS, TIMEOUTS, Connection
 from twisted_kv.transport.dispatcher import Dispatcher

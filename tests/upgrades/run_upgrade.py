@@ -27,7 +27,7 @@ from redis import ResponseError
 from upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 
 from twisted_kv.blocking import Clerk
-from twisted_kv.client_environment import read_credentials_file
+from twisted_kv.settings.client_environment import read_credentials_file
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE
 

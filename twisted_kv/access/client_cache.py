@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.waiting import gather
+from twisted_kv.scheduling.waiting import gather
 
 CALLERS_MAX: Final = 64
 

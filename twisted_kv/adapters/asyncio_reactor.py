@@ -22,10 +22,10 @@ from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters import client_log
-from twisted_kv.client_environment import clients_without_controllers
-from twisted_kv.steady_clock import seconds_since_boot
+from twisted_kv.adapters.steady_clock import seconds_since_boot
+from twisted_kv.scheduling.undelayed_call import UndelayedCall
+from twisted_kv.settings.client_environment import clients_without_controllers
 from twisted_kv.transport.resolver import Resolver
-from twisted_kv.undelayed_call import UndelayedCall
 
 LEASES_CHECK_SECONDS: Final = 1.0
 """Interval between checks whether a client that the program has dropped still has leases."""

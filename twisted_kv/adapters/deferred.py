@@ -19,13 +19,13 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
 from twisted.python.runtime import seconds as wall_clock
 
+from twisted_kv.adapters.steady_clock import seconds_since_boot, use_steady_clock
 from twisted_kv.client import clerk, controller_clerk
 from twisted_kv.client.batching.pending_calls import check_timeout
-from twisted_kv.client_environment import clients_without_controllers, find_controllers, find_credentials
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
-from twisted_kv.steady_clock import seconds_since_boot, use_steady_clock
+from twisted_kv.settings.client_environment import clients_without_controllers, find_controllers, find_credentials
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 

@@ -37,6 +37,7 @@ from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.interfaces import INetwork
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
@@ -50,7 +51,6 @@ from twisted_kv.transport.protocol import (
     CutRows,
     RowsRequest,
 )
-from twisted_kv.waiting import wait_for_all
 
 _KEY, _COPY, _CONFIGURATION, _USERS = "key", "copy", "configuration", "users"
 _PLACE: Final = attrgetter("shard", "num", "space")

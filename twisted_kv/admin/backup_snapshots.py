@@ -17,6 +17,7 @@ from twisted_kv.codec import Malformed
 from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import GroupEntry
 from twisted_kv.transport.protocol import (
@@ -34,7 +35,6 @@ from twisted_kv.transport.protocol import (
     PauseRequest,
     Relay,
 )
-from twisted_kv.waiting import wait_for_all
 
 T = TypeVar("T")
 

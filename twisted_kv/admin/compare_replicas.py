@@ -22,10 +22,10 @@ from twisted_kv.codec import Malformed
 from twisted_kv.constants import REDIS_LISTENERS
 from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
 from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, DIGESTS_REQUEST, Digests, DigestsRequest
-from twisted_kv.waiting import wait_for_all
 
 ENTRIES_AHEAD_MIN: Final = 8
 ENTRIES_AHEAD_MAX: Final = 1 << 14

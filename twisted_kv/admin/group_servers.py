@@ -17,9 +17,9 @@ from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.controller_clerk import ControllerClerk, Owner
 from twisted_kv.errors import BadRequest, KVError, NoSuchGroup, Unavailable
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.members import ADDRESS_IN_USE, Members, MembersReport, ServerChange
 from twisted_kv.transport.protocol import KV_CONTROLLERS, WHO_REQUEST, Who
-from twisted_kv.waiting import gather
 
 PROBE_SECONDS: Final = 2.0
 KNOWN_SECONDS: Final = 5.0

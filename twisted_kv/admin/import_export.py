@@ -32,10 +32,10 @@ from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, CommandRefused, GroupFull, by_name
 from twisted_kv.redis_values.paged_values import damage_text, has_pages, owner_of_page
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.operations import check_key
-from twisted_kv.waiting import wait_for_all
 
 FAILURES_SHOWN_MAX = 10
 

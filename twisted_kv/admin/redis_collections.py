@@ -21,9 +21,9 @@ from twisted_kv.constants import REDIS_REGISTER
 from twisted_kv.errors import CommandRefused, Conflict, NotAuthorized
 from twisted_kv.redis_values.paged_values import PagedValue, damage_text, has_pages, owner_of_page
 from twisted_kv.redis_values.stored_keys import prefix_of_pages
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.waiting import wait_for_all
 
 PAGES_PER_READ: Final = 128
 COLLECTIONS_AT_ONCE: Final = 16

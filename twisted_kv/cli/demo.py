@@ -24,10 +24,10 @@ from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import HostDirectory, InitRequest
 from twisted_kv.hosts.messages import REPLACE_SECONDS_MIN, HostSummary, Overview
 from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork
-from twisted_kv.waiting import wait_for_all
 
 HOSTS_MIN = 3
 PLACES = ("--servers", "2")

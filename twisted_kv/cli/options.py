@@ -18,7 +18,7 @@ import click
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv import Clerk, ControllerClerk, Credentials, client_environment
+from twisted_kv import Clerk, ControllerClerk, Credentials
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import Command, ExitStatus, run, write_error
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
@@ -33,7 +33,8 @@ from twisted_kv.constants import (
 from twisted_kv.credentials import load_security, make_login
 from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable, ValueTooLarge
 from twisted_kv.interfaces import NotSent
-from twisted_kv.server_settings import plain
+from twisted_kv.settings import client_environment
+from twisted_kv.settings.server_settings import plain
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list

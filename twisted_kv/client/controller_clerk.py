@@ -32,6 +32,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import NotAuthorized, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, Expired, Refused
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import (
@@ -68,7 +69,6 @@ from twisted_kv.transport.protocol import (
     Iam,
     Who,
 )
-from twisted_kv.waiting import gather
 
 
 class Owner(NamedTuple):

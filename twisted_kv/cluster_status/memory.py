@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.report import Members, MemberStatus, leader_of, representative_member
 from twisted_kv.constants import MIB
-from twisted_kv.process_memory import FILLING_SHARE
+from twisted_kv.memory.process_memory import FILLING_SHARE
 
 _MORE_MEMORY = "give the servers more memory (--memory-max)"
 

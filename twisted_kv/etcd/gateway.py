@@ -46,6 +46,7 @@ from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
 from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.transactions import (
@@ -56,7 +57,6 @@ from twisted_kv.state_machine.transactions import (
     Step,
     TransactionResult,
 )
-from twisted_kv.waiting import gather
 
 VERSION: Final = "3.5.13"
 """The version of etcd whose calls these are. Clients choose paths and features by it: Kubernetes uses requests for

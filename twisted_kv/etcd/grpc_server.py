@@ -50,8 +50,8 @@ from twisted_kv.etcd.gateway import RANGE, WATCH_HEALTH, Asked, Gateway
 from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.etcd.messages import Fields
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.request_memory import request_memory
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.rate_limit import client_network
 

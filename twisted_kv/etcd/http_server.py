@@ -41,8 +41,8 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.gateway import KEEP_ALIVE, RANGE, VERSION, Asked, Gateway, Stream
 from twisted_kv.etcd.leader_probe import LeaderProbe
 from twisted_kv.etcd.messages import append_json, parse
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.request_memory import request_memory
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger

@@ -9,8 +9,8 @@ from twisted_kv.entry import Entry
 from twisted_kv.etcd.errors import ANSWER_LACKS_MEMORY, COMPACTED, FUTURE_REVISION, EtcdError
 from twisted_kv.etcd.operations import ALL_KEYS, RangeRequest
 from twisted_kv.etcd.store import EtcdStore
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.request_memory import request_memory
 from twisted_kv.state_machine.commands import ReadAt
 
 ENTRY_BYTES: Final = 64

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.host_directory import HostDirectory
-from twisted_kv.server_settings import Settings, options_of, settings_from
+from twisted_kv.settings.server_settings import Settings, options_of, settings_from
 
 FORGET: Final = "none"
 """This value makes a host forget an option, and use its default."""

@@ -32,7 +32,7 @@ from twisted_kv.hosts.machine import count_cores, has_only_ipv6
 from twisted_kv.hosts.messages import NAMES_CHARACTERS_MAX, Assignment
 from twisted_kv.hosts.supervisor import HostRecord, Supervisor
 from twisted_kv.hosts.tokens import CHARACTERS_MAX, JoinToken, parse_token
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.hosts import HostAddress, HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.text_files import read_text

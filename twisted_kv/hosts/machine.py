@@ -13,7 +13,7 @@ from typing import IO, Any
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.process_memory import find_cgroup_files
+from twisted_kv.memory.process_memory import find_cgroup_files
 from twisted_kv.storage.disk_executor import PROBE_BYTES, ThreadDisk, sync_data
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from twisted_kv.constants import MIB
-from twisted_kv.process_memory import LIMIT_BYTES_MIN, can_hold, capacity_of, limit_for
+from twisted_kv.memory.process_memory import LIMIT_BYTES_MIN, can_hold, capacity_of, limit_for
 
 PROCESS_BYTES: Final = 72 * MIB
 """Kept for the process of the host, and again for a controller."""

@@ -19,9 +19,10 @@ from twisted_kv.hosts.load_meter import LastingLoad, room_of
 from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
 from twisted_kv.hosts.timing_probes import UNREACHED_SECONDS
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.memory.process_memory import FILLING_SHARE
 from twisted_kv.placement.layout import HostProgram, HostState, Layout, ObservedGroup
 from twisted_kv.placement.rules import is_majority_silent
-from twisted_kv.process_memory import FILLING_SHARE
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller.config_changes import moved_shards
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -37,7 +38,6 @@ from twisted_kv.transport.protocol import (
     CutRequest,
     GroupLoad,
 )
-from twisted_kv.waiting import gather
 
 ASK_SECONDS: Final = 1.5
 DETOUR_SECONDS: Final = 4.0

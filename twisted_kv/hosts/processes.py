@@ -31,9 +31,9 @@ from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.machine import SyncTimer
 from twisted_kv.hosts.memory_shares import divide, memory_for_groups
 from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
-from twisted_kv.process_memory import DATA_SHARE, LIMIT_BYTES_MIN, ProcessMemory
+from twisted_kv.memory.process_memory import DATA_SHARE, LIMIT_BYTES_MIN, ProcessMemory
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.hosts import HostRow, ServerRow
-from twisted_kv.waiting import gather
 
 REPORT_FD: Final = 3
 METRICS_FD: Final = 4

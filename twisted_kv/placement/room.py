@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence, Set
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
-from twisted_kv.process_memory import FILLING_SHARE
+from twisted_kv.memory.process_memory import FILLING_SHARE
 
 RECEIVING_SHARE: Final = 0.7
 """To relieve or balance other groups, a group is filled up to this share. It is below FILLING_SHARE, so that a shard

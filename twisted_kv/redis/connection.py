@@ -24,13 +24,13 @@ from zope.interface import implementer
 
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN, MIB
 from twisted_kv.errors import KVError
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.redis.dispatch import execute_next
 from twisted_kv.redis.execution.jobs import is_long
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, Shaped, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import RedisClient, RedisListener
-from twisted_kv.request_memory import request_memory
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.process_memory import MemoryReading, can_hold
+from twisted_kv.memory.process_memory import MemoryReading, can_hold
 from twisted_kv.transport.protocol import PeerStep
 
 UNLIMITED: Final = 1 << 62

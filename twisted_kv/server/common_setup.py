@@ -10,8 +10,8 @@ from typing import Any
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.access.control import AccessControl
-from twisted_kv.process_memory import ProcessMemory
-from twisted_kv.request_memory import request_memory
+from twisted_kv.memory.process_memory import ProcessMemory
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
@@ -22,7 +22,7 @@ from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.server_process.directories import Directories
 from twisted_kv.server_process.garbage import freeze_gc
 from twisted_kv.server_process.reactor_setup import prepare_reactor
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
 from twisted_kv.web.monitor import ServerMonitor
 

@@ -18,7 +18,7 @@ from twisted_kv.interfaces import INetwork
 from twisted_kv.server.factory import controller_clerk, key_clerk
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server_process.open_files import connections_max
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:

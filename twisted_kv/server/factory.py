@@ -36,7 +36,7 @@ from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.hosts.arranger import Arranger
 from twisted_kv.hosts.backup_process import take_backup
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
-from twisted_kv.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
+from twisted_kv.memory.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
@@ -45,7 +45,7 @@ from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.server_process.state_machine_events import event_logger
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.group.shard_group import GroupMachine

@@ -12,7 +12,7 @@ from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.cluster_status.member_status import group_loads, group_machine, group_status
 from twisted_kv.cluster_status.unjoined_groups import UnjoinedAnnouncer
-from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.script_api import ScriptFunction, group_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
@@ -22,7 +22,7 @@ from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
-from twisted_kv.server_settings import Kind, Settings
+from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.web.monitor import ServerMonitor
 

@@ -34,7 +34,7 @@ from twisted_kv.server.server import ListeningServer, ServerParts, close_in_orde
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server.web_setup import make_web_server
 from twisted_kv.server_process.reactor_lag import HOST_PROBE_SECONDS, ReactorLag
-from twisted_kv.server_settings import Kind, Settings
+from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork

@@ -21,9 +21,9 @@ from twisted.python.failure import Failure
 
 from twisted_kv.hosts.memory_shares import claim_of
 from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
-from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.memory.process_memory import ProcessMemory
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.membership.removal import REMOVED
-from twisted_kv.request_memory import request_memory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.server import ListeningServer
@@ -32,7 +32,7 @@ from twisted_kv.server_process.garbage import freeze_gc
 from twisted_kv.server_process.json_log import format_event
 from twisted_kv.server_process.reactor_setup import prepare_reactor
 from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
-from twisted_kv.server_settings import Kind, settings_from
+from twisted_kv.settings.server_settings import Kind, settings_from
 from twisted_kv.web.monitor import ServerMonitor
 
 if TYPE_CHECKING:

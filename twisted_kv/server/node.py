@@ -47,7 +47,7 @@ from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
-from twisted_kv.server_settings import Kind, Settings
+from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.transport.protocol import (

@@ -24,7 +24,7 @@ from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import key_clerk
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server_process.open_files import connections_max
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.transport.endpoints import host_of, server_endpoint
 from twisted_kv.transport.network import PBNetwork
 

@@ -26,8 +26,8 @@ from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
-from twisted_kv.heap import use_one_arena
-from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.memory.heap import use_one_arena
+from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.server.server import IRunnable
 from twisted_kv.server_process.garbage import COLLECT_SECONDS, Collector
 from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from

@@ -30,7 +30,7 @@ from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.factory import controller_clerk, key_clerk
 from twisted_kv.server.server import IMember, close_in_order
 from twisted_kv.server_process.reactor_lag import ReactorLag
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.endpoints import loopback_only

@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import IDisk
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory, refuse_world_writable
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica, refuse_nested
 

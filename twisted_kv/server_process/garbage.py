@@ -7,8 +7,8 @@ from time import thread_time
 from typing import Final
 
 from twisted_kv.constants import MIB
-from twisted_kv.heap import return_free_memory
-from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.memory.heap import return_free_memory
+from twisted_kv.memory.process_memory import ProcessMemory
 
 COLLECT_SECONDS: Final = 60.0
 COLLECT_SHARE: Final = 0.0002

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MAX, CONNECTIONS_DEFAULT_MIN
-from twisted_kv.server_settings import Settings
+from twisted_kv.settings.server_settings import Settings
 
 OTHER_FILES: Final = 224
 """For the directories, the connections to other servers, and those of ``--web``."""

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from twisted.internet.base import ReactorBase
 
-from twisted_kv.steady_clock import use_steady_clock
-from twisted_kv.undelayed_call import UndelayedCall
+from twisted_kv.adapters.steady_clock import use_steady_clock
+from twisted_kv.scheduling.undelayed_call import UndelayedCall
 
 QUIET_POLLS: Final = 8
 """Requests count as arriving alone when so many polls in a row have found only one connection ready."""

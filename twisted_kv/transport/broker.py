@@ -29,9 +29,9 @@ from twisted.spread import banana, pb
 
 from twisted_kv.constants import MIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, Overloaded, ValueTooLarge, WrongType
-from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.request_memory import request_memory
+from twisted_kv.memory.request_memory import request_memory
+from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.transport import fast_codec
 from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolViolation, encode
 from twisted_kv.transport.chunks import PING

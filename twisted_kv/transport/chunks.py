@@ -19,7 +19,7 @@ from twisted.internet.defer import Deferred, fail
 
 from twisted_kv.constants import MIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Overloaded
-from twisted_kv.request_memory import request_memory
+from twisted_kv.memory.request_memory import request_memory
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime

@@ -31,9 +31,9 @@ from twisted_kv.constants import (
     OUTBOX_BYTES_MAX,
     WIRE_BODY_BYTES_MAX,
 )
-from twisted_kv.deadlines import Deadlines
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.call_outcome import CallOutcome

@@ -16,11 +16,11 @@ from twisted.logger import Logger
 from twisted.spread import pb
 
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.broker import LIMITS, LimitedBroker, Limits, Unread
 from twisted_kv.transport.dispatcher import ConnectionRoot, Dispatcher
 from twisted_kv.transport.jelly import PlainOnly
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
-from twisted_kv.waiting import gather
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress, IDelayedCall, IListeningPort, IReactorTime

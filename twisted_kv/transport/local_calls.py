@@ -11,9 +11,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.callers import Caller
-from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer
+from twisted_kv.scheduling.callers import Caller
+from twisted_kv.scheduling.fast_deferred import FastDeferred
 
 
 class LocalCalls:

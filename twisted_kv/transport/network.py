@@ -11,13 +11,13 @@ from twisted.internet.defer import Deferred, fail
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, NotSent
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.connection import TIMEOUTS, Connection, Login, Timeouts
 from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunction
 from twisted_kv.transport.endpoints import ITlsClient, client_endpoint, server_endpoint
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
-from twisted_kv.waiting import gather
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IStreamServerEndpoint

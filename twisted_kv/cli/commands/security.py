@@ -28,10 +28,10 @@ from twisted_kv.cli.options import (
     with_clerk_and_network,
     with_controllers,
 )
-from twisted_kv.client_environment import CredentialsFile, read_credentials_file
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.settings.client_environment import CredentialsFile, read_credentials_file
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.users import User, Verifier
 from twisted_kv.transport import scram

@@ -24,7 +24,7 @@ from twisted_kv.cluster_status import query as asking
 from twisted_kv.cluster_status.report import to_plain
 from twisted_kv.errors import KVError, Overloaded, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.waiting import wait_for_all
+from twisted_kv.scheduling.waiting import wait_for_all
 
 SUPPORT = cli.add_section("Support")
 

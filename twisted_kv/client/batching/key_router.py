@@ -16,6 +16,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv._version import mypyc_attr
 from twisted_kv.client.batching.group_client import GroupClient
 from twisted_kv.client.batching.pending_calls import (
     CONFIGURATION,
@@ -40,7 +41,6 @@ from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key, check_write
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.subclassable import mypyc_attr
 from twisted_kv.transport.protocol import Rejected
 
 RETRY_SECONDS: Final = 0.1

@@ -21,10 +21,10 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
 from twisted_kv.constants import LOCK_HELD_SECONDS, SESSION_RESULTS_MAX
-from twisted_kv.deadlines import Deadlines
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
-from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import Random
+from twisted_kv.scheduling.deadlines import Deadlines
+from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.state_machine.outcomes import Refused
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value

@@ -24,6 +24,7 @@ from twisted_kv.client.calls.transactions import Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, by_name
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
@@ -33,7 +34,6 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import KV_READ, Outcomes
-from twisted_kv.waiting import wait_for_all
 
 ROUND_KEYS = 16_000
 """The reactor of the client waits while a round is divided. No constant: tests use small rounds."""

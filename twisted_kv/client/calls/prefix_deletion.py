@@ -13,6 +13,7 @@ from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.router import Router
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.errors import BadRequest
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.transactions import (
@@ -23,7 +24,6 @@ from twisted_kv.state_machine.transactions import (
     Transaction,
     deletion_in_shard,
 )
-from twisted_kv.waiting import wait_for_all
 
 DELETION_SECONDS_MAX: Final = 300.0
 """For the keys of one shard, once a leader has got the request."""

@@ -23,6 +23,7 @@ from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageReques
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Unavailable, by_name
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import (
     SCAN_BYTES_MAX,
     SCANS,
@@ -43,7 +44,6 @@ from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldRequest
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of, shards_of
 from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
-from twisted_kv.waiting import wait_for_all
 
 RETRY_SECONDS: Final = 0.1
 ATTEMPT_SECONDS: Final = 2.0

@@ -18,7 +18,6 @@ from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Unavailable
-from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.jobs import Divisible, QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
@@ -27,6 +26,7 @@ from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.execution.waiters import IUserStore
 from twisted_kv.redis.replies import Reply, translated
+from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 
 MOVES_MAX: Final = 4

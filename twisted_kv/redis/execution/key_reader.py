@@ -24,10 +24,10 @@ from twisted_kv.redis.execution.view import BATCH_KEYS, Found, PageMissing, Page
 from twisted_kv.redis_values.paged_values import decode_page
 from twisted_kv.redis_values.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, Item, from_stored, values_of
 from twisted_kv.redis_values.tree import TreeNode
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import Step
-from twisted_kv.waiting import wait_for_all
 
 PAGES_PER_READ: Final = 128
 TURN_SECONDS: Final = 0.02

@@ -26,8 +26,8 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.commits import Commit
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.transactions import Step
-from twisted_kv.waiting import wait_for_all
 
 PREFIX: Final = REDIS_LISTENERS
 LEASE_SECONDS: Final = 3.0

@@ -13,11 +13,11 @@ from typing import Any, Final, Protocol
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
+from twisted_kv.memory.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.redis.replies import WRONG_TYPE, RedisError
 from twisted_kv.redis_values.paged_values import damage_text
 from twisted_kv.redis_values.stored_keys import PAGE_MARK, STRING, Item
 from twisted_kv.redis_values.tree import NUMBER_BYTES, NotRead, TreeNode
-from twisted_kv.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.transactions import STEPS_MAX
 

@@ -26,9 +26,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.constants import MIB
+from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError
-from twisted_kv.request_memory import request_memory
 
 HAS_LUA = find_spec("lupa") is not None
 SCRIPT_SECONDS_MAX = 4.0

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.callers import CALLER, Caller
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import (
@@ -34,6 +33,7 @@ from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns, never
+from twisted_kv.scheduling.callers import CALLER, Caller
 from twisted_kv.state_machine.bulk_writes import check_bulk_write
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,

@@ -15,12 +15,13 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
 
-from twisted_kv.callers import Share
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.group_handlers import NOTHING, GroupHandlers
 from twisted_kv.replica.log.fair_queue import WINDOW_BYTES_MIN, FairQueue
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.scheduling.callers import Share
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import VOTES, CommitSteps, Decide, FinishPart, LockPart
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
@@ -29,7 +30,6 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import ShardVotes
 from twisted_kv.state_machine.slices import PASS_WORK, Work, returning
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
-from twisted_kv.waiting import wait_for_all
 
 
 class ShardWork(NamedTuple):

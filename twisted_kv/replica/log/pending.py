@@ -12,8 +12,8 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from twisted_kv.consensus.types import NOBODY, NodeID, Ticket
-from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.replica.stats import Stats
+from twisted_kv.scheduling.fast_deferred import FastDeferred
 
 
 class Overwritten(Exception):

@@ -18,18 +18,18 @@ from typing import Any
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.callers import Caller
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NotLeader, Ticket
 from twisted_kv.constants import KIB
 from twisted_kv.replica.log.fair_queue import SMALL_BYTES, FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.callers import Caller
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.slices import Work, returning
-from twisted_kv.waiting import wait_for_all
 
 LARGE_BYTES = 640 * KIB
 """A longer command is logged in fragments. A Clerk's batch of several calls is shorter."""

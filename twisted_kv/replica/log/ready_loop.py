@@ -20,7 +20,6 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.callers import Caller
 from twisted_kv.consensus.types import (
     NOBODY,
     CoreStatus,
@@ -39,7 +38,6 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.constants import HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import StartRefused
-from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.log_writer import LogWriter
 from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener
@@ -47,6 +45,8 @@ from twisted_kv.replica.log.pending import LeadershipLost, PendingCommands, Pend
 from twisted_kv.replica.log.proposals import Hold, Proposals
 from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.callers import Caller
+from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import STEP_WORK, Work, returning

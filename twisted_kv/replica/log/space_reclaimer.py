@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.constants import MIB
-from twisted_kv.heap import return_free_memory
+from twisted_kv.memory.heap import return_free_memory
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.group.shard_group import GroupMachine

@@ -17,9 +17,9 @@ from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Evidence, Moment, StopReason, must_stop
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
-from twisted_kv.waiting import gather
 
 _log: Final = Logger("twisted_kv.replica.greetings.Greetings")
 CALL_SECONDS: Final = 1.0

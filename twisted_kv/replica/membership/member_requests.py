@@ -23,6 +23,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.greetings import CALL_SECONDS, Greetings, group_name
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Refused, SetMembers
 from twisted_kv.state_machine.members import GroupMember, Members, ServerProgress, encode_report, report_of
 from twisted_kv.transport.protocol import (
@@ -35,7 +36,6 @@ from twisted_kv.transport.protocol import (
     NotLeading,
     Who,
 )
-from twisted_kv.waiting import gather
 
 ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A voter that has not answered a new leader for so long is inactive, or copies the data."""

@@ -26,6 +26,7 @@ from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import (
@@ -39,7 +40,6 @@ from twisted_kv.transport.protocol import (
     DigestsRequest,
     MajorityHashes,
 )
-from twisted_kv.waiting import gather
 
 _log: Final = Logger("twisted_kv.replica.consistency_check.ConsistencyCheck")
 NEVER: Final = -1

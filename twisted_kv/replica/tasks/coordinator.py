@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.replica.tasks.step_sender import StepSender
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
@@ -41,7 +42,6 @@ from twisted_kv.state_machine.group.votes import join_results
 from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome
 from twisted_kv.state_machine.slices import PASS_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, encode_in_turn, turn_of
-from twisted_kv.waiting import gather
 
 _log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
 CHECK_SECONDS: Final = 0.1

@@ -11,7 +11,6 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succe
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from twisted_kv.callers import Caller
 from twisted_kv.consensus.types import Entry
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
 from twisted_kv.errors import StartRefused
@@ -31,6 +30,7 @@ from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.replica.tasks.session_eviction import SessionEviction
 from twisted_kv.replica.tasks.step_sender import StepSender
+from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,

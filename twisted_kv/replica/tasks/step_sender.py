@@ -14,11 +14,11 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_HELD_SECONDS
 from twisted_kv.errors import KVError
-from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
 from twisted_kv.replica.tasks.old_owners import newest_member
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
+from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.state_machine.commands import Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, CommitStep, CommitSteps, Decide, Forget, LockPart
 from twisted_kv.state_machine.configuration import Configuration

@@ -18,7 +18,7 @@ from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.interfaces import ICheckpoint, IConsensus, IMaintenance, LeaderCall
-from twisted_kv.process_memory import MemoryReading, limit_for
+from twisted_kv.memory.process_memory import MemoryReading, limit_for
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.member import Member

@@ -15,6 +15,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.transactions import Increment, Put
 from twisted_kv.errors import KVError
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.cluster.lasting_faults import Speeds
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
@@ -22,7 +23,6 @@ from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import between, chance, one_of
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.transactions import Step, Transaction
-from twisted_kv.waiting import wait_for_all
 
 SCALE: Final = 100
 LARGE_PREFIX: Final = "{large}/"

@@ -18,6 +18,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, INetwork, NotSent
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.simulation.world.links import RELIABLE, Conditions
 from twisted_kv.simulation.world.network import Hub
 from twisted_kv.simulation.world.tcp_reactor import HostReactor, TcpConnections
@@ -25,7 +26,6 @@ from twisted_kv.simulation.world.world import Host, World, chance
 from twisted_kv.transport.listener import ListeningPort
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.protocol import PEER_STEP
-from twisted_kv.waiting import gather
 
 UNKNOWN_ERROR_TEXT: Final = "the handler failed with an error type that the client does not know"
 

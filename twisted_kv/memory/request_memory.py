@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from twisted_kv.constants import MIB
 
 if TYPE_CHECKING:  # clients import this module, too
-    from twisted_kv.process_memory import ProcessMemory
+    from twisted_kv.memory.process_memory import ProcessMemory
 
 ALWAYS_BYTES: Final = 8 * MIB
 """Each kind of buffer may hold so much however little is free, so that deletions, backups and snapshots go on."""

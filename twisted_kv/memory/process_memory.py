@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import StartRefused
-from twisted_kv.heap import return_free_memory
+from twisted_kv.memory.heap import return_free_memory
 
 LIMIT_BYTES_MIN: Final = 96 * MIB
 RESOURCE_BYTES_MIN: Final = 128 * MIB

@@ -33,7 +33,7 @@ from twisted_kv.constants import (
     VALUE_BYTES_DEFAULT,
 )
 from twisted_kv.credentials import Credentials
-from twisted_kv.process_memory import LIMIT_BYTES_MIN
+from twisted_kv.memory.process_memory import LIMIT_BYTES_MIN
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import (
     INT_ERROR,
