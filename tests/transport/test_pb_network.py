@@ -164,7 +164,7 @@ async def test_calls_fail_after_close():
 
 @reactor_test()
 async def test_an_idle_connection_is_closed_and_reopened():
-    async with LoopbackServer({"echo": echo}, patience=TIMEOUTS._replace(idle=0.0)) as served:
+    async with LoopbackServer({"echo": echo}, timeouts=TIMEOUTS._replace(idle=0.0)) as served:
         assert await served.call("echo", b"1") == b"1"
         await until(lambda: served.listening.connections == 0)
         assert await served.call("echo", b"2") == b"2"

@@ -60,9 +60,19 @@ class GroupServers:
         self._clock = clock
         self._seconds = seconds
         self._report = report
-        hooks: Any = (self._newest_endpoints, self._list) if gid else (None, None, self._wait_until_known)
-        group = owner.cluster, owner.identity
-        self.admin = MemberAdmin(gid, self._endpoints, call_leader, clock, seconds, report, *group, *hooks)
+        self.admin = MemberAdmin(
+            gid,
+            self._endpoints,
+            call_leader,
+            clock,
+            seconds,
+            report,
+            owner.cluster,
+            owner.identity,
+            find_endpoints=self._newest_endpoints if gid else None,
+            before_vote=self._list if gid else None,
+            before_removal=None if gid else self._wait_until_known,
+        )
 
     async def begin(self, change: ServerChange) -> None:
         """Add the new server as a learner, if there is one: after that, its group copies the data to it.

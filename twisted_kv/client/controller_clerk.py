@@ -438,7 +438,7 @@ class ControllerClerk:
 
 
 class AdminSession:
-    """Session of an administrator. The number of changes in flight is not limited, unlike in batching/sessions."""
+    """Session of an administrator. The number of changes in flight is not limited, unlike for a Clerk."""
 
     def __init__(self, nonce: bytes) -> None:
         self.nonce = nonce

@@ -83,7 +83,7 @@ def make_network(settings: Settings, reactor: Any) -> PBNetwork:
         StartRefused: the certificate files cannot be used.
     """
     limits = ConnectionLimits(connections_max(settings))
-    return PBNetwork(reactor, hospitality=limits, security=_security(settings))
+    return PBNetwork(reactor, limits=limits, security=_security(settings))
 
 
 def make_authenticator(

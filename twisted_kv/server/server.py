@@ -163,14 +163,14 @@ class ListeningServer:
 
     def stop(self) -> Deferred[None]:
         """Fires when everything is closed; also works after a failed start."""
-        tenants = self._parts
+        parts = self._parts
         return close_in_order(
             self.drain,
-            *[_leadership_transfer(member) for member in tenants.members],
+            *[_leadership_transfer(member) for member in parts.members],
             self._stop_listening,
             *([self._web.close] if self._web is not None else []),
-            *[helper.close for helper in tenants.helpers],
-            *[member.stop for member in tenants.members],
+            *[helper.close for helper in parts.helpers],
+            *[member.stop for member in parts.members],
             *([self._directories.close] if self._directories is not None else []),
             self._network.close,
         )

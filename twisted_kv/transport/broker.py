@@ -120,12 +120,12 @@ class LimitedBroker(pb.Broker):
         limits: Limits,
         unread: Unread | None = None,
         welcome: Callable[[LimitedBroker], None] | None = None,
-        of_strangers: RateLimitedLogger | None = None,
+        unauthenticated_logger: RateLimitedLogger | None = None,
     ) -> None:
         pb.Broker.__init__(self, isClient, PlainOnly())
         self.knownDialects = [b"pb"]
         self._clock = clock
-        self._authenticated_logger, self._unauthenticated_logger = complaints, of_strangers or complaints
+        self._authenticated_logger, self._unauthenticated_logger = complaints, unauthenticated_logger or complaints
         self._limits = limits
         self._decoder = Decoder(NEGOTIATION, self.callExpressionReceived, fast_codec.decode_frequent)
         self._commands: dict[bytes, tuple[int, Callable[..., None]]] = {b"version": (1, self._version)}

@@ -35,8 +35,8 @@ class PBNetwork:
     """INetwork over Perspective Broker.
 
     Args:
-        patience: timeouts of connections.
-        hospitality: limits of listening ports.
+        timeouts: timeouts of connections.
+        limits: limits of listening ports.
         security: TLS settings; None: no TLS on listening ports.
         login: logs in on new connections; None: no login.
 
@@ -47,14 +47,14 @@ class PBNetwork:
     def __init__(
         self,
         reactor: Any,
-        patience: Timeouts = TIMEOUTS,
-        hospitality: ConnectionLimits = CONNECTION_LIMITS,
+        timeouts: Timeouts = TIMEOUTS,
+        limits: ConnectionLimits = CONNECTION_LIMITS,
         security: ITlsContext | None = None,
         login: Login | None = None,
     ) -> None:
         self._reactor = reactor
-        self._timeouts = patience
-        self._limits = hospitality
+        self._timeouts = timeouts
+        self._limits = limits
         self.security = security
         self._login = login
         self._resolver = shared_resolver(reactor)

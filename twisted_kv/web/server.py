@@ -75,13 +75,13 @@ class WebServer:
         pages: dict[bytes, Page] = {b"metrics": self._metrics, b"livez": self._livez, b"readyz": self._readyz}
         self._watch: ClusterWatch | None = None
         root = Root(lambda _: HttpAnswer(INDEX), pages)
-        desk = ConsoleApi(
+        api = ConsoleApi(
             lambda: self._auth,
             lambda caller: self._names(caller),
             self._report,
             lambda caller: self._key_functions(caller),
         )
-        root.putChild(b"console", Console(lambda: self._watch, reactor, desk.pages))
+        root.putChild(b"console", Console(lambda: self._watch, reactor, api.pages))
         self._factory = make_factory(root, reactor, {b"/console/" + name for name in POSTS})
 
     def listen(self) -> Deferred[None]:

@@ -188,7 +188,7 @@ class CommandBatch:
 
     async def _know_edits(self, view: View) -> bool:
         """Return whether all groups of a write have answered with EDITS_LEVEL."""
-        keys = [*view.used, *view.changes, *[CHANNELS] * bool(view.messages)]
+        keys = [*view.used, *view.changes, *([CHANNELS] if view.messages else [])]
         leaders = map(self._clerk.router.leader_of, {*shards_of(keys, await self._reader.count_shards())})
         return all(leader is not None and leader.feature_level >= EDITS_LEVEL for leader in leaders)
 

@@ -123,7 +123,7 @@ class IQueueOwner(IUserStore, Protocol):
 
 
 class CommandQueue:
-    """The queue.
+    """The waiting commands of one or all clients of a user, which it executes batch by batch.
 
     Attributes:
         is_shared: whether it takes the jobs of all clients.

@@ -14,7 +14,7 @@ from twisted_kv.state_machine.commands import Outcome, Read
 
 
 class SharedParts:
-    """These parts. They end when ``background`` is closed.
+    """The parts that all connections of a listener share. They end when ``background`` is closed.
 
     Attributes:
         read_at_once: that of the group's member in this process (replica/member), if there is one.

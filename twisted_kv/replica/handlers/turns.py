@@ -25,7 +25,7 @@ from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprin
 
 TURNS_MAX = 2000
 """Further requests get no turn. Tests lower it."""
-PATIENCE: Final = 1 / 3
+TIMEOUT_SHARE: Final = 1 / 3
 """A waiting call ends a turn that has lasted this part of the time that the call has left."""
 UNHELD_SECONDS: Final = 0.25
 """The same time for a client that is too old to send held requests, and whose timeout is therefore unknown."""
@@ -117,7 +117,7 @@ class Turns:
     def _end_while(self, waiting: Deferred[Any], turns: Iterable[_Turn], seconds_left: float) -> Deferred[Any]:
         """End each turn when it has lasted too long for a call, unless the call no longer waits then."""
         clock = self._long_polls.clock
-        ends = [(turn.reserved_at + PATIENCE * seconds_left - clock.seconds(), turn) for turn in turns]
+        ends = [(turn.reserved_at + TIMEOUT_SHARE * seconds_left - clock.seconds(), turn) for turn in turns]
         timers = [clock.callLater(max(0.0, wait), self._end, [turn]) for wait, turn in ends if wait < TURN_SECONDS_MAX]
 
         def cancel(result: Any) -> Any:

@@ -404,8 +404,8 @@ class GroupTasks(Tasks):
         gid, now = task.taker.gid, self._clock.seconds
         self._asked_at[gid] = now()
         try:
-            while (patience := self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()) > 0:
-                await deferLater(self._clock, patience)
+            while (seconds := self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()) > 0:
+                await deferLater(self._clock, seconds)
         finally:
             del self._asked_at[gid]
         for each in self._machine.tasks():

@@ -1,7 +1,7 @@
 """A run of consensus cores alone: random faults, then their end and the recovery, several times.
 
 It has no Clerks, state machines, stores or request handlers, so thousands of steps take little time. Faults are in
-``core_fuzz.faults``, checks in ``core_fuzz.checks`` and ``checkers.invariants``. After the faults, the cluster must
+``fuzzer.faults``, checks in ``fuzzer.checker`` and ``checkers.invariants``. After the faults, the cluster must
 elect a leader and catch up (Raft §5, thesis §3.10, §9.6 and §10.2).
 """
 
@@ -34,7 +34,7 @@ RECOVERY_ELECTIONS: Final = 40
 ENTRY_TURNS: Final = 4
 """Additional turns for each entry that a member may lack, because with small limits entries are sent one by one."""
 MESSAGE_TURNS_MAX: Final = 25
-"""No message takes longer (``core_fuzz.faults``)."""
+"""No message takes longer (``fuzzer.faults``)."""
 STABLE_ELECTIONS: Final = 2
 """After the recovery, the leader must stay for this many election timeouts."""
 COMMANDS_MIN: Final = 20
