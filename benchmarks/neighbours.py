@@ -135,9 +135,12 @@ def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]], titles: Map
         return Table((head, *samples), lines)
 
     rows = [row for row in titles if any(row in own for own in samples.values())]
+    work_rows = [row for row in rows if row != "nothing"]
     return [
         table("the light client's median and 99th percentile in ms, while", latency, rows),
-        table("seconds of the large work", lambda rounds: f"{median([each.seconds for each in rounds]):.1f}", rows[1:]),
+        table(
+            "seconds of the large work", lambda rounds: f"{median([each.seconds for each in rounds]):.1f}", work_rows
+        ),
     ]
 
 

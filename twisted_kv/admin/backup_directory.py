@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import msgspec
+from isal import isal_zlib
 from zlib_ng import gzip_ng, zlib_ng
 
 from twisted_kv._version import __version__
@@ -235,7 +236,7 @@ class ShardFile:
         self._jobs = JobOrder()
         self._file: BinaryIO | None = None
         self._sha256 = hashlib.sha256()
-        self._gzip = zlib_ng.compressobj(_COMPRESSION_LEVEL, zlib_ng.DEFLATED, 16 + zlib_ng.MAX_WBITS)
+        self._gzip = isal_zlib.compressobj(_COMPRESSION_LEVEL, isal_zlib.DEFLATED, 16 + isal_zlib.MAX_WBITS)
 
     @property
     def sha256(self) -> str:
