@@ -44,7 +44,9 @@ from twisted_kv._version import __version__
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk
 
-ARCHIVES = sorted(path.name.removeprefix("written_by_").removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz"))
+ARCHIVES = sorted(
+    path.name.removeprefix("written_by_").removesuffix(".tar.xz") for path in HERE.glob("written_by_*.tar.xz")
+)
 BEFORE_0_2 = ("af9ac92", "86e330f")
 """These have only plain keys. The first has no users."""
 PRESENT = "present"
