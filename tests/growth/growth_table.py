@@ -65,6 +65,8 @@ class Dimension(NamedTuple):
 
 KNOWN_FAULTS = {
     ("members of a collection", "redis key: RENAME RENAME"): "the keys of pages contain the name, so all are copied",
+    ("keys that are deleted", "leave, join, move: with a history of deletions"): "a revision is encoded as one row",
+    ("keys that are deleted", "trimming: of a history of deletions"): "a revision is encoded as one row",
 }
 """(dimension, row) → why the row does not hold yet. A row that is listed and holds fails."""
 
@@ -307,6 +309,25 @@ async def join(c: Cluster) -> None:
     await c.admin.join({GID: c.endpoints(GID)})
     await c.admin.move(1 - SHARD, OTHER_GID)
     await move(c, GID)
+
+
+async def write_read_and_delete_many(c: Cluster) -> None:
+    for part in in_parts(range(c.size)):
+        values = {f"{TAG}many/{number}": "value" for number in part}
+        await c.clerk.put_many(values)
+        assert await c.clerk.get_many(values) == values
+        await c.clerk.delete_many(values)
+
+
+async def delete_while_watched(c: Cluster) -> None:
+    await watch_a_put(c)
+    await c.clerk.delete_prefix(KEYS)
+    await put_keys(c, range(c.size))
+
+
+async def trim_deletions(c: Cluster) -> None:
+    await delete_while_watched(c)
+    await wait_for_trimming(c)
 
 
 async def move_there_and_back(c: Cluster) -> None:
@@ -700,6 +721,9 @@ TABLE = [
         [
             DELETION._replace(name="delete_prefix: first after a restart", growth="-", before=restart_from_checkpoint),
             DELETION._replace(before=lambda c: c.clerk.count(KEYS)),  # this sorts the keys
+            linear("put_many, get_many, delete_many: of as many", write_read_and_delete_many),
+            linear("leave, join, move: with a history of deletions", leave, before=delete_while_watched, after=join),
+            linear("trimming: of a history of deletions", lambda c: c.sleep(4), before=trim_deletions),
         ],
     ),
     Dimension("keys, with three members", 300, put_keys, [PUT, SNAPSHOT], members=3),

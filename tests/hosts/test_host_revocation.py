@@ -68,6 +68,18 @@ def answers(hosts, keys, *numbers):
     return {*subprocess.check_output([sys.executable, "-c", ASK_ALL, keys, names, *endpoints], text=True).splitlines()}
 
 
+def all_answers(hosts, keys, *numbers):
+    """Ask until all servers answer, since one may be starting or leaving. Return the answers of all attempts."""
+    seen = set()
+
+    def ask():
+        seen.update(found := answers(hosts, keys, *numbers))
+        return found <= {"accepted", "revoked"}
+
+    wait_until(ask, "all servers answer")
+    return seen & {"accepted", "revoked"}
+
+
 def slots_of(hosts, number):
     return [0, *[server.slot for server in HostDirectory(hosts.data(number)).load().row.needed_servers]]
 
@@ -82,11 +94,11 @@ def test_the_certificates_of_a_removed_host_are_refused_by_every_server(hosts, t
     hosts.start(4, "--join", token, servers=0)
     hosts.settle(1, 2, 3, 4)
     first = copy_keys("first")
-    assert answers(hosts, first, 1, 3) == {"accepted"}
+    assert all_answers(hosts, first, 1, 3) == {"accepted"}
     with Clerk(f"tls:{hosts.address(1)}:7000", credentials=admin_of(first), timeout=60) as clerk:
         clerk.put("key", "before")
         hosts.kv("host", "remove", hosts.address(2))
-        assert answers(hosts, first, 1, 3) == {"revoked"}
+        assert all_answers(hosts, first, 1, 3) == {"revoked"}
         with pytest.raises(KVError, match="is revoked"):
             clerk.put("key", "after")
     assert hosts.processes.pop(2).wait(LIMIT_SECONDS) == 0, "it has learnt of its removal"
@@ -96,7 +108,7 @@ def test_the_certificates_of_a_removed_host_are_refused_by_every_server(hosts, t
     hosts.start(2, "--join", token, servers=0)
     hosts.settle(1, 2, 3, 4)
     second = copy_keys("second")
-    assert (answers(hosts, first, 1, 2), answers(hosts, second, 3)) == ({"revoked"}, {"accepted"})
+    assert (all_answers(hosts, first, 1, 2), all_answers(hosts, second, 3)) == ({"revoked"}, {"accepted"})
     hosts.kill(3)
     hosts.admin = 2
     assert "safe to switch off" in hosts.kv("host", "remove", hosts.address(2))
