@@ -369,20 +369,20 @@ def test_a_server_that_is_gone_belongs_to_no_other_cluster(cluster: FakeCluster,
 
 def test_a_server_of_another_group_is_skipped(cluster: FakeCluster, client: LeaderClient):
     """It has got the address of a dead member. If all are wrong, no repetition helps."""
-    stranger = fake.answering(WrongServer(1, 7, 1))
-    assert attempt(cluster, client, stranger) == NotReached("g1a is a server of group 7, not a server of group 1")
+    other_server = fake.answering(WrongServer(1, 7, 1))
+    assert attempt(cluster, client, other_server) == NotReached("g1a is a server of group 7, not a server of group 1")
     attempt(cluster, client)
     assert attempted_endpoints(cluster) == ["g1a", "g1b"]
-    answers = [attempt(cluster, client, stranger) for _ in cluster.groups[1].endpoints]
+    answers = [attempt(cluster, client, other_server) for _ in cluster.groups[1].endpoints]
     assert isinstance(answers[-1], Rejected) and answers[-1].error == "BadRequest"
 
 
 def test_new_endpoints_do_not_inherit_the_faults_of_old_ones(cluster: FakeCluster, client: LeaderClient):
-    stranger = fake.answering(WrongServer(1, 7, 1))
+    other_server = fake.answering(WrongServer(1, 7, 1))
     for _ in range(2):
-        attempt(cluster, client, stranger)
+        attempt(cluster, client, other_server)
     client.replace_endpoints(["g1c", "g1b"])
-    assert isinstance(attempt(cluster, client, stranger), NotReached)
+    assert isinstance(attempt(cluster, client, other_server), NotReached)
 
 
 def test_the_answer_of_a_replaced_endpoint_says_nothing_about_the_new_one(cluster: FakeCluster, client: LeaderClient):
