@@ -7,6 +7,7 @@ import importlib
 import os
 import pkgutil
 import re
+import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,14 +19,13 @@ from manual_pages import PAGE_FILES, page_text
 
 import twisted_kv
 from twisted_kv import errors
+from twisted_kv._version import is_compiled
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.settings.server_settings import options_of
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
-COMMANDS = (ROOT / "docs" / "reference" / "commands.md").read_text()
 JSON_OUTPUT = (ROOT / "docs" / "reference" / "json.md").read_text()
 OPTIONS = (ROOT / "docs" / "reference" / "options.md").read_text()
 
@@ -102,31 +102,25 @@ def test_the_ten_lines_of_the_readme(tmp_path: Path) -> None:
         node.wait(timeout=120)
 
 
-def commands(group: click.Group, before: str = "") -> Iterator[tuple[str, click.Command]]:
-    """Yield all commands with their full names."""
-    for name, command in group.commands.items():
-        if isinstance(command, click.Group):
-            yield from commands(command, f"{before}{name} ")
-        else:
-            yield before + name, command
-
-
-ALL_COMMANDS = dict(commands(cli))
+GENERATOR = runpy.run_path(str(ROOT / "docs" / "generate.py"))
+ALL_COMMANDS = dict(GENERATOR["commands_of"](cli))
 JSON_TABLE = JSON_OUTPUT.partition("\n## ")[0]
 
 
-def test_every_command_is_in_the_document() -> None:
-    """And its help explains all its options, to which the document refers."""
+@pytest.mark.skipif(is_compiled(), reason="compiled classes have no docstrings")
+def test_the_generated_parts_of_the_reference_are_current() -> None:
+    parts = []
+    for page in (ROOT / "docs" / "reference").glob("*.md"):
+        assert page.read_text() == GENERATOR["current_text"](page), "run python docs/generate.py"
+        parts += [name for _, name, _ in GENERATOR["PART"].findall(page.read_text())]
+    assert sorted(parts) == sorted(GENERATOR["PARTS"])
+
+
+def test_every_option_of_a_command_has_a_help_text() -> None:
     for name, command in ALL_COMMANDS.items():
-        assert re.search(rf"^\| `{name}[ `]", COMMANDS, re.MULTILINE), name
         for parameter in command.params:
             if isinstance(parameter, click.Option):
                 assert parameter.help, f"{name} {parameter.opts}"
-
-
-def test_every_documented_command_exists() -> None:
-    documented = re.findall(r"^\| `([a-z][a-z-]*(?: [a-z]+)*)", COMMANDS, re.MULTILINE)
-    assert sorted(documented) == sorted(ALL_COMMANDS)
 
 
 def test_every_operation_is_in_the_documents() -> None:
@@ -141,15 +135,6 @@ def test_the_json_output_of_every_command_is_documented() -> None:
     ]
     with_json = [name for name, command in ALL_COMMANDS.items() if "as_json" in {each.name for each in command.params}]
     assert sorted(documented) == sorted(with_json)
-
-
-@pytest.mark.parametrize("kind", ["controller", "group", "node", "host"])
-def test_every_option_is_in_the_document(kind: str) -> None:
-    rows = [
-        (row.split("`")[1].split()[0], row.split("|")[2]) for row in OPTIONS.splitlines() if row.startswith("| `--")
-    ]
-    documented = {name for name, services in rows if "all" in services or f"kv-{kind}" in services}
-    assert documented == {f"--{option.name}" for option in options_of(kind)} | {"--config"}  # type: ignore[arg-type]
 
 
 def test_the_configuration_file_in_the_document_is_valid() -> None:

@@ -246,7 +246,7 @@ def test_a_read_changes_no_signal_that_the_command_does_not_handle(handler: sign
 
 
 def test_the_documents_list_every_exit_status() -> None:
-    table = (Path(__file__).parents[2] / "docs" / "programming" / "errors.md").read_text()
+    table = (Path(__file__).parents[2] / "docs" / "reference" / "commands.md").read_text()
     for status in ExitStatus:
         assert f"\n| {int(status)} | " in table, status
     assert str(interrupted_status(signal.SIGTERM, endless=False)) in table

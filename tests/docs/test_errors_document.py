@@ -1,4 +1,4 @@
-"""docs/programming/errors.md has every error and every exit status, with the right attributes; its example works."""
+"""docs/programming/errors.md has every error, with the right attributes; its example works."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any
 import twisted_kv
 from twisted_kv import errors
 from twisted_kv.asyncio import Clerk
-from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.testing import RealStore
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,11 +37,6 @@ def test_errors_below_their_base_class() -> None:
     documented = [row[0] for row in ROWS if row[0] in KINDS]
     below = documented[documented.index("BadRequest") :]
     assert {*below} == {name for name in KINDS if issubclass(getattr(twisted_kv, name), errors.BadRequest)}
-
-
-def test_every_exit_status_has_a_row() -> None:
-    documented = [int(row[0]) for row in ROWS if len(row) == 2 and row[0].isdigit()]
-    assert documented == sorted(ExitStatus)
 
 
 def test_the_example_appends_once_although_the_store_pauses(kv_store: RealStore) -> None:

@@ -178,8 +178,6 @@ SOURCES = {
 }
 """First cell of a row → constants with its figures, in this order."""
 ON_OTHER_PAGES = [
-    ("options", "| `--log-bytes-max BYTES` .*?{} MiB", "constants.LOG_BYTES_MAX_DEFAULT", constants.MIB),
-    ("options", r"| `--compare-seconds N` .*? \({}", "settings.server_settings.COMPARE_SECONDS_DEFAULT", 1),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
     ("console", "the last {} events", "web.timeline.KEPT_MAX", 1),
     ("console", "{} at a time", "web.console_keys.PAGE_KEYS", 1),

@@ -83,12 +83,15 @@ class SectionedGroup(click.Group):
 
     Args:
         order: the names of all commands. Commands and sections are kept in this order, however they were imported.
+
+    Attributes:
+        titles: name of a command → title of its section.
     """
 
     def __init__(self, *arguments: Any, order: Sequence[str], **named: Any) -> None:
         super().__init__(*arguments, **named)
         self._order = order
-        self._titles: dict[str, str] = {}
+        self.titles: dict[str, str] = {}
 
     def add_section(self, title: str) -> Section:
         """Return a section of the help, to which commands can be added."""
@@ -97,7 +100,7 @@ class SectionedGroup(click.Group):
     def add_to_section(self, title: str, command: click.Command) -> None:
         """Add a command."""
         self.add_command(command)
-        self._titles[str(command.name)] = title
+        self.titles[str(command.name)] = title
         self.commands = dict(sorted(self.commands.items(), key=lambda item: self._order.index(item[0])))
 
     def resolve_command(
@@ -112,7 +115,7 @@ class SectionedGroup(click.Group):
             raise click.UsageError(f"No such command {args[0]!r}: use {ours!r}.", ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, commands in groupby(self.commands.values(), lambda command: self._titles[str(command.name)]):
+        for title, commands in groupby(self.commands.values(), lambda command: self.titles[str(command.name)]):
             _write_summaries(formatter, title, commands)
 
 

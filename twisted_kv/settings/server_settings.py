@@ -594,7 +594,8 @@ _OPTIONS: Final = (
     Option(
         "servers",
         number(0, PLACES_MAX),
-        "How many members of groups this host is to run (default: as at the last start, or its cores less one).",
+        "How many members of groups this host is to run; with 0, it runs at most a controller (default: as at the "
+        "last start, or its cores less one, but at least one).",
         _HOST,
         None,
     ),
@@ -605,7 +606,14 @@ _OPTIONS: Final = (
         _HOST,
         None,
     ),
-    Option("certificate-names", read_names, "Further names for the certificate, separated by commas.", _HOST, ()),
+    Option(
+        "certificate-names",
+        read_names,
+        "Further names or addresses for the certificate of --web, --etcd and --redis, separated by commas. With "
+        "--address, they may have 300 characters.",
+        _HOST,
+        (),
+    ),
     Option("listen", read_server_endpoint, "Endpoint to listen on, such as tcp:PORT:interface=ADDRESS.", _WITH_PEERS),
     Option("listen", read_server_endpoint, f"Endpoint to listen on (default {NODE_LISTEN}).", ("node",), NODE_LISTEN),
     Option("node", number(1), "Number of this replica among its peers, from 1.", _WITH_PEERS),
@@ -640,7 +648,7 @@ _OPTIONS: Final = (
         "replace-after",
         read_seconds,
         "Seconds of silence after which the leader gives the place of a voter to a spare; -1: never "
-        f"(default {REPLACE_SECONDS_DEFAULT}).",
+        f"(default {REPLACE_SECONDS_DEFAULT}). The value of the leader counts, and a new leader starts the time again.",
         _WITH_PEERS,
         REPLACE_SECONDS_DEFAULT,
         attribute="replace_seconds",
@@ -657,7 +665,8 @@ _OPTIONS: Final = (
     Option(
         "advertise",
         read_client_endpoint,
-        "Endpoint to which clients connect (default: derived from --listen).",
+        "Endpoint to which clients connect (default: derived from --listen). Clients on other machines need it if "
+        "the server listens on all interfaces.",
         ("node",),
         None,
     ),
@@ -671,8 +680,8 @@ _OPTIONS: Final = (
     Option(
         "value-bytes-max",
         number(1, VALUE_BYTES_CEILING),
-        f"Largest size of a value in bytes, set when the cluster is created (default {VALUE_BYTES_DEFAULT}, "
-        f"at most {VALUE_BYTES_CEILING}).",
+        f"Largest size of a value in bytes, set when the cluster is created (default {VALUE_BYTES_DEFAULT // MIB} MiB, "
+        f"at most {VALUE_BYTES_CEILING // MIB} MiB).",
         _WITH_CONTROLLER,
         None,
     ),
@@ -686,8 +695,8 @@ _OPTIONS: Final = (
     Option(
         "log-bytes-max",
         read_log_bytes,
-        f"Checkpoint and truncate the log beyond this size; -1: never (default {LOG_BYTES_MAX_DEFAULT}, or less "
-        "with little memory).",
+        f"Checkpoint and truncate the log beyond this many bytes; -1: never (default {LOG_BYTES_MAX_DEFAULT // MIB} "
+        "MiB, or a 32nd of the memory limit if that is less).",
         default=LOG_BYTES_MAX_DEFAULT,
     ),
     Option(
@@ -709,7 +718,7 @@ _OPTIONS: Final = (
         "history-bytes",
         number(0),
         "Limit of the bytes of changes that are kept for watches and for reads at a revision, in addition to the "
-        f"latest 8 MiB (default {HISTORY_BYTES_DEFAULT}, or less with little memory).",
+        f"latest 8 MiB (default {HISTORY_BYTES_DEFAULT // MIB} MiB, or a 16th of the memory limit if that is less).",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
     ),

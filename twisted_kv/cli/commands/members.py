@@ -215,7 +215,8 @@ def replace_member(options: ConnectionOptions, group: int, node: int, server: tu
     Server N may be dead. First start the new server with an empty directory and --join.
 
     A new server with the number N takes its place at once, and votes when it has the data. One with the number NEW is
-    added as by `add`, and N votes until then.
+    added as by `add`, and N votes until then. NEW can be a spare of the group.
+    If N is a spare, so is its successor.
 
     \b
     twisted-kv member replace 100 2 tcp:10.0.0.4:7101
@@ -244,7 +245,7 @@ def let_lead(options: ConnectionOptions, group: int, node: int) -> int:
 def set_replicas(options: ConnectionOptions, group: int, replicas: int) -> int:
     """Set how many voters a group is meant to have.
 
-    Spares take the places of missing voters.
+    Spares take the places of missing voters. No voter is ever removed.
 
     With 2, either of two voters goes on alone when the other one is lost. With any other number, two voters need each
     other.

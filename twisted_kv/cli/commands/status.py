@@ -112,7 +112,9 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
 def top_command(options: ConnectionOptions, sort: str, interval: float, once: bool) -> int:
     """Show groups and members live, until Ctrl-C.
 
-    Needs no quorum. Without a terminal, prints one frame per interval.
+    Needs no quorum. Without a terminal, prints one frame per interval. "lag" is the number of committed entries that
+    are not applied yet, "stall" the longest time without an answer in the last minute, and "pending" the number of
+    shards that are moving.
 
     \b
     twisted-kv top

@@ -101,7 +101,8 @@ def demo(keep: bool, consensus: str, replicas: int) -> int:
 def simulate_command(**options: Any) -> int:
     """Run simulated clusters with random faults, one per seed.
 
-    Violations are printed with their seed and the command that replays them; the exit status is then 1.
+    Violations are printed with their seed and the command that replays them. The exit status is then 1, and also if
+    the runs prove nothing.
 
     \b
     twisted-kv simulate
@@ -190,7 +191,7 @@ def bench_command(
     """Measure the throughput and latency of a running cluster.
 
     Every client sends a request, waits for the answer, and sends the next. The keys are deleted at the end, also after
-    Ctrl-C. If some may be left, a warning is printed.
+    Ctrl-C. They begin with twisted-kv-bench/. If some may be left, a warning is printed, and the exit status is 1.
 
     \b
     twisted-kv bench --clients 64 --seconds 10 --mix 90/10

@@ -1,0 +1,148 @@
+"""Writes the generated parts of the reference: ``python docs/generate.py``.
+
+A part stands between ``<!-- generated: NAME -->`` and ``<!-- end -->``. It is checked in, because the manual is also
+read as Markdown. To change its text, change the help text, definition or docstring from which it comes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, get_args
+
+import click
+
+from twisted_kv.cli.all_commands import cli
+from twisted_kv.cli.options import CommonOption
+from twisted_kv.settings.server_settings import Kind, options_of
+from twisted_kv.web.metric_definitions import MEMBER, SECTIONS
+
+REFERENCE = Path(__file__).resolve().parent / "reference"
+PART = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+CODE = re.compile(r"`[^`]*`|(?<!\w)'[^']*'|(?<![\w-])(--[a-z][a-z-]*|(?:tcp|tls):[\w:=.]*\w)")
+
+
+def markdown(text: str) -> str:
+    """Return a help text or a docstring as one line, with options and endpoints marked as code."""
+    return CODE.sub(lambda found: f"`{found[1]}`" if found[1] else found[0], " ".join(text.replace("``", "`").split()))
+
+
+def table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+    """Return a table in Markdown."""
+    lines = [header, ("---",) * len(header), *rows]
+    return "".join("| " + " | ".join(cell.replace("|", r"\|") for cell in line) + " |\n" for line in lines)
+
+
+def common_options() -> str:
+    """List the options that all commands take."""
+    rows = [
+        (
+            f"`{', '.join(option.opts)} {option.metavar or ''}".strip() + "`",
+            markdown(option.help or ""),
+            f"`{option.envvar}`" if option.envvar else "",
+        )
+        for option in cli.params
+        if isinstance(option, CommonOption)
+    ]
+    return table(("Option", "Meaning", "Environment"), rows)
+
+
+def commands_of(group: click.Group, before: str = "") -> Iterator[tuple[str, click.Command]]:
+    """Yield all commands with their full names."""
+    for name, command in group.commands.items():
+        if isinstance(command, click.Group):
+            yield from commands_of(command, f"{before}{name} ")
+        else:
+            yield before + name, command
+
+
+def commands() -> str:
+    """List the commands, in the sections of ``twisted-kv --help``."""
+    sections: dict[str, list[tuple[str, ...]]] = {}
+    for name, command in commands_of(cli):
+        usage = " ".join([name, *command.collect_usage_pieces(click.Context(command))[1:]])
+        own = [each for each in command.params if isinstance(each, click.Option) and not isinstance(each, CommonOption)]
+        options = [option.opts[-1] for option in own if not option.hidden]
+        row = (f"`{usage}`", markdown(command.get_short_help_str(sys.maxsize)), markdown(" ".join(options)))
+        sections.setdefault(cli.titles[name.split()[0]], []).append(row)
+    return "\n".join(table((title, "What it does", "Options"), rows) for title, rows in sections.items())
+
+
+def options() -> str:
+    """List the options of all services of twistd."""
+    kinds_of: dict[tuple[str, str], list[str]] = {}
+    for kind in get_args(Kind):
+        for option in options_of(kind):
+            kinds_of.setdefault((option.name, option.help), []).append(f"kv-{kind}")
+    rows = [
+        (f"`--{name}`", "all" if len(kinds) == len(get_args(Kind)) else ", ".join(kinds), markdown(text))
+        for (name, text), kinds in sorted(kinds_of.items())
+    ]
+    return table(("Option", "Services", "Meaning"), rows)
+
+
+def metrics() -> str:
+    """List the metrics, with the labels that they have beside those of their member."""
+    parts = []
+    for title, defined in SECTIONS.items():
+        rows = []
+        for metric in defined:
+            labels = ", ".join(label for label in metric.labels if label not in MEMBER)
+            name = f"`{metric.name}{{{labels}}}`" if labels else f"`{metric.name}`"
+            kind = " (histogram)" if metric.kind == "histogram" else ""
+            rows.append((name + kind, markdown(metric.help), markdown(metric.act_when)))
+        parts.append(f"## {title}\n\n" + table(("Metric", "Meaning", "Act when"), rows))
+    return "\n".join(parts)
+
+
+def call_of(name: str, member: Any) -> str:
+    """Return how a class or a function is called, without types; of an attribute, only its name."""
+    if not callable(member):
+        return name
+    parameters = [each for each in inspect.signature(member).parameters.values() if each.name != "self"]
+    shown = str(inspect.Signature([each.replace(annotation=each.empty) for each in parameters]))
+    return name + re.sub(r"<[^<>]*>", "...", shown)
+
+
+def summary_of(member: Any) -> str:
+    """Return the first paragraph of a docstring."""
+    return markdown((inspect.getdoc(member) or "").partition("\n\n")[0])
+
+
+def api() -> str:
+    """List what the directives of the page name, except the errors and the copies for asyncio and threads."""
+    directives = re.findall(
+        r"^\.\. auto(?:class|function):: (?!twisted_kv\.(?:asyncio|blocking))([\w.]+)(\(\))?\n(   :members:.*)?",
+        (REFERENCE / "api.md").read_text(),
+        re.MULTILINE,
+    )
+    lines = []
+    for path, is_result, members in directives:
+        named, name = pkgutil.resolve_name(path), path.removeprefix("twisted_kv.")
+        fields = getattr(named, "__match_args__", ())
+        if not is_result:
+            name = call_of(name, named)
+        elif fields:
+            name += f"({', '.join(field for field in fields if field[0] != '_')})"
+        lines.append(f"- **`{name}`**: {summary_of(named)}\n")
+        for member in members.replace(",", "").split()[1:] or (vars(named) if members else ()):
+            if member[0] != "_" and (summary := summary_of(getattr(named, member))):
+                lines.append(f"  - `{call_of(member, getattr(named, member))}`: {summary}\n")
+    return "".join(lines)
+
+
+PARTS = {part.__name__: part for part in (common_options, commands, options, metrics, api)}
+
+
+def current_text(page: Path) -> str:
+    """Return the text of a page, with its generated parts as the code has them now."""
+    return PART.sub(lambda found: f"{found[1]}\n{PARTS[found[2]]()}\n{found[3]}", page.read_text())
+
+
+if __name__ == "__main__":
+    for page in REFERENCE.glob("*.md"):
+        page.write_text(current_text(page))
