@@ -56,6 +56,8 @@ def test_from_one_node_into_another(tmp_path: Path) -> None:
         assert status == 1 and "299 with the same value and 1 with another one" in out and "'k1'" in out
         status, out, _ = kv("-c", two, "restore", "--overwrite", "--prefix", "k1", str(tmp_path / "b"))
         assert status == 0 and out.startswith("111 keys with the prefix 'k1' in the backup: 1 written")
+        status, _, errors = kv("-c", two, "restore", "--prefix", "typo", str(tmp_path / "b"))
+        assert status == 1 and "has no key with the prefix 'typo'" in errors
         assert len(kv("-c", two, "dump", "--prefix", "k29")[1].splitlines()) == 11
         status, _, errors = kv("-c", two, "load", "-", given="key,value\nname,Name\nvalue,key\nb,a\n")
         assert status == 0 and "line 3: read as the header" in errors

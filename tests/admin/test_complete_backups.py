@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import stat
 import tracemalloc
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -140,6 +140,30 @@ def test_a_prefix_undoes_the_mistake_of_one_application(tmp_path: Path) -> None:
         assert cluster.run(clerk.get_many([*shop, *newer, "web/a"])) == shop | newer
 
 
+def test_a_job_that_has_changed_its_state_is_left_as_it_is(tmp_path: Path) -> None:
+    """It would otherwise wait and be failed at once. A job that is done comes back."""
+    with small_cluster() as cluster:
+        clerk = cluster.clerk()
+        queue = clerk.queue("mail", attempts_max=1)
+
+        async def fail() -> None:
+            await (await queue.next()).give_back()
+
+        for id in ("retried", "failed", "done"):
+            cluster.run(queue.put(id, id=id))
+        cluster.run(fail())
+        archive = take_backup(cluster, tmp_path / "b")
+        cluster.run(fail())
+        cluster.run(cluster.run(queue.next()).finish())
+        cluster.run(queue.retry("retried"))
+        configuration = cluster.run(clerk.configuration())
+        done = cluster.run(restore(clerk, configuration, archive, "overwrite", 5, print, no_preparation))
+        states = [(job.id, job.state) for job in cluster.run(queue.jobs())]
+        assert sorted(states) == [("done", "waiting"), ("failed", "failed"), ("retried", "waiting")]
+        counts = cluster.run(queue.counts())
+        assert (counts.waiting, counts.failed, done.written, done.kept) == (2, 1, 2, 4)
+
+
 def test_the_check_finds_missing_and_different_keys_but_allows_expired_and_other_ones(tmp_path: Path) -> None:
     with small_cluster() as old:
         old.run(old.clerk().put_many({f"k{number}": "é" for number in range(20)}))
@@ -148,11 +172,12 @@ def test_the_check_finds_missing_and_different_keys_but_allows_expired_and_other
     with small_cluster(2) as new:
         clerk = restore_into(new, archive, NOW)
         new.run(clerk.put("other", "x"))
-        assert new.run(check_restore(clerk, archive, "", 5, print)) == CheckCounts(keys=21, same=21)
+        assert new.run(check_restore(clerk, archive, "", NOW, 5, print)) == CheckCounts(keys=21, same=21)
         new.pass_time(10)
+        assert new.run(check_restore(clerk, archive, "", NOW, 5, print)).examples == ["brief"], "it cannot have expired"
         new.run(clerk.put("k1", "é".encode()))
         new.run(clerk.delete("k2"))
-        found = new.run(check_restore(clerk, archive, "", 5, print))
+        found = new.run(check_restore(clerk, archive, "", NOW + timedelta(seconds=10), 5, print))
         assert sorted(found.examples) == ["k1", "k2"]
         assert found == CheckCounts(21, same=18, expired=1, missing=1, different=1, examples=found.examples)
 

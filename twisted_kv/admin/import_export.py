@@ -89,7 +89,7 @@ async def load(
             for entry in reading:
                 key = entry.key
                 if check_key(key) is not None:
-                    refusal = _invalid_key(entry, entries.noun)
+                    refusal = _invalid_key(entry, entries.noun, done + count)
                     break
                 if entry.has_lease:
                     leased += 1
@@ -106,7 +106,7 @@ async def load(
                     break
         except BadEntry as error:
             refusal = CommandRefused(
-                f"{entries.noun} {error.number}: {error}; {_loaded_text(error.number, entries.noun)}"
+                f"{entries.noun} {error.number}: {error}; {_loaded_text(done + count, entries.noun)}"
             )
         collections = {key: pages for key, pages in collections.items() if pages}
         is_in_order = not collections and not joiner.incomplete
@@ -146,17 +146,17 @@ def _in_batches(entries: Iterable[KeyEntry]) -> Iterator[list[KeyEntry]]:
     yield batch
 
 
-def _invalid_key(entry: KeyEntry, noun: str) -> Exception:
+def _invalid_key(entry: KeyEntry, noun: str, loaded: int) -> Exception:
     """Return the error for a key that no cluster accepts."""
     if not entry.key:
-        return CommandRefused(f"{noun} {entry.number}: {EMPTY_KEY}; {_loaded_text(entry.number, noun)}")
+        return CommandRefused(f"{noun} {entry.number}: {EMPTY_KEY}; {_loaded_text(loaded, noun)}")
     refused = check_key(entry.key)
     assert refused is not None
-    return by_name(refused.error, f"{noun} {entry.number}: {refused.text}; {_loaded_text(entry.number, noun)}")
+    return by_name(refused.error, f"{noun} {entry.number}: {refused.text}; {_loaded_text(loaded, noun)}")
 
 
-def _loaded_text(number: int, noun: str) -> str:
-    return f"the {_PLURAL[noun]} before it are loaded" if number > 1 else "nothing was loaded"
+def _loaded_text(loaded: int, noun: str) -> str:
+    return f"the {_PLURAL[noun]} before it are loaded" if loaded else "nothing was loaded"
 
 
 async def _put_batch(clerk: Clerk, batch: Collection[KeyEntry], noun: str, timeout: float, is_in_order: bool) -> None:

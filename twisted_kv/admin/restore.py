@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import product
+from math import inf
 from operator import call
 from random import Random
 from typing import Any, Final, Literal
@@ -26,12 +27,13 @@ from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
 from twisted_kv.admin.key_pages import KeyPage, scan_pages, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
+from twisted_kv.admin.restored_jobs import ChangedJobs
 from twisted_kv.client.calls.bulk import read_many
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES, REDIS_REGISTER, UNKNOWN_NAME
-from twisted_kv.errors import BadRequest, CommandRefused, KVError, Unavailable
+from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Unavailable
 from twisted_kv.interfaces import INetwork
 from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
 from twisted_kv.state_machine.configuration import Configuration
@@ -61,7 +63,8 @@ class RestoreCounts:
         keys: all keys of the backup.
         written: written by this restore; ``replaced`` of them had another value.
         same: already had the value of the backup.
-        kept: had another value, and kept it; with the pages of such collections.
+        kept: had another value, and kept it; with the pages of such collections, and the keys of jobs that have another
+            state in the cluster.
         others: keys of the cluster that are not in the backup; they were not changed. Keys with a lease do not count,
             because no backup has them, and each listener for Redis keeps one in a new cluster.
         leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
@@ -109,8 +112,9 @@ async def restore(
     there, leased = await _hash_values(clerk, configuration, prefix, timeout)
     pages = partial(_read_pages, archive, prefix)
     collections = _Collections(there, keeps_values=mode == "merge")
+    jobs = ChangedJobs(there)
     done: RestoreCounts = run_read(
-        lambda: _count_keys(pages(), there, leased, collections, configuration.value_bytes_max)
+        lambda: _count_keys(pages(), there, leased, collections, jobs, configuration.value_bytes_max)
     )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
@@ -119,11 +123,18 @@ async def restore(
         )
     if mode == "overwrite":
         done.kept, done.replaced = 0, done.kept
-    done.kept += collections.count_skipped_pages()
+    done.kept += collections.count_skipped_pages() + jobs.count_skipped()
     await before_writes()
-    await _KeyWriter(clerk, partial(pages, is_verified=True), there, collections, mode, done, timeout, on_progress).run(
-        run_read
+
+    def is_needed(key: str, value: Value) -> bool:
+        if key not in there:
+            return not (collections.is_skipped(key) or jobs.is_skipped(key))
+        return mode == "overwrite" and there[key] != hash_item(key, value)
+
+    writer = _KeyWriter(
+        clerk, partial(pages, is_verified=True), is_needed if there else None, done, timeout, on_progress
     )
+    await writer.run(run_read)
     done.others -= await check_collections(clerk, collections.former_pages(), timeout, report)
     return done
 
@@ -161,7 +172,7 @@ class CheckCounts:
     """The keys of a backup, by what a cluster has of them.
 
     Attributes:
-        expired: absent, and they had a time to live.
+        expired: absent, and the time that they had left has passed since the backup.
         examples: some of those that are ``missing`` or ``different``.
     """
 
@@ -174,16 +185,18 @@ class CheckCounts:
 
 
 async def check_restore(
-    clerk: Clerk, archive: Archive, prefix: str, timeout: float, on_progress: Callable[[int], None]
+    clerk: Clerk, archive: Archive, prefix: str, now: datetime, timeout: float, on_progress: Callable[[int], None]
 ) -> CheckCounts:
     """Compare the keys of a backup that have a prefix with the cluster. Raises DamagedBackup."""
-    counts = CheckCounts()
+    counts, began = CheckCounts(), clerk.router.clock.seconds()
+    age_seconds = (now - datetime.fromisoformat(archive.manifest.begun)).total_seconds()
     for _, page in _read_pages(archive, prefix):
         # The listeners for Redis keep their own notes in the register.
         values = page.only(lambda key: _stage_of(key) < 2).values if page.mentions(REDIS_REGISTER) else page.values
         found = await read_many(clerk.router, [*values], timeout)
         unequal = [key for key, value in values.items() if found.get(key) != value]
-        wrong = [key for key in unequal if key in found or key not in page.ttls]
+        passed = age_seconds + clerk.router.clock.seconds() - began
+        wrong = [key for key in unequal if key in found or page.ttls.get(key, inf) > passed]
         counts.keys += len(values)
         counts.same += len(values) - len(unequal)
         counts.expired += len(unequal) - len(wrong)
@@ -243,6 +256,7 @@ def _count_keys(
     there: dict[str, int],
     leased: set[str],
     collections: _Collections,
+    jobs: ChangedJobs,
     value_bytes_max: int,
 ) -> RestoreCounts:
     """Read all files to the end, and return the numbers of keys that are equal or differ."""
@@ -253,6 +267,8 @@ def _count_keys(
         found.keys += len(values)
         for key in values if page.mentions("redis:") else ():
             collections.note(key, values[key])
+        for key in values if there and page.mentions("queue/{") else ():
+            jobs.note(key)
         for key in values if 4 * max(map(len, values.values()), default=0) > value_bytes_max else ():
             if size_of(values[key]) > value_bytes_max:
                 raise CommandRefused(
@@ -278,24 +294,20 @@ def _stage_of(key: str) -> int:
 
 
 class _KeyWriter:
-    """Writes the keys, while it reads the files for the second time."""
+    """Writes the keys, while it reads the files for the second time. ``is_needed``: None if all keys are."""
 
     def __init__(
         self,
         clerk: Clerk,
         pages: Callable[[], Iterator[tuple[str, KeyPage]]],
-        there: dict[str, int],
-        collections: _Collections,
-        mode: RestoreMode,
+        is_needed: Callable[[str, Value], bool] | None,
         done: RestoreCounts,
         timeout: float,
         on_progress: Callable[[int], None],
     ) -> None:
         self._clerk = clerk
         self._pages = pages
-        self._existing = there
-        self._collections = collections
-        self._mode = mode
+        self._is_needed = is_needed
         self._counts = done
         self._timeout = timeout
         self._on_progress = on_progress
@@ -332,7 +344,7 @@ class _KeyWriter:
         for page in pages:
             self._processed += len(page.values) + len(page.leased)
             needed = page
-            if page.mentions("redis:") or not self._existing.keys().isdisjoint(page.values.keys()):
+            if self._is_needed is not None:
                 needed = KeyPage({key: value for key, value in page.values.items() if self._is_needed(key, value)})
             values |= needed.values
             ttls |= page.ttls
@@ -340,11 +352,6 @@ class _KeyWriter:
             if len(values) >= key_pages.ROUND_KEYS or size >= key_pages.ROUND_BYTES:
                 break
         return KeyPage(values, ttls)
-
-    def _is_needed(self, key: str, value: Value) -> bool:
-        if key not in self._existing:
-            return not self._collections.is_skipped(key)
-        return self._mode == "overwrite" and self._existing[key] != hash_item(key, value)
 
     async def _put(self, batch: KeyPage) -> None:
         failed = await write_page(self._clerk, batch, self._timeout)
@@ -392,6 +399,8 @@ async def raise_revisions(
         for member in [each for each in configuration.members if each.gid in configuration.shards]:
             try:
                 raised.update((await call_leader(member.endpoints, ADM_REVISIONS, body, timeout)).value)
+            except NotAuthorized:
+                raise NotAuthorized("only an administrator may restore this backup; nothing was written") from None
             except Unavailable as error:
                 if UNKNOWN_NAME in error.text:
                     warn(f"group {member.gid} runs an older version, in which the tokens of locks can go back")

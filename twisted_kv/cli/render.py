@@ -7,6 +7,8 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
+from math import ceil
 from typing import Any, Final
 
 from twisted_kv.cluster_status.hosts import host_cells
@@ -208,28 +210,34 @@ def progress_bar(title: str, total: int | None) -> Iterator[Callable[..., None]]
         yield lambda done, share=0.0: None
         return
     from rich.console import Console
-    from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
+    from rich.progress import BarColumn, TextColumn
     from rich.progress import Progress as Bar
 
     columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[text]}"))
     # Updates draw it, without a refresh thread.
-    with Bar(
-        *columns, TimeRemainingColumn(elapsed_when_finished=True), console=Console(stderr=True), auto_refresh=False
-    ) as bar:
+    with Bar(*columns, console=Console(stderr=True), auto_refresh=False) as bar:
         task, drawn_at = bar.add_task(title, total=total, text=""), 0.0
 
         def update(done: int, share: float = 0.0) -> None:
             nonlocal drawn_at
-            seconds = bar.tasks[0].elapsed or 0.0
-            rate = done / seconds if seconds else 0.0
-            text = (
-                f"{done:,}"
-                + ("" if total is None else f"/{total:,}")
-                + f", {rate:,.{0 if rate >= 10 else 1}f} a second"
-            )
-            bar.update(task, completed=done, total=done / share if share and done else None, text=text)
+            seconds, expected = bar.tasks[0].elapsed or 0.0, done / share if share and done else total
+            bar.update(task, completed=done, total=expected, text=_progress_text(done, total, expected, seconds))
             if seconds - drawn_at >= _REDRAW_SECONDS or not drawn_at:
                 drawn_at = seconds
                 bar.refresh()
 
         yield update
+
+
+def _progress_text(done: int, total: int | None, expected: float | None, seconds: float) -> str:
+    """Return how much is done, the rate, and the remaining time if a total is known or expected.
+
+    >>> _progress_text(2000, None, 10_000, 4), _progress_text(3, 4, 4, 2), _progress_text(0, None, None, 0)
+    ('2,000, 500 a second, 0:00:16 left', '3/4, 1.5 a second, 0:00:01 left', '0')
+    """
+    text = f"{done:,}" if total is None else f"{done:,}/{total:,}"
+    if not done or not seconds:
+        return text
+    rate = done / seconds
+    left = "" if expected is None else f", {timedelta(seconds=ceil(max(0, expected - done) / rate))} left"
+    return f"{text}, {rate:,.{0 if rate >= 10 else 1}f} a second{left}"

@@ -14,6 +14,7 @@ from typing import IO, Any, BinaryIO, NamedTuple
 
 import click
 import msgspec
+from twisted.internet.defer import CancelledError
 
 from twisted_kv import Clerk
 from twisted_kv.admin import import_export
@@ -83,6 +84,15 @@ class _Problems(list[str]):
         return ExitStatus.NO if self else ExitStatus.DONE
 
 
+@contextmanager
+def _explaining_interrupt(advice: str) -> Iterator[None]:
+    try:
+        yield
+    except CancelledError:
+        write_error(f"interrupted: some keys may be written, and others not; {advice}")
+        raise
+
+
 @DATA.command("load")
 @click.argument("file", type=FileParameter("rb"))
 @pass_connection_options
@@ -90,9 +100,9 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     """Store the keys of a file of JSON lines, CSV or TSV.
 
     Each line is {"key": ..., "value": ...}, or has "value_base64" for bytes; "ttl" are the seconds until the key
-    expires. CSV and TSV have a header with the same names. Exports of etcd and Consul also work. Keys with a lease,
-    such as locks, are left out. If FILE is -, standard input is read. The exit status is 1 if the file shows that it is
-    incomplete; its other keys are still loaded.
+    expires. CSV and TSV have a header with the same names; printed tables are refused. Exports of etcd and Consul also
+    work. Keys with a lease, such as locks, are left out. If FILE is -, standard input is read. The exit status is 1 if
+    the file shows that it is incomplete; its other keys are still loaded.
 
     \b
     twisted-kv load backup.jsonl
@@ -104,7 +114,7 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     problems = _Problems()
 
     async def work(clerk: Any) -> int:
-        with render.progress_bar("loading keys", None) as update:
+        with _explaining_interrupt("load all again"), render.progress_bar("loading keys", None) as update:
             lines, on_progress = read_lines(interruptible_file(file)), lambda done: update(done, _share_read(file))
             found = await import_export.load(
                 clerk, lines, options.timeout_seconds, on_progress, problems.report, write_error
@@ -331,7 +341,8 @@ def restore_command(
     \b
     twisted-kv restore --users backups/monday
     twisted-kv restore --users --check backups/monday
-    twisted-kv restore --overwrite --prefix shop/ s3://backups/kv
+    twisted-kv restore --overwrite --prefix shop/ backups/monday
+    twisted-kv restore --users s3://backups/kv
     """
     if merge and overwrite:
         raise click.UsageError("--merge and --overwrite exclude each other")
@@ -364,13 +375,17 @@ class _Restore(NamedTuple):
                 await raise_revisions(clerk, reactor, network, revision, timeout, write_error)
 
         configuration = await wait_for_a_group(clerk, reactor, timeout)
-        with render.progress_bar("restoring keys", None if self.prefix else manifest.keys) as on_progress:
+        with (
+            _explaining_interrupt("run the same command again to continue"),
+            render.progress_bar("restoring keys", None if self.prefix else manifest.keys) as on_progress,
+        ):
             steps = (on_progress, continue_revisions, call_interruptibly, problems.report)
             done = await restore(clerk, configuration, self.archive, mode, timeout, *steps, prefix=self.prefix)
         users = None if self.users is None else await restore_users(admin, self.users, mode == "overwrite", timeout)
         if manifest.cluster not in ("", clerk.cluster) and not self.prefix:
             await record_restore(admin, reactor, manifest.cluster, timeout, write_error)
         leased = done.leased + (0 if self.prefix else manifest.leased)
+        self._require_keys(done.keys, problems)
         if manifest.format == 1:
             write_error("this backup has format 1, without times to live: none of its keys expires")
         if self.options.as_json:
@@ -391,11 +406,16 @@ class _Restore(NamedTuple):
             render.write_line("the users of the backup were not restored: add --users for that")
         return problems.status
 
+    def _require_keys(self, count: int, problems: _Problems) -> None:
+        if self.prefix and not count:
+            problems.report(f"this backup has no key with the prefix {quote(self.prefix)}; an older one may have")
+
     async def check(self, reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
         """Compare it with the cluster."""
-        timeout = self.options.timeout_seconds
+        timeout, problems = self.options.timeout_seconds, _Problems()
         with render.progress_bar("comparing keys", None if self.prefix else self.archive.manifest.keys) as on_progress:
-            found = await check_restore(clerk, self.archive, self.prefix, timeout, on_progress)
+            found = await check_restore(clerk, self.archive, self.prefix, datetime.now(UTC), timeout, on_progress)
+        self._require_keys(found.keys, problems)
         admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
         wrong_users = await differing_users(admin, self.users, timeout) if self.users else []
         if self.options.as_json:
@@ -410,4 +430,4 @@ class _Restore(NamedTuple):
             if self.users:
                 differing = ", ".join(wrong_users) or "none"
                 render.write_line(f"{len(self.users)} users in the backup; missing or with other rights: {differing}")
-        return ExitStatus.NO if found.examples or wrong_users else ExitStatus.DONE
+        return ExitStatus.NO if found.examples or wrong_users else problems.status
