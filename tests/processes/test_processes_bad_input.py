@@ -280,8 +280,14 @@ PLAIN = [
 SEALED = Codec(object)
 EXTREMES = (-(1 << 63), -1, (1 << 63) - 1, (1 << 64) - 1)
 VERBS = sorted(verb for name, verb in vars(protocol).items() if name.isupper() and isinstance(verb, str))
-REFUSED_BY_ERROR = (protocol.PEER_STEP, protocol.WHO_WAITS, protocol.ADM_EVENTS, protocol.HOST_ENROLL)
-"""Verbs that refuse a body by an error instead of an answer. Only a host serves the last one."""
+REFUSED_BY_ERROR = (
+    protocol.PEER_STEP,
+    protocol.WHO_WAITS,
+    protocol.ADM_EVENTS,
+    protocol.PEER_RELAY,
+    protocol.HOST_ENROLL,
+)
+"""Verbs that refuse a body by an error instead of an answer. The last two exist only with TLS, and on a host."""
 
 
 def bodies():

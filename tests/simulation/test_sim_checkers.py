@@ -177,12 +177,12 @@ def commit_unsaved_entries(monkeypatch):
 # ── whole clusters with a fault in the production code ─────────────────────────────────────────────
 
 
-def run(monkeypatch, plan, seeds=range(1, 7), **shape):
-    """Return the violations of the first run that has any."""
+def run(monkeypatch, plan, seeds=range(1, 7), besides=(), **shape):
+    """Return the violations of the first run that has any, besides those of some checkers."""
     monkeypatch.setattr(single_run, "draw_shape", lambda random, plan: msgspec.structs.replace(SHORT, **shape))
     for seed in seeds:
         report = run_seed(seed, PLANS[plan])
-        if report.violations:
+        if any(violation.checker not in besides for violation in report.violations):
             return report.violations
     return ()
 
@@ -423,10 +423,10 @@ def break_a_handler(monkeypatch):
 
 
 def forget_sessions(monkeypatch):
-    """A retry is executed again."""
+    """A retry is executed again. The model also notices a repeated put, which no client can see."""
     monkeypatch.setattr(Sessions, "recall", lambda *_: None)
     monkeypatch.setattr(Sessions, "record", lambda *_: None)
-    return run(monkeypatch, "lossy", single_writer_clients=3)
+    return run(monkeypatch, "lossy", besides=[checkers.MATCHES_MODEL], single_writer_clients=3)
 
 
 def first_violations(plan):
