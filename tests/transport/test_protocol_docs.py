@@ -3,15 +3,15 @@
 See tests/docs/test_limits_document.py for the limits.
 """
 
+import ast
 import re
 from pathlib import Path
 
-from twisted_kv.constants import KIB, MIB, WIRE_PART_BYTES
+from twisted_kv.constants import KIB, WIRE_PART_BYTES
 from twisted_kv.script_api import controller_functions, group_functions
-from twisted_kv.transport import chunks, protocol
-from twisted_kv.transport.chunks import ARRIVING_BYTES_MAX, TRANSFER_IDLE_SECONDS, TURN_SECONDS
+from twisted_kv.transport import chunks, connection, protocol
 from twisted_kv.transport.connection import TIMEOUTS
-from twisted_kv.transport.transfers import DELAY_SECONDS, WINDOW_BYTES_MIN
+from twisted_kv.transport.transfers import WINDOW_BYTES_MIN
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 DOC = (DOCS / "internals" / "protocol.md").read_text()
@@ -30,14 +30,18 @@ def verbs_in(module):
     return {found["verb"]: found["bodies"].strip() for found in re.finditer(pattern, source, re.MULTILINE)}
 
 
+def docstring_of(module):
+    return " ".join(ast.get_docstring(ast.parse(Path(module.__file__).read_text())).split())
+
+
 def test_the_table_of_callers_has_every_verb_once():
     table = DOC.partition("| who calls | verbs | purpose |")[2].partition("\n\n")[0]
     listed = [verb for row in rows_of(table) for verb in re.findall(r"`(\w+)`", row[1])]
     assert sorted(listed) == sorted(verbs_in(protocol))
 
 
-def test_the_table_of_large_bodies_has_every_verb():
-    assert [row[0].strip("`") for row in rows_of(DOC) if row[0].startswith("`wire_")] == [*verbs_in(chunks)]
+def test_the_docstring_on_large_bodies_has_every_verb():
+    assert set(re.findall(r"``(wire_\w+)``", docstring_of(chunks))) == verbs_in(chunks).keys()
 
 
 def test_every_verb_constant_has_a_comment():
@@ -58,11 +62,4 @@ def test_the_plain_functions_and_their_arguments():
 def test_the_numbers_in_the_text():
     text = " ".join(DOC.split())
     assert f"parts of {WINDOW_BYTES_MIN // KIB} to {WIRE_PART_BYTES // KIB} KiB" in text
-    assert f"more than {1000 * DELAY_SECONDS:g} ms longer than a ping" in text
-    assert f"at most {ARRIVING_BYTES_MAX // MIB} MiB" in text and f"for at most {TURN_SECONDS:g} s" in text
-    assert f"when untouched for {TRANSFER_IDLE_SECONDS:g} s" in text
-    assert f"grow from {TIMEOUTS.retry_first:g} s to {TIMEOUTS.retry_max:g} s" in text
-    assert f"closed after {TIMEOUTS.idle:g} s without use" in text
-    assert f"within {TIMEOUTS.connect:g} s is given up" in text
-    assert f"hears nothing for {TIMEOUTS.ping_after:g} s" in text
-    assert f"torn down {TIMEOUTS.ping:g} s later" in text
+    assert f"grows from {TIMEOUTS.retry_first:g} s to {TIMEOUTS.retry_max:g} s" in docstring_of(connection)

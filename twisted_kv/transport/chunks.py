@@ -8,6 +8,8 @@ is transport/transfers.
 A server limits the number of unfinished transfers per connection and their bytes for all connections. They expire, and
 end with their connection. Only a few large uploads arrive at a time, since many would share the server and all end
 late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``.
+
+A caller that has heard nothing for a while checks its connection with ``wire_ping``.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ Every verb has one message as argument and one as result. Expected refusals are 
 
 Callers: ``peer_*`` members of the same group, ``shard_*`` servers of other groups, ``kv_*`` Clerks, ``ctl_*``
 ControllerClerks and groups, ``adm_*`` administrators' programs (access/roles).
+
+Requests name their cluster, and between members their group or directory, so one that reaches a wrong server has no
+effect. A server that has authenticated a client overwrites the field ``caller``, so nobody can act as another user.
 """
 
 from __future__ import annotations
