@@ -1,7 +1,8 @@
-"""Runs the examples of docs/internals/storage.md, and compares their output with the page."""
+"""Runs the examples of docs/internals/storage.md, and compares the docstrings on the format with the code."""
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import shlex
@@ -32,6 +33,12 @@ def shown() -> list[tuple[str, str]]:
             line, _, output = part.partition("\n")
             found.append((line, output))
     return found
+
+
+def items_of(module: str) -> list[list[str]]:
+    """Return the quoted names in each item of the list in a module's docstring, which a compiled module lacks."""
+    text = ast.get_docstring(ast.parse((ROOT / "twisted_kv" / module).read_text())) or ""
+    return [re.findall(r"``(\w+)``", item) for item in text.split("\n- ")[1:]]
 
 
 def run(command: Any) -> int:
@@ -76,25 +83,23 @@ def test_datasette_opens_both_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [DATA, LOG])
-def test_every_view_and_its_columns_are_in_the_document(kind: Any, tmp_path: Path) -> None:
+def test_every_view_and_its_columns_are_in_the_docstring(kind: Any, tmp_path: Path) -> None:
     from sqlite_utils import Database
 
     example_directories.make_group_directory(tmp_path)
     database = Database(tmp_path / kind.file)
-    rows = {line.split("`")[1]: line for line in PAGE.splitlines() if line.startswith("| `")}
+    rows = {view: columns for view, *columns in items_of("storage/sql_views.py")}
     assert set(kind.views) <= rows.keys()
     for view in kind.views:
         for column in database[view].columns:
-            assert f"`{column.name}`" in rows[view], (view, column.name)
+            assert column.name in rows[view], (view, column.name)
     database.close()
-    assert f"0x{kind.application_id:08X}" in PAGE
 
 
-def test_every_space_is_in_the_document() -> None:
+def test_every_space_is_in_the_docstring() -> None:
     spaces = {
         name
         for module in (ROOT / "twisted_kv" / "state_machine").rglob("*.py")
         for name in re.findall(r'^_?[A-Z_]+_SPACE: Final = "(\w+)"', module.read_text(), re.MULTILINE)
     } - {"revision", "entry"}  # only while a shard moves; only before a conversion
-    rows = re.findall(r"^\| (`.+?) \|", PAGE.partition("| space | rows |")[2].partition("\n\n")[0], re.MULTILINE)
-    assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == spaces
+    assert {name for item in items_of("state_machine/rows.py") for name in item} == spaces

@@ -69,7 +69,7 @@ class Log(NamedTuple):
         raise AssertionError(effect)
 
     def repaired(self, data: Data) -> Log:
-        """Return the contents after it was opened together with these data (docs/internals/storage.md)."""
+        """Return the contents after it was opened together with these data (storage/directory.py)."""
         position = (data.at, data.term)
         if position == self.boundary or any(entry[:2] == position for entry in self.entries):
             return self

@@ -1,4 +1,4 @@
-"""The views in the SQLite files, as documented in docs/internals/storage.md."""
+"""The views in the SQLite files, as documented in storage/sql_views.py."""
 
 from __future__ import annotations
 

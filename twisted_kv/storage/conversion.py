@@ -4,6 +4,8 @@ Each file is converted by itself into a new one, which replaces it when both are
 nothing, and after a crash the next start converts what is left.
 
 A data file of the present format that cannot shrink is replaced in the same way, but only if that is possible.
+
+Members and groups of the old formats cannot work with converted ones, which would need every code path in both forms.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 A new file is the copy of a database in memory, so it exists completely or not at all. An existing file of an older
 format is migrated in place, unless storage/conversion has to replace it; one of a newer format is refused. The views
 for people (storage/sql_views) are not part of the format: they are replaced at every start.
+
+In the log file, an entry is the array ``[index, term, commands]`` in the form of codec; version 0 marks a command from
+before a conversion. Entries up to ``boundary`` are ignored. With Paxos, ``hard_state`` has the promised ballot, and a
+slot up to which all are chosen. In the data file, ``rows`` is a JSON object in which null deletes a row, or a single
+large value; ``kind`` says whether values are text or base64. Runs after ``last_run`` belong to an unfinished
+checkpoint.
 """
 
 from __future__ import annotations

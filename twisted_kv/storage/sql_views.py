@@ -2,6 +2,18 @@
 
 They show text, sizes and JSON. Of values in MessagePack they show kind and size; ``twisted-kv inspect`` decodes them.
 The layout of an entry is defined by codec, consensus/types and state_machine/commands.
+
+The first view is in the log file. ``shard`` and ``num`` identify a shard copy (state_machine/rows).
+
+- ``log``: ``idx``, ``term``, ``bytes``, the number of ``commands``, and the ``kind`` of the first one.
+- ``rows``: ``shard``, ``num``, ``space``, ``name``, ``value``, its ``kind`` (text or bytes) and its size in ``bytes``.
+- ``keys``: ``shard``, ``num``, ``key``, ``value``, ``kind``, ``bytes``, and for text the ``revision``. Bytes are shown
+  in base64, and still begin with the line of their record (state_machine/keys/records).
+- ``copies``: ``shard``, ``num``, ``phase``, the number of ``keys``, their ``bytes``, the configuration in which the
+  copy is now ``named``, and the ``facts`` of its move.
+- ``sessions``: ``shard``, ``num``, ``session``, the ``sequence`` of a large result, ``kind`` and ``bytes``.
+- ``configurations``: ``number``, ``groups``, ``shards``, ``holders``, ``sources``, ``value_bytes_max``, ``cluster``.
+- ``spaces``: each ``space``, and the number of its ``rows``.
 """
 
 from __future__ import annotations
