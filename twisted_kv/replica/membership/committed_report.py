@@ -3,6 +3,10 @@
 The leader of a group reports its last committed entry (replica/tasks/reporter). A server reads the report when it
 starts, since its directory may have been set back to an older copy: without that entry it does not lead
 (consensus/types.Restored). While the controllers are away, it asks the leader of its group. If there is none, it waits.
+
+That wait has no limit: after a power failure the machines start in any order, so a timeout would skip the check just
+when it is needed. The check cannot be made later either, because each election adds an entry and so hides the missing
+ones.
 """
 
 from __future__ import annotations

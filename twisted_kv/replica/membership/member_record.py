@@ -1,6 +1,9 @@
 """What a directory stores about its member: its number, its random id, and the one record of the members of its group.
 
 All of it is in the log file, as *facts* beside the entries.
+
+The state machine has no copy of the record, since a crash could leave either one the newer. So that the record does not
+fall behind the data, a checkpoint waits until it is saved, and a snapshot is installed only after its sender's record.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ A voter that has not heard the other one for an election timeout
 1. asks the controllers whether it could go on alone. If not, or without an answer, it changes nothing;
 2. saves that it has left the epoch, in which it never votes, acknowledges or confirms a read again;
 3. asks them to end the epoch, until they answer. The first server that asks wins, and the other one becomes a learner.
+
+Without step 2, the other server could still commit entries beyond the requested end. Only a group whose setting
+``replicas`` is 2 does this, since a group of three also has two voters while a server is replaced.
 """
 
 from __future__ import annotations

@@ -4,6 +4,13 @@ With Raft, the log with the highest last term, then index, contains each entry t
 committed (Raft §5.4.1). With Paxos, each slot may have been decided by a server that is left and others that are lost.
 So the directories are combined like the promises of phase 1: the accepted value with the highest ballot is the only one
 that can have been decided (Lamport, Paxos Made Simple §2.2).
+
+The recovered group gets a new identity. Otherwise the controllers could not tell it from lost servers that return, both
+would fetch the same shards, and the first to finish would have a shard deleted that the other still needs.
+
+The lost servers may have gone on counting, so epochs, revisions, session numbers, the numbers in change logs and the
+versions of the controllers' lists all jump ahead. Otherwise a client's condition could match a write that it never
+read.
 """
 
 from __future__ import annotations

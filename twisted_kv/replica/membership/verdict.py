@@ -3,7 +3,7 @@
 Directories can be copied, and a group can be recovered while its old servers still exist. Two servers then believe that
 they have the same place, and one of them must stop before it acknowledges writes. ``RULES`` lists which checks apply at
 which moment; the moment matters, because otherwise the wrong one of the two would stop. ``REFUSALS`` lists the stored
-facts that also refuse every later start. See "When a server must stop" in docs/internals/membership.md.
+facts that also refuse every later start.
 """
 
 from __future__ import annotations
