@@ -2,6 +2,8 @@
 
 First the data are replaced, then the log: after a crash in between the data are ahead of the log, which a start can
 mend. The snapshot goes only to the disk, and is loaded from there when the former state is freed.
+
+With Paxos, the log keeps the slots beyond the snapshot: they may belong to a write that no other surviving member has.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ The leader asks all members for their hashes as of the same entry, finds those o
 member, the leader included, compares them with its own and stops if they differ. Without a majority that agrees, none
 stops. A majority is one of all voters; a voter without an answer counts for neither side. Learners are compared, but
 have no vote.
+
+Members of different versions compare their hashes too. So a change of the hash function needs a new verb; otherwise an
+upgrade would stop healthy members.
 """
 
 from __future__ import annotations
