@@ -1,8 +1,9 @@
 """The change log of a shard copy that moves while it is served: which rows changed, and in which order.
 
 Changes are numbered from 1, and only the last change of each row is kept. The change log is itself stored as rows of
-the copy, so a number means the same on every replica, also after a restart or a snapshot
-(docs/internals/moving-shards.md).
+the copy, so a number means the same on every replica, also after a restart or a snapshot.
+
+The index of an entry would not do as the number, because one entry can change more rows than fit into a chunk.
 """
 
 from __future__ import annotations
