@@ -3,6 +3,10 @@
 All are for one key, which the host has made and which never leaves it. A host that runs a controller has the key of the
 authority, and signs for the others what the table gives to them. A host proves its id by its secret and not by a
 certificate, so it gets new ones also if the old ones have expired while it was off. Needs the extra ``tls``.
+
+Each certificate names its host, so one id revokes them all. Hosts get the ids of removed hosts with their row, and
+store them, so the list is there before a port opens. A list of allowed servers would not do: a member that was down
+would refuse the new members from which it must catch up. A CRL needs the authority's key, which no server process has.
 """
 
 from __future__ import annotations

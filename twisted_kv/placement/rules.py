@@ -7,6 +7,10 @@ time (``_Improvement``).
 
 A server moves in five steps: ASSIGN, ADD, PROMOTE, REMOVE and DELETE. Nothing records which voter the new one replaces:
 a group with too many voters gives up its worst one.
+
+The places of a host are only a target, so a repair may exceed them; otherwise a cluster that uses all its places could
+never heal. An improvement of the shares must lower a sum of squares, so the steps come to an end. The rules look one
+move ahead, so with very unequal hosts they can stop short of the best arrangement.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 TLS 1.2 or newer. A server's certificate must be issued by a trusted authority and name the host that was dialled. A
 client may show none and log in instead (access/control); if it shows one, that must be issued by a trusted
 authority. Each connection uses the files as they are at that moment, so certificates are renewed without a restart.
-The certificates of a host that was removed are refused in both directions (docs/internals/placement.md).
+The certificates of a host that was removed are refused in both directions (hosts/certificates).
 
 Needs pyOpenSSL and service-identity, the extra ``tls``.
 """
