@@ -6,6 +6,8 @@ a text set by the server that authenticated the client:
 - ``""``: a client of a server without authentication; may do everything;
 - ``admin:NAME``: an administrator with a certificate; may do everything;
 - ``user:NAME``: a user; has the rights in the table, none if the table lacks the name.
+
+The table is kept apart from the configurations, because every client can read those.
 """
 
 from __future__ import annotations

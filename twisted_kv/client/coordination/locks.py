@@ -1,4 +1,4 @@
-"""Locks, semaphores and elections: ordinary keys in a queue. Servers know nothing of them.
+"""Locks, semaphores and elections: ordinary keys in a queue. Servers have no commands for them.
 
 Each client that wants to hold a name puts a key of its own, with a lease. Those whose keys were created first are the
 holders. The others wait until a key before theirs is deleted. The revision at which a key was created grows from holder

@@ -2,6 +2,9 @@
 
 The follower asks the leader for an index, which a quorum confirms as for the leader's own reads, and answers when it
 has applied the entries up to there. Its state then also shows which shards the group serves, and the rights of users.
+
+Followers answer the later, longer pages of a scan. For a short page, the index would cost the leader more than the
+page.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Only the leader decides. The state machine then refuses the same writes on all members (state_machine/keys/growth). See
 docs/operate/memory.md.
+
+The leader uses the capacity that a majority of the members has, and an estimate from the counts of keys and bytes. The
+resident size would not do: Python keeps freed memory, so the group would stay full after a deletion.
 """
 
 from __future__ import annotations

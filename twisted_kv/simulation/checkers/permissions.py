@@ -8,7 +8,7 @@
 - A client may get the answer that an operation was done if some table that its group can have used meanwhile permits
   it, and the answer that it was refused if one does not.
 
-Source: docs/internals/design.md, docs/operate/security.md. Senders are recorded where requests leave, not taken from
+Source: docs/operate/security.md. Senders are recorded where requests leave, not taken from
 commands, and tables are evaluated by code of its own (reference_model.py).
 """
 

@@ -13,6 +13,9 @@ From new to old, a history has three parts:
 A client reads a long range in many pages at one revision: these are the present keys, with the later changes undone.
 What differs from the present is collected for the first page, and later pages add only the changes that are new. So a
 page costs about what it returns.
+
+The log cannot serve as the history. It contains requests and not their effects, it is trimmed after checkpoints, and it
+stays behind when a shard moves.
 """
 
 from __future__ import annotations

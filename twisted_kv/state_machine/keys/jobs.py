@@ -1,4 +1,4 @@
-"""The operation that takes or finishes a job of a queue (docs/internals/design.md, "Queues").
+"""The operation that takes or finishes a job of a queue.
 
 A queue is ordinary keys with one tag, so they are in one shard. state_machine/keys/job_names describes JOB.
 
@@ -19,6 +19,9 @@ limit of attempts: the worker that ends the last attempt, or takes the job once 
 
 A take and a finish are one request each, whatever the number of jobs. After a restart or a move of the shard, a server
 first sorts the jobs.
+
+No take looks at the whole queue. The oldest waiting job comes from an index (creation_order). A range of names contains
+an abandoned job if it has more ``running`` keys than ``worker`` keys, so a binary search finds the first.
 """
 
 from __future__ import annotations
