@@ -1,4 +1,4 @@
-"""The rows of two-phase commit follow the states in docs/internals/two-phase-commit.md, also while their shards move.
+"""The rows of two-phase commit follow the states in group/spanning_transactions.py, also while their shards move.
 
 The home is shard 0 in group 1, with the key ANN. BOB is in shard 1 in group 2.
 """

@@ -3,7 +3,11 @@
 While an attempt has its turn, the leader delays the writes of others to its keys, so the attempt is likely to commit.
 Turns are in the memory of the leader only, and end after a time. A turn that is lost costs another attempt, and never
 a wrong result: every commit checks what its function has read. So a turn is ended before another call would time out
-because of it. See docs/internals/two-phase-commit.md, "Turns".
+because of it.
+
+A turn after a conflict covers all keys of the last attempt, and is taken in the order of the gids, like locks. A turn
+on a single busy key is not, so two rules prevent a deadlock: locks do not wait for it, and a commit with a turn waits
+for another turn only if it writes a key that the other attempt reads.
 """
 
 from __future__ import annotations

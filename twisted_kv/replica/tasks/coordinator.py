@@ -2,6 +2,9 @@
 
 The work is derived from the rows of the state machine, so a new leader, or the next owner of a shard, continues it. Two
 leaders at a time do no harm, since the first Decide in the home's log wins (docs/internals/two-phase-commit.md).
+
+Clients do not coordinate, as they do in Percolator, because others would have to clean up after a dead one. Timestamps,
+as in Spanner, would need a trusted clock or a central counter, for which every put would pay.
 """
 
 from __future__ import annotations

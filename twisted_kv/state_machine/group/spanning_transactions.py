@@ -2,6 +2,11 @@
 
 Every step of two-phase commit can be repeated or come late (docs/internals/two-phase-commit.md). The leader derives
 from the rows which step comes next (replica/tasks/coordinator).
+
+The row at the home is *open* after the operation, *decided* after Decide, and deleted by Forget. A Lock locks the keys
+of the conditions and of both branches, and a repeated one votes again. Finish must name the lock's *token*, the
+revision of its shard when it was taken. So late copies of a Lock and of its Finish cannot execute a part twice: the
+first Finish has raised the revision.
 """
 
 from __future__ import annotations
