@@ -1,4 +1,4 @@
-"""All of a release but the upload: ``tox -e release``.
+r"""All of a release but the upload: ``tox -e release``.
 
 1. Builds the source archive and the pure wheel of the commit that is checked out, in two places, compares them byte by
    byte, and checks their contents.
@@ -13,6 +13,24 @@ the index, so it is in DIST/compiled. The program connects only to the package i
 to the service of pip-audit.
 
     python .ci/release.py [DIST [ADVISORIES]]
+
+The steps of a release:
+
+1. Lock the dependencies (below), and complete the section of this version in NEWS.md.
+2. ``python .ci/set_version.py X.Y.Z`` writes the version into all files that name it. Commit.
+3. Run ``.ci/run all``, and the endurance run of two hours.
+4. Run ``tox -e release``. A known vulnerability stops it; see .ci/audit.py.
+5. ``git tag vX.Y.Z``, then ``python -m twine upload dist/*.tar.gz dist/*.whl``.
+6. ``python tests/upgrades/write_old_directory.py vX.Y.Z`` writes an archive of the directories that this release
+   creates. Commit it, with a row in tests/upgrades/old_versions.py; the tests of every later version open it.
+7. Set the next version, with ``.dev0``.
+
+This writes both files of locked dependencies; add ``--upgrade`` for the newest versions:
+
+    for extra in runtime:tls test:test; do
+        uv pip compile --universal --python-version 3.11 --generate-hashes --no-header --no-annotate \
+            --no-emit-index-url --extra ${extra#*:} --extra metrics -o requirements/${extra%:*}.lock pyproject.toml
+    done
 """
 
 from __future__ import annotations

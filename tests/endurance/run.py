@@ -1,4 +1,12 @@
-"""Runs three hosts under constant load with a fault every minute: ``python tests/endurance/run.py --minutes 120``."""
+"""Runs three hosts under constant load with a fault every minute: ``python tests/endurance/run.py --minutes 120``.
+
+The clients are a Clerk, etcd3gw, redis-py, etcdctl and Celery. A host is killed, stopped or frozen, a server is killed,
+a shard moves, or clients are killed. The first host is only frozen, because a restarted process cannot show a leak. The
+history of watches is filled before the first fault, because it would otherwise be most of the disk space that changes.
+
+The run exits with 1 unless all checks of endurance_checks.py hold. Caches take about 20 minutes to fill, so give a run
+of less than an hour ``--no-levels``. Use an otherwise idle machine: the run needs up to one core.
+"""
 
 import signal
 import sys

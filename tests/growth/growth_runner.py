@@ -1,6 +1,10 @@
 """Measures the table of growth (growth_table.py) at a usual size, and at 10 and 100 times that.
 
 It exits with 1 if a row does not hold. Run it with the Python of another checkout to measure that version.
+
+The servers run in virtual time, and the runner counts executed lines and copied bytes, so the result does not depend on
+the machine. A row fails if its work, the longest turn of a reactor, or its temporary memory grows beyond the limits
+below. Words as arguments select rows. A row in ``KNOWN_FAULTS`` fails if it holds.
 """
 
 from __future__ import annotations
