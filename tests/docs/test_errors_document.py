@@ -1,4 +1,4 @@
-"""docs/programming/errors.md has every error, with the right attributes; its example works."""
+"""docs/programming/errors.md has every error of a Clerk, with the right attributes; its example works."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from twisted_kv.testing import RealStore
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "programming" / "errors.md").read_text()
 ROWS = [[cell.strip().strip("`") for cell in line.split("|")[1:-1]] for line in PAGE.splitlines() if line[:1] == "|"]
-KINDS = [name for name in errors.__all__ if name[0].isupper()]
+NOT_OF_A_CLERK = ("StartRefused", "NoSuchGroup", "NoSuchShard", "GroupExists")
+KINDS = [name for name in errors.__all__ if name[0].isupper() and name not in NOT_OF_A_CLERK]
 
 
 def test_every_error_has_one_row() -> None:

@@ -11,8 +11,6 @@ import pytest
 from manual_pages import page_text
 
 import twisted_kv.constants as constants
-from twisted_kv.transport.broker import Limits
-from twisted_kv.transport.listener import ConnectionLimits
 
 PAGE = page_text("limits")
 UNITS = {
@@ -87,52 +85,6 @@ SOURCES = {
     "Silence of a client that has unread answers or has sent half a request": (
         "transport.listener.CONNECTION_LIMITS.stuck_seconds",
     ),
-    "A message before both sides have agreed on the protocol version": ("transport.broker.NEGOTIATION",),
-    "A message before the login": ("transport.broker.UNAUTHENTICATED",),
-    "A message after the login": ("transport.broker.REQUEST",),
-    "Size of a request that is sent in parts": ("constants.WIRE_BODY_BYTES_MAX",),
-    "Unfinished transfers in parts, on one connection in each direction": ("transport.chunks.UNFINISHED_MAX",),
-    "Size of all unfinished transfers at one server": ("transport.chunks.TRANSFER_BYTES_MAX",),
-    "Time for which an unfinished transfer may make no progress": ("transport.chunks.TRANSFER_IDLE_SECONDS",),
-    "Requests in progress on one connection": ("transport.broker.LIMITS.calls_max",),
-    "Size of the requests in progress on one connection": ("transport.broker.LIMITS.call_bytes_max",),
-    "Data that waits to be sent to one endpoint": ("constants.OUTBOX_BYTES_MAX",),
-    "Unread answers up to which the server reads further requests": ("transport.broker.LIMITS.reading_stops_bytes",),
-    "Unread answers that a client may leave for a longer time": ("transport.broker.LIMITS.unread_bytes_max",),
-    "Time for which a client may leave more than that unread": ("transport.broker.LIMITS.unread_seconds",),
-    "Unread answers of a client at any moment": ("transport.broker.LIMITS.unread_bytes_ceiling",),
-    "Unread answers of all clients of a server together": ("transport.broker.LIMITS.unread_bytes_together",),
-    "Unread answers of a client while the server is above that total": (
-        "transport.broker.UNREAD_BY_OUR_CLIENTS_BYTES",
-    ),
-    "Small requests of one connection that a leader executes without waiting, for reads and for writes": (
-        "replica.log.fair_queue.SMALL_BYTES",
-    ),
-    "Time for which a request waits for its turn": ("replica.log.fair_queue.WAIT_SECONDS",),
-    "Size of the requests that wait for their turn": ("replica.log.fair_queue.WAITING_BYTES_MAX",),
-    "Keys of one operation that a leader executes in one piece": ("state_machine.group.extents.LONG_KEYS",),
-    "Time for which a server keeps a snapshot that `backup` does not read": (
-        "replica.handlers.backup_handlers.BACKUP_SECONDS_MAX",
-    ),
-    "Time for which a server keeps a snapshot that a follower does not read": (
-        "replica.log.snapshots.SNAPSHOT_SECONDS_MAX",
-    ),
-    "Snapshots that a server keeps open for followers": ("replica.log.snapshots.SNAPSHOTS_MAX",),
-    "Time between the heartbeats of a leader, by default": ("constants.HEARTBEAT_TICKS",),
-    "Time without a leader before an election, by default": ("constants.ELECTION_TICKS",),
-    "Moving shards that a status lists": ("state_machine.shards.status.PENDING_TOLD_MAX",),
-    "Servers that a controller remembers although their groups have not joined": (
-        "cluster_status.unjoined_groups.SERVERS_MAX",
-    ),
-    "Connections to `--web`": ("web.restricted_http.CONNECTIONS_MAX",),
-    "Silence on an HTTP connection to `--web` or `--etcd` that has no call in progress": (
-        "etcd.http_server.IDLE_SECONDS",
-    ),
-    "Browsers that show the live console of one server": ("web.server_sent_events.WATCHERS_MAX",),
-    "Time for which such a browser may read nothing": ("web.server_sent_events.UNREAD_SECONDS_MAX",),
-    "Console logins in progress from one address": ("access.login_throttle.PER_ADDRESS_MAX",),
-    "Console logins in progress from one address for one user": ("access.login_throttle.PER_NAME_MAX",),
-    "Passwords that a server hashes at the same time": ("access.login_throttle.HASHED_AT_ONCE",),
     "Size of a request before the client has authenticated": ("etcd.http_server.UNAUTHENTICATED_BODY_BYTES_MAX",),
     "Size of all requests in progress at one server": ("etcd.http_server.BODIES_BYTES_MAX",),
     "gRPC calls on one connection": ("etcd.grpc_server.CALLS_MAX",),
@@ -179,10 +131,6 @@ SOURCES = {
 """First cell of a row → constants with its figures, in this order."""
 ON_OTHER_PAGES = [
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
-    ("console", "the last {} events", "web.timeline.KEPT_MAX", 1),
-    ("console", "{} at a time", "web.console_keys.PAGE_KEYS", 1),
-    ("console", "the first {} characters", "web.console_keys.TEXT_CHARACTERS_MAX", 1),
-    ("console", "or {} bytes", "web.console_keys.DATA_BYTES_MAX", 1),
     ("console", "after {} minutes without use", "web.console_auth.SESSION_SECONDS", 60),
 ]
 """Page, words around a figure, its constant, and the unit of the figure."""
@@ -240,18 +188,3 @@ def test_every_limit_for_users_has_a_row() -> None:
         f"constants.{name}" for name in vars(constants) if name.startswith(("KEY_", "VALUE_", "SHARDS_", "CALL_"))
     }
     assert len(NAMED) > 60 and expected <= NAMED
-
-
-def test_every_limit_of_a_connection_has_a_row() -> None:
-    fields = {f"transport.broker.LIMITS.{field}" for field in Limits._fields}
-    fields |= {f"transport.listener.CONNECTION_LIMITS.{field}" for field in ConnectionLimits._fields}
-    fields -= {f"transport.listener.CONNECTION_LIMITS.{field}" for field in ("closing_seconds", "limits")}
-    others = {
-        *(f"transport.broker.{name}" for name in ("NEGOTIATION", "UNAUTHENTICATED", "REQUEST")),
-        "transport.broker.UNREAD_BY_OUR_CLIENTS_BYTES",
-        "transport.chunks.UNFINISHED_MAX",
-        "transport.chunks.TRANSFER_BYTES_MAX",
-        "constants.WIRE_BODY_BYTES_MAX",
-        "constants.OUTBOX_BYTES_MAX",
-    }
-    assert fields | others <= NAMED

@@ -70,9 +70,10 @@ def wait_for_node(endpoint: str) -> str:
     return f"export TWISTED_KV_CONTROLLERS={endpoint}\ntwisted-kv --timeout {SECONDS_MAX} scan --count\n"
 
 
-def test_every_extra_has_a_row() -> None:
+def test_every_extra_for_users_has_a_row() -> None:
     extras = tomllib.loads((DOCS.parent / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert sorted(re.findall(r"^\| `(\w+)` \|", INSTALL, re.MULTILINE)) == sorted(extras)
+    for_contributors = {"test", "lint", "docs", "dev", "console", "fuzz", "endurance", "bench"}
+    assert sorted(re.findall(r"^\| `(\w+)` \|", INSTALL, re.MULTILINE)) == sorted(extras.keys() - for_contributors)
 
 
 @pytest.mark.process

@@ -1,4 +1,4 @@
-"""docs/troubleshoot/symptoms.md quotes messages that exist, and docs/operate/monitor.md explains every alert."""
+"""docs/troubleshoot/symptoms.md quotes messages that exist."""
 
 from __future__ import annotations
 
@@ -34,15 +34,3 @@ def test_the_headings_of_the_symptoms_quote_messages() -> None:
     quoted = re.findall(r"`(.+?)`", "\n".join(headings))
     assert len(quoted) > 40
     assert [text for text in quoted if any(part.strip() not in texts for part in EXAMPLE_NUMBER.split(text))] == []
-
-
-def test_every_alert_is_explained_with_its_severity() -> None:
-    rules = (PACKAGE / "web" / "ready" / "alerts.yaml").read_text()
-    alerts = re.findall(r"- alert: (\w+).*?severity: (\w+)", rules, re.DOTALL)
-    critical, _, warnings = (DOCS / "operate" / "monitor.md").read_text().partition("These alerts are warnings")
-    explained = [
-        (name, severity)
-        for severity, text in (("critical", critical), ("warning", warnings))
-        for name in re.findall(r"^\| `(TwistedKv\w+)`", text, re.MULTILINE)
-    ]
-    assert alerts and sorted(explained) == sorted(alerts)

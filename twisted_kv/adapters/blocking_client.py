@@ -345,7 +345,9 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         controllers: Twisted client endpoint strings of controllers, as for twisted_kv.Clerk.
         options: as for twisted_kv.Clerk.
 
-    One background thread for all clients of the process runs from the first call until the last client is closed.
+    One background thread for all clients of the process runs from the first call until the last client is closed. It
+    does not keep the process alive. Signal handlers and the callbacks of futures may make blocking calls. Ctrl-C raises
+    KeyboardInterrupt at once, and cancels the call. After a call, a fork makes Python 3.12 and newer print a warning.
     """
 
     def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClerkOptions]) -> None:

@@ -20,6 +20,7 @@ from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 ANNOUNCE_SECONDS: Final = 2.0
 EXPIRY_SECONDS: Final = 10.0
 SERVERS_MAX: Final = 256
+"""Beyond it, the server that has been silent longest is forgotten."""
 
 
 class UnjoinedAnnouncer:

@@ -2,6 +2,10 @@
 
 The limit is the lowest of the machine's memory, the limits of the process' control groups, and its resource limits.
 Sources: proc(5), getrlimit(2), and the kernel's cgroup-v2.rst and cgroup-v1/memory.rst.
+
+The resource limits also count the stacks of threads, so fewer data fit, and a server refuses to start with less than
+128 MiB of them. Whatever its limit is, a server refuses data when less than an eighth of it, or 256 MiB if that is
+lower, is really free.
 """
 
 from __future__ import annotations

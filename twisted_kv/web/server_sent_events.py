@@ -19,7 +19,9 @@ from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.restricted_http import NOT_FOUND, HttpAnswer, PageResource
 
 WATCHERS_MAX: Final = 32
+"""Further browsers are refused."""
 UNREAD_SECONDS_MAX: Final = 20.0
+"""A browser that reads nothing for so long is disconnected."""
 RETRY_MS: Final = 1000
 
 

@@ -6,6 +6,9 @@ a listener that returns does not draw new clients away from those that are conne
 closes its connections, so that its clients join the others. Clients of two listeners would conflict for ever.
 
 While the group of the register is down, a listener that reaches another group names itself.
+
+A listener that cannot read the register for 2 s names no master, so that its client asks the next one; only after
+another 2 s does it name itself. When it can read the register again and is not preferred, it closes its connections.
 """
 
 from __future__ import annotations

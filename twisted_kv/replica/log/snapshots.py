@@ -30,7 +30,9 @@ from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer,
 
 _log: Final = Logger("twisted_kv.replica.snapshots.Snapshots")
 SNAPSHOT_SECONDS_MAX = 120.0
+"""A snapshot that is not read for so long is closed, and the follower requests a new one."""
 SNAPSHOTS_MAX = 4
+"""Beyond it, the least recently used snapshot is closed."""
 PAUSE_SECONDS_MAX: Final = 0.5
 
 At = RowKey | int | None

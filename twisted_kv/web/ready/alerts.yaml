@@ -39,7 +39,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: A group serves as long as a majority of its members is up.
+          description: Start or repair it. A group serves as long as a majority of its members is up.
 
       # The next seven rules are for a cluster of kv-host. The leader of the controllers reports on all hosts.
       - alert: TwistedKvHostSilent
@@ -58,7 +58,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.server }} on {{ $labels.instance }} does not run, or is not ready"
-          description: /readyz of the host and twisted-kv host list show the reason.
+          description: /readyz of the host and twisted-kv host list show the reason. A large copy can take this long.
 
       - alert: TwistedKvPlacementBlocked
         expr: max by (job) (twisted_kv_placement_blocked) > 0
@@ -128,7 +128,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No member of {{ $labels.kind }} {{ $labels.gid }} can be scraped"
-          description: All of its servers are down, or were removed within the last hour.
+          description: All of its servers are down, so start them. If the group was removed, this ends after an hour.
 
       - alert: TwistedKvGroupOnOneServer
         expr: max by (job, gid) (twisted_kv_alone) == 1
@@ -146,7 +146,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} knows no leader"
-          description: It cannot reach a majority of the members.
+          description: It cannot reach a majority of the members. Check its network and its addresses.
 
       - alert: TwistedKvNotFormed
         expr: twisted_kv_formed == 0
@@ -161,7 +161,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.kind }} {{ $labels.gid }} changes its leader repeatedly"
-          description: Look for a blocked reactor, slow disks and lost messages. Each change interrupts writes.
+          description: >-
+            Each change interrupts writes. Look for a blocked reactor, slow disks and lost messages. If the network or
+            the disks are always slow, raise --round-trip-ms.
 
       - alert: TwistedKvCertificateEnds
         expr: twisted_kv_certificate_expiry_seconds < 14 * 86400 or twisted_kv_certificate_files_unusable == 1
@@ -170,8 +172,9 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires soon, or its new files do not match"
           description: >-
-            After that, new connections fail. Renew the certificate, or replace the authority if it expires first; no
-            restart is needed. See "Renew certificates" and "Replace the authority" in docs/without-hosts/procedures.md.
+            After that, new connections fail. A host renews its own certificates if it reaches a host with a controller.
+            Otherwise renew the certificate, or replace the authority if it expires first; no restart is needed.
+            See "Renew certificates" and "Replace the authority" in docs/without-hosts/procedures.md.
 
       - alert: TwistedKvSlowFsync
         expr: >-
@@ -181,7 +184,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Log writes of {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} are slow"
-          description: One in a hundred takes more than 0.1 s; writes of clients take at least as long.
+          description: One in a hundred takes more than 0.1 s, and so do writes of clients. Use a faster or idler disk.
 
       - alert: TwistedKvStalls
         expr: twisted_kv_reactor_stall_seconds > 0.25
@@ -203,7 +206,7 @@ groups:
           summary: "A replica of {{ $labels.kind }} {{ $labels.gid }} is behind"
           description: >-
             Reported by node {{ $labels.node }}, for itself or for peer {{ $labels.peer }}. Until it has caught up, the
-            loss of another member may stop the group.
+            loss of another member may stop the group. Check its disk, processor and network.
 
       - alert: TwistedKvCopyInsteadOfVoter
         expr: twisted_kv_voter == 0 and on (instance, kind, gid) twisted_kv_formed == 1 unless twisted_kv_spare == 1
@@ -232,7 +235,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} is full"
-          description: It neither leads nor votes until there is space.
+          description: Free some space. It neither leads nor votes until then, and continues by itself.
 
       - alert: TwistedKvDiskFillsUp
         expr: twisted_kv_disk_free_bytes < 2 * (twisted_kv_database_bytes + twisted_kv_log_bytes)
@@ -280,7 +283,8 @@ groups:
           summary: "Members of group {{ $labels.gid }} have different data ({{ $labels.result }})"
           description: >-
             The log of the leader names them. Members that differ from a majority have stopped. If no majority agrees,
-            none has stopped, and an operator must find out which data is right.
+            none has stopped, and an operator must find out which data is right. See "The members have different data"
+            in docs/troubleshoot/repair.md.
 
       - alert: TwistedKvOldLock
         expr: twisted_kv_oldest_lock_seconds > 10
@@ -295,7 +299,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.gid }} node {{ $labels.node }} cannot reach any controller"
-          description: It continues to serve its shards, but none can move.
+          description: It continues to serve its shards, but none can move. Check the controllers and their addresses.
 
       - alert: TwistedKvOverloaded
         expr: sum by (job, gid) (rate(twisted_kv_requests_total{outcome="busy"}[5m])) > 10
@@ -303,11 +307,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.gid }} refuses requests because of overload"
-          description: Add groups, or send fewer and larger batches.
+          description: Add hosts or groups, or send fewer and larger batches.
 
       - alert: TwistedKvError
         expr: sum by (job, instance, verb) (increase(twisted_kv_requests_total{outcome="error"}[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} failed in {{ $labels.verb }} because of a bug"
-          description: The log has the traceback in an event call_broke.
+          description: Report it, with the traceback of the event call_broke in the log.
