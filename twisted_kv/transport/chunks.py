@@ -35,8 +35,11 @@ FORGET: Final = "wire_forget"  # answer, one way
 PING: Final = "wire_ping"  # nothing → None
 
 UNFINISHED_MAX: Final = 64
+"""On one connection in each direction. Beyond it, a request gets Overloaded, and an answer OutcomeUnknown."""
 TRANSFER_IDLE_SECONDS: Final = 30.0
+"""A transfer that makes no progress for so long is dropped."""
 TRANSFER_BYTES_MAX: Final = 6 * WIRE_BODY_BYTES_MAX
+"""Of all unfinished transfers at a server. Beyond it, a request waits, and an answer gets OutcomeUnknown."""
 ARRIVING_BYTES_MAX: Final = 16 * MIB
 """The bytes that are still missing of the uploads whose turn it is."""
 TURN_SECONDS: Final = 2.0
