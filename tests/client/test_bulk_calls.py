@@ -71,6 +71,7 @@ def test_a_group_gets_all_its_keys_in_one_request(cluster: SimulatedCluster) -> 
     assert len(sent) == 2, "one for each group"
 
 
+@pytest.mark.pure
 def test_the_keys_of_a_shard_share_an_operation_and_keep_their_order(cluster: SimulatedCluster) -> None:
     clerk, keys = plain_clerk(cluster), [f"{{order}}/{number * 7 % 400}" for number in range(400)]
     cluster.run(clerk.put(keys[0], "old", ttl=100))
@@ -197,6 +198,7 @@ def test_a_partial_result_is_not_definite_and_a_full_group_still_deletes() -> No
         assert cluster.run(clerk.delete_many(filler)) == len(filler)
 
 
+@pytest.mark.pure
 def test_groups_of_an_older_level_get_single_keys(cluster: SimulatedCluster, monkeypatch) -> None:
     """The level that the Clerk knows can also be that of the former owner of a shard."""
     monkeypatch.setitem(operations.LEVELS, operations.WRITE_BULK, FEATURE_LEVEL + 1)

@@ -104,6 +104,7 @@ def test_groups_wait_until_all_servers_are_upgraded(
 
 
 @pytest.mark.parametrize("others", [[], ["MSET a 1 b 1 c 1 d 1"]])
+@pytest.mark.pure
 def test_a_listener_that_knows_no_groups_cannot_erase_them(
     client: Connection, monkeypatch: pytest.MonkeyPatch, others: list[str]
 ) -> None:

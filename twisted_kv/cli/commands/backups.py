@@ -104,6 +104,12 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     work. Keys with a lease, such as locks, are left out. If FILE is -, standard input is read. The exit status is 1 if
     the file shows that it is incomplete; its other keys are still loaded.
 
+    The header of CSV names the columns in any order and case. Other columns are refused, except the unnamed row numbers
+    of pandas and R. The delimiter is a comma, a semicolon, a tab or |, as in the header. If the header has spaces
+    around its names, the spaces around all cells are removed, except within quotes. Empty rows, and up to 20 lines
+    above the header, are skipped. In files that were joined, each header applies to the rows below it. If a key occurs
+    twice, its last value is stored.
+
     \b
     twisted-kv load backup.jsonl
     twisted-kv load settings.csv
