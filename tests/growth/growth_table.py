@@ -65,6 +65,7 @@ class Dimension(NamedTuple):
 
 KNOWN_FAULTS = {
     ("members of a collection", "redis key: RENAME RENAME"): "the keys of pages contain the name, so all are copied",
+    ("bytes of a value, with three members", "snapshot: for a follower"): "several chunks of 3 MiB are in transit",
     ("keys that are deleted", "leave, join, move: with a history of deletions"): "a revision is encoded as one row",
     ("keys that are deleted", "trimming: of a history of deletions"): "a revision is encoded as one row",
 }

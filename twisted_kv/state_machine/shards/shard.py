@@ -265,7 +265,7 @@ class Shard:
             if is_observed:
                 self._record_change(key, keys.get(key), value)
             keys.change(key, value, ttl_ms=0 if value is None else ttl_ms)
-        yield len(bulk.values) * (STEP_WORK if is_observed or bulk.ttls_ms else KEY_WORK)
+        yield len(bulk.values) * (STEP_WORK if is_observed or keys.history.is_kept or bulk.ttls_ms else KEY_WORK)
         return Done(deleted)
 
     def _transact(
