@@ -437,6 +437,7 @@ class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
     """The next rows of a snapshot for a backup; keys have their values alone. Other fields as in RowsAnswer.
 
     ``created``: key → the revision of its creation, of the keys whose order is that of the jobs of a queue.
+    ``sender_term`` and ``runs`` are not used. They keep the places that versions with data of format 2 send and expect.
     """
 
     snapshot: int
@@ -444,6 +445,8 @@ class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
     term: int
     rows: tuple[Row, ...]
     last: bool
+    sender_term: int = 0
+    runs: tuple[Run, ...] = ()
     created: dict[str, int] = {}
 
 

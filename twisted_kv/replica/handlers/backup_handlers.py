@@ -112,7 +112,7 @@ class BackupHandlers(Handlers):
         records = {row.name: row.value for row in page.chunk if row.space == KEY_SPACE}
         created = {key: numbers_of(records[key])[1] for key in keys_that_offer_jobs(records)}
         rows = tuple(map(_without_revision, page.chunk))
-        return CutRows(page.snapshot, *page.position, rows, not rows, created)
+        return CutRows(page.snapshot, *page.position, rows, not rows, created=created)
 
 
 def _without_revision(row: Row) -> Row:
