@@ -27,7 +27,7 @@ from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeade
 from twisted_kv.errors import Unavailable
 from twisted_kv.placement import rules
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
-from twisted_kv.replica.log import checkpoints, work_queue
+from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
@@ -41,7 +41,7 @@ from twisted_kv.simulation.checkers.invariants import InvariantChecker, check_ex
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.nemesis.random_limits import Knobs
-from twisted_kv.simulation.runner import recovery, single_run
+from twisted_kv.simulation.runner import neighbours_run, recovery, single_run
 from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, run_neighbours
@@ -451,7 +451,8 @@ def lock_keys_for_a_group_that_is_down(monkeypatch):
 
 
 def do_work_in_one_slice(monkeypatch):
-    monkeypatch.setattr(work_queue, "SLICE_WORK", 1 << 60)
+    knobs = msgspec.structs.replace(neighbours_run.DEFAULT_KNOBS, slice_work=1 << 60)
+    monkeypatch.setattr(neighbours_run, "DEFAULT_KNOBS", knobs)
     return run_neighbours(1, NEIGHBOURS_PLANS["range-deletion"]).violations
 
 
