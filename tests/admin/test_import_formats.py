@@ -314,6 +314,13 @@ def test_a_line_that_may_be_meant_otherwise_gets_a_note(content: str, pairs: str
     assert entries.notes[-1].startswith(note) if note else not entries.notes
 
 
+def test_a_file_without_a_header_gets_no_note_about_one() -> None:
+    entries = EntryReader(["a,1\n", "b,2\n"])
+    with pytest.raises(BadEntry, match="nor CSV with the header"):
+        list(entries)
+    assert not entries.notes
+
+
 def test_the_key_of_a_lock_in_an_old_dump_has_a_lease() -> None:
     lines = [json.dumps({"key": key, "value": ""}) for key in ("lock/{a}/00000000000000ff", "lock/{a}/note")]
     assert [entry.has_lease for entry in EntryReader(lines)] == [True, False]

@@ -90,6 +90,7 @@ class CsvTable:
         Raises:
             ValueError: the header has a column that cannot be stored, or is that of a printed table.
         """
+        skipped: list[int] = []
         for line in islice(self._lines, LINES_ABOVE_HEADER_MAX + 1):
             self._begin_row()
             if (header := _parse_header(line)) is not None:
@@ -97,13 +98,15 @@ class CsvTable:
                     raise ValueError(
                         f'the header may have {", ".join(COLUMNS)}, each once: remove "{header.others[0]}"'
                     )
+                for number in skipped:
+                    self._note(number, "skipped, since it is above the header")
                 return header
             words = re.split(r"[\s\u2500-\u257f]+", line.lower())
             if {"key", "value"} <= {*words} <= {"", *COLUMNS}:
                 raise ValueError(PRINTED_TABLE)
             self._above.add(line.strip())
             if line.strip(DELIMITERS + " \r\n") and not line.startswith("sep="):
-                self._note(self.number, "skipped, since it is above the header")
+                skipped.append(self.number)
         return None
 
     def rows(self, header: Header) -> Iterator[Row]:
