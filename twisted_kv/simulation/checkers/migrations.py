@@ -25,6 +25,7 @@ from twisted_kv.simulation.checkers.checkers import (
 )
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
+from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdvanceClock,
@@ -176,7 +177,9 @@ class MigrationChecker:
         match value:
             case Write():
                 self.model.check_write(value, reply, machine, name)
-                group.writes += [(index, each.key, each.value) for each in value.operations]
+                for each in value.operations:
+                    values = BULK_WRITES.decode(each.value).values if each.verb == "b" else {each.key: each.value}
+                    group.writes += [(index, *pair) for pair in values.items()]
             case CommitSteps():
                 self.model.check_steps(value, reply, machine, name)
             case Open():

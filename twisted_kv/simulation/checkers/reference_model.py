@@ -145,7 +145,8 @@ class ReferenceModel:
             expected = self._shard(shard).execute(operation, limit, write.caller, allowed, run, machine.full)
             self._compare(_is_equal(expected, outcome), operation, outcome, expected, name)
             changed[shard].add(operation.key)
-            for each in shards & serving:
+            # Begin uses only its home. It may overtake a long command that has changed a part of another shard.
+            for each in {shard} if isinstance(write, Begin) else shards & serving:
                 changed[each] |= self._shard(each).keys.changed
         for shard, names in changed.items():
             if shard not in self._forgotten:
