@@ -25,6 +25,7 @@ from twisted_kv.credentials import LOGIN, PROVE, Credentials, load_security
 from twisted_kv.etcd.grpc_messages import METHODS
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.server import ServerParts
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.users import Users
@@ -74,15 +75,15 @@ class Server:
 
     def port(self, listener: str) -> int:
         setup = self.setup
-        others = {"web": setup.web._web_server, "etcd": setup.etcd._server, "redis": setup.redis._port}
+        etcd, redis = setup.front_ends
+        others = {"web": setup.web._web_server, "etcd": etcd.server, "redis": redis._port}
         return (others[listener].getHost() if listener in others else self._server.address).port
 
     def _make_parts(self, _: Any) -> ServerParts:
         setup = self.setup
         group = InstantGroup(Clock(), DEFAULT_LIMITS)
-        setup.etcd.connect(group, lambda: (CONTROLLER,))
-        setup.redis.connect(group, lambda: (CONTROLLER,))
-        setup.etcd._server.gateway.calls["/v3/kv/range"] = self._range
+        setup.connect(ServerClients(reactor, group, lambda: (CONTROLLER,)), None)
+        setup.front_ends[0].server.gateway.calls["/v3/kv/range"] = self._range
 
         def functions(caller: str) -> dict[str, Any]:
             return {"entry": lambda key, timeout=None: succeed(self.callers.append(caller))}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from twisted_kv.access.client_cache import CALLERS_MAX, ClientCache
+from twisted_kv.access.client_cache import CALLERS_MAX, FunctionCache
 from twisted_kv.access.roles import CallerRole, RolePermissions
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.state_machine.users import Users
@@ -28,7 +28,7 @@ def test_other_calls_neither_make_nor_close_a_clerk():
         made.append(NamedClerk(caller))
         return made[-1]
 
-    clerks = ClientCache(make, lambda clerk: {"get": lambda: clerk.caller, "join": lambda: clerk.caller})
+    clerks = FunctionCache(make, lambda clerk: {"get": lambda: clerk.caller, "join": lambda: clerk.caller})
 
     def permissions(name):
         return RolePermissions(CallerRole.USER, Identity("prod", "client", name), name, {}, clerks.names, Users)

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.access import client_cache
-from twisted_kv.access.client_cache import ClientCache
+from twisted_kv.access.client_cache import FunctionCache
 
 
 class Clerk:
@@ -19,12 +19,12 @@ class Clerk:
         return succeed(None)
 
 
-def make_cache(closed: list[str], callers: list[str]) -> ClientCache:
+def make_cache(closed: list[str], callers: list[str]) -> FunctionCache:
     def make(caller: str) -> Clerk:
         callers.append(caller)
         return Clerk(caller, closed)
 
-    return ClientCache(make, lambda clerk: {"who": lambda: clerk.caller})
+    return FunctionCache(make, lambda clerk: {"who": lambda: clerk.caller})
 
 
 def test_each_caller_has_one_clerk() -> None:
@@ -56,7 +56,7 @@ def test_a_clerk_with_pending_calls_stays_open(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(client_cache, "CALLERS_MAX", 2)
     closed: list[str] = []
     answers: dict[str, Deferred[str]] = {caller: Deferred() for caller in "abcd"}
-    cache = ClientCache(lambda caller: Clerk(caller, closed), lambda clerk: {"watch": lambda: answers[clerk.caller]})
+    cache = FunctionCache(lambda caller: Clerk(caller, closed), lambda clerk: {"watch": lambda: answers[clerk.caller]})
     calls = [cache.names(caller)["watch"]() for caller in "abcd"]
     assert closed == []
     answers["b"].callback("changed")

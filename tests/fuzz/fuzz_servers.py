@@ -22,6 +22,7 @@ from twisted_kv.server import factory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.node import node_server
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport.network import PBNetwork
@@ -84,8 +85,8 @@ class Servers:
         for listener in self.reactor.listeners.values():
             for logger in (listener._logger, listener._unauthenticated_logger):
                 logger._burst = logger._tokens = 1e12  # log every traceback
-        self.clerk = factory.key_clerk(self._controllers, self.reactor, PBNetwork(self.reactor))
-        self.admin = factory.controller_clerk(self._controllers, self.reactor, PBNetwork(self.reactor))
+        self.clerk = ServerClients(self.reactor, PBNetwork(self.reactor), lambda: self._controllers).clerk()
+        self.admin = ServerClients(self.reactor, PBNetwork(self.reactor), lambda: self._controllers).controller_clerk()
         if not node:
             self.reactor.pass_seconds(2.0)
             self.wait(self.admin.join({GID: [endpoint(port) for port in GROUP_PORTS]}))

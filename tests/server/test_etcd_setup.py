@@ -11,6 +11,7 @@ from twisted.internet.task import Clock
 from twisted_kv.access import client_cache
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.commands import ShardPosition
 
@@ -40,19 +41,25 @@ class FakeServer:
         return succeed(None)
 
 
-def test_without_the_option_nothing_happens(tmp_path: Path) -> None:
-    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
-    assert setup.listen(None).called and setup.close().called
-    setup.connect(Network(), lambda: ("tcp:c:1",))
+def connected(path: Path, server: FakeServer, kind: Any = "group", security: Any = None) -> EtcdSetup:
+    settings = Settings(kind, path, "tcp:0", etcd="tcp:0")
+    setup = EtcdSetup(settings, Clock(), security, fake_access(Clock(), has_tls=False))
+    setup.server = server  # type: ignore[assignment]
+    setup.connect(ServerClients(Clock(), Network(), lambda: ("tcp:c:1",)), None)  # type: ignore[arg-type]
+    return setup
+
+
+def test_without_the_options_there_are_no_front_ends(tmp_path: Path) -> None:
+    setup = CommonSetup(Settings("group", tmp_path, "tcp:0"), Clock(), lambda failure: None)
+    assert setup.front_ends == []
+    assert setup.listen(None).called and setup.drain().called and setup.close().called
 
 
 def test_each_user_has_a_clerk_and_all_are_closed(tmp_path: Path) -> None:
     """First the calls end, so that their clients get answers."""
-    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
     events: list[str] = []
     server = FakeServer(events)
-    setup._server = server  # type: ignore[assignment]
-    setup.connect(Network(), lambda: ("tcp:c:1",))
+    setup = connected(tmp_path, server)
     bob, eve = server.clerk_of("user:bob"), server.clerk_of("user:eve")
     assert (bob.caller, eve.caller) == ("user:bob", "user:eve") and server.clerk_of("user:bob") is bob
     assert setup.close().called
@@ -62,21 +69,16 @@ def test_each_user_has_a_clerk_and_all_are_closed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("kind", "security"), [("group", None), ("node", object()), ("group", object())])
 def test_users_are_changed_where_the_controllers_accept_it(tmp_path: Path, kind: Any, security: Any) -> None:
-    network, server = Network(), FakeServer([])
-    network.security = security
-    setup = EtcdSetup(Settings(kind, tmp_path, "tcp:0"), Clock(), network, fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
-    setup._server = server  # type: ignore[assignment]
-    setup.connect(Network(), lambda: ("tcp:c:1",))
+    server = FakeServer([])
+    connected(tmp_path, server, kind, security)
     assert (server.admin_of is None) == (kind == "group" and security is not None)
 
 
 def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the watches of a user would end, and his places in queues for locks, because of other users."""
     monkeypatch.setattr(client_cache, "CALLERS_MAX", 1)
-    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
     server = FakeServer([])
-    setup._server = server  # type: ignore[assignment]
-    setup.connect(Network(), lambda: ("tcp:c:1",))
+    setup = connected(tmp_path, server)
     bob = server.clerk_of("user:bob")
     bob._watch_requests.wait({0: ShardPosition(0, 7)}, ("k", None), lambda answer: False)
     eve = server.clerk_of("user:eve")
@@ -88,8 +90,8 @@ def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeyp
 def test_several_listeners_start_and_stop_together() -> None:
     events: list[str] = []
     listeners = CommonSetup.__new__(CommonSetup)
-    listeners.web, listeners.etcd = FakeServer(events, OSError("in use")), FakeServer(events)
-    listeners.redis = FakeServer(events)
+    listeners.web = FakeServer(events, OSError("in use"))
+    listeners.front_ends = [FakeServer(events), FakeServer(events)]
     failures: list[Any] = []
     listeners.listen(None).addErrback(failures.append)
     assert failures[0].check(OSError)

@@ -55,7 +55,8 @@ def test_the_parts_of_a_controller_server(tmp_path: Path, monkeypatch: pytest.Mo
     )
     monkeypatch.setattr(controller, "make_arranger", lambda *args: parts)
     monkeypatch.setattr(
-        controller, "controller_clerk", lambda known, *args: made.append((tuple(known), *args)) or parts
+        "twisted_kv.server.server_clients.ControllerClerk",
+        lambda known, clock, _, network, __, caller, ___: made.append((tuple(known), clock, network, caller)) or parts,
     )
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=2, peers=PEERS)
     clock = Clock()
@@ -78,7 +79,7 @@ def test_a_controller_that_is_added_to_others_gets_their_calls(tmp_path: Path, m
     monkeypatch.setattr("twisted_kv.server.common_setup.make_network", lambda *args: parts)
     monkeypatch.setattr(controller, "make_controller", lambda *args: opened.append(args[4]) or parts)
     monkeypatch.setattr(controller, "make_arranger", lambda *args: parts)
-    monkeypatch.setattr(controller, "controller_clerk", lambda *args: parts)
+    monkeypatch.setattr("twisted_kv.server.server_clients.ControllerClerk", lambda *args: parts)
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=4, joins=True)
     controller.controller_server(settings, Clock(), lambda failure: None).start()
     assert parts.plain.keys() == {"status"}

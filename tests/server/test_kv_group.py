@@ -53,7 +53,10 @@ def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(
         group, "make_group_member", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
     )
-    monkeypatch.setattr(group, "key_clerk", lambda *args: made.append((tuple(args[0]), *args[1:4])) or parts)
+    monkeypatch.setattr(
+        "twisted_kv.server.server_clients.Clerk",
+        lambda known, clock, _, network, caller, __: made.append((tuple(known), clock, network, caller)) or parts,
+    )
     settings = Settings("group", tmp_path / "d", "tcp:0", gid=7, node=2, peers={2: "tcp:b:1"}, controllers=("tcp:c:1",))
     clock = Clock()
     group.group_server(settings, clock, failures.append).start()

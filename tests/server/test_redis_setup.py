@@ -33,16 +33,11 @@ class Asker(Protocol):
         self.lost.callback(None)
 
 
-def make_setup(path: Path, port: int | None) -> RedisSetup:
+def make_setup(path: Path, port: int) -> RedisSetup:
     from twisted.internet import reactor
 
-    settings = Settings("group", path, "tcp:0", redis=None if port is None else f"tcp:{port}:interface=127.0.0.1")
+    settings = Settings("group", path, "tcp:0", redis=f"tcp:{port}:interface=127.0.0.1")
     return RedisSetup(settings, reactor, Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
-
-
-def test_without_the_option_nothing_happens(tmp_path: Path) -> None:
-    setup = make_setup(tmp_path, None)
-    assert setup.listen(None).called and setup.close().called
 
 
 @pytest_twisted.ensureDeferred
@@ -50,7 +45,7 @@ async def test_a_port_in_use_refuses_the_start(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         setup = make_setup(tmp_path, other.getsockname()[1])
         with pytest.raises(StartRefused, match="cannot listen on --redis"):
-            await setup.listen(None)
+            await setup.listen()
         await setup.close()
 
 
@@ -59,7 +54,7 @@ async def test_a_server_without_controllers_answers_and_a_stop_ends_its_connecti
     from twisted.internet import reactor
 
     setup = make_setup(tmp_path, 0)
-    await setup.listen(None)
+    await setup.listen()
     client = await connectProtocol(TCP4ClientEndpoint(reactor, "127.0.0.1", setup._port.getHost().port), Asker())
     client.transport.write(b"GET a\r\n")
     assert (await client.answer).startswith(b"-TRYAGAIN this server waits")

@@ -43,7 +43,9 @@ class Env:
                 members, (Clerk(self),), lambda caller: plain, Users, {"server": lambda body: succeed(b"")}
             )
 
-        return ListeningServer("tcp:0", self, make_parts, self.failures.append, web=web, directories=Directories(self))
+        return ListeningServer(
+            "tcp:0", self, make_parts, self.failures.append, listeners=web, directories=Directories(self)
+        )
 
 
 class Directories:

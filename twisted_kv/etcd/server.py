@@ -17,13 +17,13 @@ from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
-from twisted_kv.errors import NotAuthorized, StartRefused, Unavailable
+from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.etcd.errors import INVALID_TOKEN, NO_LEADER, NO_USER, TOO_MANY_REQUESTS, EtcdError
 from twisted_kv.etcd.gateway import Gateway
 from twisted_kv.etcd.http_server import EtcdFactory
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
-from twisted_kv.transport.endpoints import server_endpoint
+from twisted_kv.transport.endpoints import bind_option
 from twisted_kv.transport.network import ITlsContext
 
 CLOSING_SECONDS: Final = 0.1
@@ -61,7 +61,7 @@ class EtcdServer:
     ) -> None:
         self._endpoint = endpoint
         self._reactor = reactor
-        self._security: Any = security
+        self._security = security
         self._space = Space(space)
         self.access = access
         self._tokens = EtcdTokens(access)
@@ -146,13 +146,7 @@ class EtcdServer:
         return partial(GrpcConnection, self, self._reactor)
 
     async def _listen(self) -> None:
-        try:
-            server = server_endpoint(self._reactor, self._endpoint)
-            if self._security is not None:
-                server = self._security.server_endpoint(server)
-            self._port = await server.listen(self._factory)
-        except Exception as error:
-            raise StartRefused(f"cannot listen on --etcd {self._endpoint}: {error}") from error
+        self._port = await bind_option("--etcd", self._endpoint, self._factory, self._reactor, self._security)
         self.log.info("Clients of etcd at {address}", event="etcd_listening", address=str(self._port.getHost()))
         if self._factory.make_grpc is None:
             self.log.info(GRPC_MISSING, event="etcd_without_grpc")

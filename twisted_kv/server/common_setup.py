@@ -5,18 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.access.control import AccessControl
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
-from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.server_process.directories import Directories
@@ -37,12 +36,29 @@ def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, 
     return ServerService(f"kv-{options.kind}", reactor, make, before_start=freeze_gc, observer=options.observer())
 
 
+class IFrontEnd(Protocol):
+    """An optional listener that executes the calls of another protocol with Clerks."""
+
+    def listen(self) -> Deferred[None]:
+        """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""
+
+    def connect(self, clients: ServerClients, own_endpoint: str | None) -> None:
+        """Serve requests, as for ``CommonSetup.connect``."""
+
+    def drain(self) -> Deferred[None]:
+        """Fires when the listener needs the members no longer."""
+
+    def close(self) -> Deferred[None]:
+        """End all connections and calls, after ``drain``; also works after a failed start."""
+
+
 class CommonSetup:
     """The parts of a server that exist before its members.
 
     Attributes:
         access: the logins and limits of all listeners.
-        web, etcd, redis: the optional listeners, which start and stop with the server.
+        web: observes the members, for the web server or for a host.
+        front_ends: the listeners for etcd and Redis that are configured. Only their modules are imported.
 
     Args:
         monitor: for a server of a host; it is connected with the members.
@@ -54,8 +70,17 @@ class CommonSetup:
         security: Any = network.security
         self.access = AccessControl(reactor, security, settings.requests_per_second)
         self.web = WebSetup(settings.web, reactor, network, self.access, monitor)
-        self.etcd = EtcdSetup(settings, reactor, network, self.access)
-        self.redis = RedisSetup(settings, reactor, network, self.access)
+        self.front_ends: list[IFrontEnd] = []
+        if settings.etcd is not None:
+            from twisted_kv.server.etcd_setup import EtcdSetup
+
+            self.front_ends.append(EtcdSetup(settings, reactor, security, self.access))
+        if settings.redis is not None:
+            from twisted_kv.server.redis_setup import RedisSetup
+
+            redis = RedisSetup(settings, reactor, network, self.access)
+            self.front_ends.append(redis)
+            self.web.redis = redis.listener
         self.directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
 
     def server(self, make_parts: Callable[[Any], ServerParts]) -> ListeningServer:
@@ -70,15 +95,25 @@ class CommonSetup:
         """Start the optional listeners, one after the other."""
 
         async def listen() -> None:
-            for listener in (self.web, self.etcd, self.redis):
-                await listener.listen(port)
+            await self.web.listen(port)
+            for front_end in self.front_ends:
+                await front_end.listen()
 
         return ensureDeferred(listen())
 
+    def connect(self, clients: ServerClients, own_endpoint: str | None) -> None:
+        """Let the front ends serve requests; the directories of the members are open.
+
+        Args:
+            own_endpoint: the client endpoint of this server, which has its name; None: it is the only server.
+        """
+        for front_end in self.front_ends:
+            front_end.connect(clients, own_endpoint)
+
     def drain(self) -> Deferred[None]:
-        """Let the listener for Redis finish its commands, whose clients cannot learn their outcome later."""
-        return self.redis.drain()
+        """Fires when the front ends need the members no longer."""
+        return close_in_order(*[front_end.drain for front_end in self.front_ends])
 
     def close(self) -> Deferred[None]:
         """Stop the optional listeners."""
-        return close_in_order(self.web.close, self.etcd.close, self.redis.close)
+        return close_in_order(self.web.close, *[front_end.close for front_end in self.front_ends])

@@ -8,15 +8,13 @@ from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
-from twisted_kv.access.client_cache import ClientCache
-from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.cluster_status.member_status import controller_status
 from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
-from twisted_kv.script_api import controller_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.factory import UserTable, controller_clerk, make_arranger, make_controller
+from twisted_kv.server.factory import UserTable, make_arranger, make_controller
 from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
 from twisted_kv.server.server import ListeningServer, ServerParts
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
@@ -47,31 +45,23 @@ def controller_server(
 ) -> ListeningServer:
     """Return a server with one replica of the controller; it does not listen yet."""
     setup = CommonSetup(settings, reactor, failed, monitor)
-    network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
+    network = setup.network
 
     def make_parts(_: Any) -> ServerParts:
         member = make_controller(settings, reactor, network, failed, setup.directories.open_or_create()[settings.data])
-
-        def controllers() -> tuple[str, ...]:
-            return tuple(member.peers.values())
-
-        clerks = ClientCache(
-            lambda caller: controller_clerk(CurrentEndpoints(controllers), reactor, network, caller),
-            controller_functions,
-        )
+        clients = ServerClients(reactor, network, lambda: tuple(member.peers.values()))
+        clerks = clients.controller_functions()
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         arranger = make_arranger(member, settings.data, reactor, network, failed)
-        web.set_members(lag, (settings, member), redis=redis.listener, placement=arranger.overview)
-        etcd.connect(network, controllers)
-        redis.connect(network, controllers)
-        redis.announce(settings.peers.get(settings.node, ""))
+        setup.web.set_members(lag, (settings, member), placement=arranger.overview)
+        setup.connect(clients, settings.peers.get(settings.node, ""))
         own = {"status": arranger.add_to(unjoined.add_to(lag.add_to(partial(controller_status, member))))}
         return ServerParts(
             (member,),
             (arranger, clerks, lag, events),
             # A server that waits to be added knows no controller.
-            lambda caller: {**(clerks.names(caller) if controllers() else {}), **own},
+            lambda caller: {**(clerks.names(caller) if member.peers else {}), **own},
             UserTable(member),
             {**unjoined.handlers, **events.handlers, **arranger.handlers},
         )

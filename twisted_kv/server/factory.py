@@ -1,4 +1,4 @@
-"""Assembles replicas, clients and the network of a real server from its settings.
+"""Assembles the replicas and the network of a real server from its settings.
 
 Another consensus algorithm is one more row in ``CORES``.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -20,8 +20,6 @@ from twisted.python.failure import Failure
 
 from twisted_kv.access.control import AccessControl
 from twisted_kv.access.refusals import RefusalCounters
-from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.paxos.messages import MESSAGES as PAXOS_MESSAGES
@@ -32,7 +30,7 @@ from twisted_kv.consensus.settings import settings_for
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import HISTORY_BYTES_DEFAULT, LOG_BYTES_MAX_DEFAULT, SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.credentials import load_security
-from twisted_kv.errors import BadRequest, StartRefused, Unavailable
+from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.hosts.arranger import Arranger
 from twisted_kv.hosts.backup_process import take_backup
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
@@ -53,7 +51,6 @@ from twisted_kv.state_machine.users import OutdatedUsers, Users
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.disk_executor import choose_disks, disk_for_long_work
 from twisted_kv.transport.dispatcher import Authenticate
-from twisted_kv.transport.endpoints import check_endpoint
 from twisted_kv.transport.listener import ConnectionLimits
 from twisted_kv.transport.network import PBNetwork
 
@@ -127,35 +124,6 @@ def _security(settings: Settings) -> TlsContext | None:
         return load_security(settings.credentials)
     except BadRequest as error:
         raise StartRefused(error.text) from None
-
-
-def key_clerk(
-    controllers: Sequence[str], reactor: Any, network: INetwork, caller: str = "", cluster: Callable[[], str] = str
-) -> Clerk:
-    """Return a Clerk on a shared network, for calls that this server executes for its clients.
-
-    Args:
-        cluster: returns the id of the cluster of a group's server. A controller is among the given ones itself.
-    Raises:
-        Unavailable: this server knows no controllers yet.
-    """
-    _check_known(controllers)
-    clerk = Clerk(controllers, reactor, fresh_random(), network, caller, cluster)
-    clerk._unix_time = time.time
-    return clerk
-
-
-def controller_clerk(
-    controllers: Sequence[str], reactor: Any, network: INetwork, caller: str = "", cluster: Callable[[], str] = str
-) -> ControllerClerk:
-    """Return a ControllerClerk on a shared network, as ``key_clerk``."""
-    _check_known(controllers)
-    return ControllerClerk(controllers, reactor, fresh_random(), network, check_endpoint, caller, cluster)
-
-
-def _check_known(controllers: Sequence[str]) -> None:
-    if not controllers:
-        raise Unavailable("this server waits until it is added to the controllers: twisted-kv member add")
 
 
 def make_controller(

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
-from twisted_kv.access.client_cache import ClientCache
-from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.cluster_status.member_status import group_loads, group_machine, group_status
 from twisted_kv.cluster_status.unjoined_groups import UnjoinedAnnouncer
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
-from twisted_kv.script_api import ScriptFunction, group_functions
+from twisted_kv.script_api import ScriptFunction
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.factory import UserTable, key_clerk, make_group_member
+from twisted_kv.server.factory import UserTable, make_group_member
 from twisted_kv.server.options import ControllersOption, PeerOptions, flags_of, parameters_of
 from twisted_kv.server.server import ListeningServer, ServerParts
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
@@ -55,28 +55,21 @@ def group_server(
 ) -> ListeningServer:
     """Return a server with one member of a group; it does not listen yet. A host passes the last two."""
     setup = CommonSetup(settings, reactor, failed, monitor)
-    network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
+    network, web = setup.network, setup.web
 
     def make_parts(_: Any) -> ServerParts:
         directory = setup.directories.open_or_create()[settings.data]
         member = make_group_member(settings, reactor, network, failed, directory, setup.access.refusal_counters, memory)
         machine = group_machine(member)
         controllers = KnownControllers(machine, settings.controllers)
-
-        def cluster() -> str:
-            return member.cluster
-
-        current = CurrentEndpoints(lambda: controllers)
-        clerks = ClientCache(lambda caller: key_clerk(current, reactor, network, caller, cluster), group_functions)
+        clients = ServerClients(reactor, network, lambda: controllers, lambda: member.cluster)
+        clerks = clients.key_functions()
         lag, events = ReactorLag(reactor), RecentEvents()
         announcer = UnjoinedAnnouncer(settings.gid, settings.node, member.peers, controllers, machine, network, reactor)
-        web.set_members(lag, (settings, member), redis=redis.listener)
+        web.set_members(lag, (settings, member))
         timed = web.with_timing(member)
         local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)
-        etcd.connect(local, lambda: controllers, cluster)
-        redis.connect(local, lambda: controllers, cluster)
-        redis.read_from(member)
-        redis.announce(settings.peers.get(settings.node, ""))
+        setup.connect(replace(clients, network=local, member=member), settings.peers.get(settings.node, ""))
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
             "loads": partial(group_loads, member, web.slow_requests),

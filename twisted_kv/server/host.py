@@ -16,8 +16,6 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.access.client_cache import ClientCache
-from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import StartRefused
@@ -26,11 +24,11 @@ from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.host_start import HostStart
 from twisted_kv.hosts.processes import STOP_SECONDS, ChildProcesses
 from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
-from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.factory import Failed, controller_clerk, fresh_random, key_clerk
+from twisted_kv.server.factory import Failed, fresh_random
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server.web_setup import make_web_server
 from twisted_kv.server_process.reactor_lag import HOST_PROBE_SECONDS, ReactorLag
@@ -199,9 +197,6 @@ class HostServer:
     def _make_parts(self, setup: CommonSetup, supervisor: Supervisor, call_leader: LeaderPool) -> ServerParts:
         reactor, network, certificates = self._reactor, setup.network, self._certificates
 
-        def controllers() -> tuple[str, ...]:
-            return supervisor.controllers
-
         def cluster() -> str:
             return supervisor.record.assignment.cluster
 
@@ -214,16 +209,11 @@ class HostServer:
         def plain(caller: str) -> dict[str, Any]:
             return {**admins.names(caller), **clerks.names(caller), "status": status}
 
-        current = CurrentEndpoints(controllers)
-        admins = ClientCache(
-            lambda caller: controller_clerk(current, reactor, network, caller, cluster), controller_functions
-        )
-        clerks = ClientCache(lambda caller: key_clerk(current, reactor, network, caller, cluster), group_functions)
+        clients = ServerClients(reactor, network, lambda: supervisor.controllers, cluster)
+        admins, clerks = clients.controller_functions(), clients.key_functions()
         lag = ReactorLag(reactor, HOST_PROBE_SECONDS)
-        for listener in (setup.etcd, setup.redis):
-            listener.connect(network, controllers, cluster)
-        setup.redis.announce(supervisor.record.row.address.endpoint())
-        setup.web.set_host(lag, supervisor, self._children, setup.redis.listener)
+        setup.connect(clients, supervisor.record.row.address.endpoint())
+        setup.web.set_host(lag, supervisor, self._children, clients)
         sign = (lambda answer, *_: answer) if certificates is None else certificates.sign_for
         gateway = HostGateway(supervisor, network, call_leader, sign)
         return ServerParts((), (admins, clerks, lag), plain, lambda: supervisor.users, gateway.handlers)

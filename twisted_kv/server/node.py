@@ -22,7 +22,6 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.cluster_status.member_status import controller_status, group_loads, group_status
 from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
@@ -32,18 +31,12 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Moment, refusal_of
-from twisted_kv.script_api import ScriptFunction, controller_functions, group_functions
+from twisted_kv.script_api import ScriptFunction
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.factory import (
-    UserTable,
-    controller_clerk,
-    key_clerk,
-    make_arranger,
-    make_controller,
-    make_group_member,
-)
+from twisted_kv.server.factory import UserTable, make_arranger, make_controller, make_group_member
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.server import ListeningServer, ServerParts
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
@@ -91,7 +84,7 @@ def makeService(options: Options) -> ServerService:
 def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
     """Return a server with a controller and a member of a group; it does not listen yet."""
     setup = CommonSetup(settings, reactor, failed)
-    network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
+    network, web = setup.network, setup.web
 
     def make_parts(host: Any) -> ServerParts:
         endpoint = client_endpoint(host, closed=settings.tls_ca is not None)
@@ -106,19 +99,16 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         group = make_group_member(
             for_group, reactor, network, failed, opened[for_group.data], setup.access.refusal_counters
         )
-        admin = controller_clerk((endpoint,), reactor, network)
-        admins = ClientCache(partial(controller_clerk, (endpoint,), reactor, network), controller_functions)
-        clerks = ClientCache(partial(key_clerk, (endpoint,), reactor, network), group_functions)
+        clients = ServerClients(reactor, network, lambda: (endpoint,))
+        admin, admins, clerks = clients.controller_clerk(), clients.controller_functions(), clients.key_functions()
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
-        web.set_members(lag, (for_controller, controller), (for_group, group), redis=redis.listener)
+        web.set_members(lag, (for_controller, controller), (for_group, group))
         timed = web.with_timing(group)
         local = LocalCalls(
             network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **timed.handlers}
         )
-        etcd.connect(local, lambda: (endpoint,))
-        redis.connect(local, lambda: (endpoint,))
-        redis.read_from(group)
+        setup.connect(replace(clients, network=local, member=group), None)
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
         controller_fields = unjoined.add_to(lag.add_to(partial(controller_status, controller)))

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.python.failure import Failure
 
+from twisted_kv.access.client_cache import IClosable
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.script_api import ScriptFunction
@@ -48,14 +49,8 @@ class IRunnable(Protocol):
     def stop(self) -> Deferred[None]: ...
 
 
-class IHelper(Protocol):
-    """Another object that a stop must close, like a client."""
-
-    def close(self) -> Deferred[None]: ...
-
-
-class IWeb(Protocol):
-    """Further listeners: for the console, etcd and Redis (server/common_setup)."""
+class IOptionalListeners(Protocol):
+    """The listeners for the console, etcd and Redis (server/common_setup)."""
 
     def listen(self, port: Any) -> Deferred[None]: ...
     def drain(self) -> Deferred[None]: ...
@@ -75,7 +70,7 @@ class ServerParts:
     """
 
     members: Sequence[IMember]
-    helpers: Sequence[IHelper]
+    helpers: Sequence[IClosable]
     plain_functions: Callable[[str], Mapping[str, ScriptFunction]]
     users: Callable[[], Users]
     handlers: Mapping[str, Handler] = field(default_factory=dict)
@@ -110,7 +105,7 @@ class ListeningServer:
         failed: called when a member cannot continue.
         make_authenticator: returns the function that authenticates connections, given handlers, functions for scripts
             and users, which are filled in later. If it returns None, every client may make every call.
-        web: starts to listen before any data is read.
+        listeners: start to listen before any data is read.
         directories: None: ``make_parts`` opens them.
     """
 
@@ -121,7 +116,7 @@ class ListeningServer:
         make_parts: Callable[[Any], ServerParts],
         failed: Callable[[Failure], None],
         make_authenticator: MakeAuthenticator = lambda handlers, plain, users: None,
-        web: IWeb | None = None,
+        listeners: IOptionalListeners | None = None,
         directories: Directories | None = None,
     ) -> None:
         self._endpoint = endpoint
@@ -130,7 +125,7 @@ class ListeningServer:
         self._make_parts = make_parts
         self._failed = failed
         self._make_authenticator = make_authenticator
-        self._web = web
+        self._listeners = listeners
         self._listening: ListeningPort | None = None
         self._parts = ServerParts((), (), lambda caller: {}, OutdatedUsers)
 
@@ -158,8 +153,8 @@ class ListeningServer:
             self._network.security.revoke(hosts)
 
     def drain(self) -> Deferred[None]:
-        """Fires when the further listeners need the members no longer. ``stop`` begins with this."""
-        return succeed(None) if self._web is None else self._web.drain()
+        """Fires when the optional listeners need the members no longer. ``stop`` begins with this."""
+        return succeed(None) if self._listeners is None else self._listeners.drain()
 
     def stop(self) -> Deferred[None]:
         """Fires when everything is closed; also works after a failed start."""
@@ -168,7 +163,7 @@ class ListeningServer:
             self.drain,
             *[_leadership_transfer(member) for member in parts.members],
             self._stop_listening,
-            *([self._web.close] if self._web is not None else []),
+            *([self._listeners.close] if self._listeners is not None else []),
             *[helper.close for helper in parts.helpers],
             *[member.stop for member in parts.members],
             *([self._directories.close] if self._directories is not None else []),
@@ -186,8 +181,8 @@ class ListeningServer:
             handlers, lambda caller: self._parts.plain_functions(caller), lambda: self._parts.users()
         )
         self._listening = await self._network.listen(self._endpoint, handlers, plain, receive)
-        if self._web is not None:
-            await self._web.listen(self._listening)
+        if self._listeners is not None:
+            await self._listeners.listen(self._listening)
         self._parts = self._make_parts(self._listening.getHost())
         for member in self._parts.members:
             handlers |= member.handlers

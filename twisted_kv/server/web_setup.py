@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
-from twisted_kv.access.client_cache import ClientCache, IClosable
+from twisted_kv.access.client_cache import FunctionCache, IClosable
 from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.coordination.stored_jobs import count_queues
-from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import Overview
@@ -27,13 +26,13 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
-from twisted_kv.server.factory import controller_clerk, key_clerk
 from twisted_kv.server.server import IMember, close_in_order
+from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.status import ShardStats
-from twisted_kv.transport.endpoints import loopback_only
+from twisted_kv.transport.endpoints import IServerTls, loopback_only
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.queue_counts import QueueCounts
@@ -41,7 +40,7 @@ from twisted_kv.web.server_changes import ServerChanges
 from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
 
 if TYPE_CHECKING:
-    from twisted_kv.web.server import IServerTls, WebServer
+    from twisted_kv.web.server import WebServer
     from twisted_kv.web.slow_requests import SlowRequests
 
 OVERVIEW_SECONDS = 2.0
@@ -58,6 +57,9 @@ class WebSetup:
         endpoint: server endpoint of the web server; None: there is none.
         network: its certificate is used for HTTPS, if it has one.
         monitor: for a server of a host, which has no web server of its own.
+
+    Attributes:
+        redis: the listener of ``--redis``, whose counts are among the metrics.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class WebSetup:
         access: AccessControl,
         monitor: ServerMonitor | None = None,
     ) -> None:
+        self.redis: IRedisListener | None = None
         self._monitor = monitor
         self._port: Any = None
         self._endpoint = endpoint
@@ -89,7 +92,6 @@ class WebSetup:
         self,
         reactor_lag: ReactorLag,
         *members: MemberWithSettings,
-        redis: IRedisListener | None = None,
         placement: Callable[[], Overview | None] = lambda: None,
     ) -> None:
         """Connect the web server or the monitor with the members; their directories are open."""
@@ -111,26 +113,21 @@ class WebSetup:
             for settings, member in members
         ]
         view = ServerView(
-            views, self._port, self._network, reactor_lag, self._access.refusal_counters, redis, None, placement
+            views, self._port, self._network, reactor_lag, self._access.refusal_counters, self.redis, None, placement
         )
         if self._monitor is not None:
             self._monitor.start(view)
         first = members[0][1]
-        self._open_console(view, partial(_controllers, members), lambda: first.cluster)
+        clients = ServerClients(self._reactor, self._network, partial(_controllers, members), lambda: first.cluster)
+        self._open_console(view, clients)
 
     def set_host(
-        self, reactor_lag: ReactorLag, supervisor: Supervisor, children: ChildProcesses, redis: IRedisListener | None
+        self, reactor_lag: ReactorLag, supervisor: Supervisor, children: ChildProcesses, clients: ServerClients
     ) -> None:
         """Connect the web server with a host."""
         if self._web_server is None:
             return
         reactor, network, address = self._reactor, self._network, supervisor.record.row.address
-
-        def controllers() -> tuple[str, ...]:
-            return supervisor.controllers
-
-        def cluster() -> str:
-            return supervisor.record.assignment.cluster
 
         def host_functions(caller: str) -> Mapping[str, Callable[..., Any]]:
             admin = HostAdmin(clerk, network, reactor, HOST_CHANGE_SECONDS, caller)
@@ -140,24 +137,23 @@ class WebSetup:
                 "keep_host": lambda id: ensureDeferred(admin.keep(id)),
             }
 
-        clerk = controller_clerk(CurrentEndpoints(controllers), reactor, network, "", cluster)
+        clerk = clients.controller_clerk()
         self._clients.append(clerk)
         host = HostView(
             address.name,
-            controllers,
+            lambda: supervisor.controllers,
             lambda: supervisor.problem,
             lambda: children.problems(supervisor.record.row),
             children.metrics,
             HostAdmin(clerk, network, reactor, OVERVIEW_SECONDS).overview,
         )
-        view = ServerView((), self._port, network, reactor_lag, self._access.refusal_counters, redis, host)
-        self._open_console(view, controllers, cluster, host_functions)
+        view = ServerView((), self._port, network, reactor_lag, self._access.refusal_counters, self.redis, host)
+        self._open_console(view, clients, host_functions)
 
     def _open_console(
         self,
         view: ServerView,
-        controllers: Callable[[], tuple[str, ...]],
-        cluster: Callable[[], str],
+        clients: ServerClients,
         host_functions: Callable[[str], Mapping[str, Callable[..., Any]]] = lambda caller: {},
     ) -> None:
         """Give the web server its view, and the clients that act for the users of the console.
@@ -169,13 +165,11 @@ class WebSetup:
             return
         from twisted_kv.web.console_auth import ConsoleAuth
 
-        reactor, network = self._reactor, self._network
-        changes, current = ServerChanges(controllers, reactor, network), CurrentEndpoints(controllers)
-        administrators = ClientCache(
-            lambda caller: controller_clerk(current, reactor, network, caller, cluster),
-            lambda clerk: {**_controller_functions(clerk), **changes.functions(clerk)},
+        changes = ServerChanges(clients.controllers, self._reactor, self._network)
+        administrators = FunctionCache(
+            clients.controller_clerk, lambda clerk: {**_controller_functions(clerk), **changes.functions(clerk)}
         )
-        readers = ClientCache(lambda caller: key_clerk(current, reactor, network, caller, cluster), _key_functions)
+        readers = FunctionCache(clients.clerk, _key_functions)
         self._clients += (changes, administrators, readers)
 
         def names(caller: str) -> Mapping[str, Callable[..., Any]]:

@@ -15,6 +15,7 @@ from twisted.internet.endpoints import clientFromString, quoteStringArgument, se
 from twisted.internet.interfaces import IReactorPluggableNameResolver
 from zope.interface import implementer
 
+from twisted_kv.errors import StartRefused
 from twisted_kv.transport.resolver import NameEndpoint, ResolvingReactor
 
 if TYPE_CHECKING:
@@ -65,6 +66,12 @@ class _UnusedReactor:
 
     def installNameResolver(self, resolver: Any) -> Any:
         raise AssertionError("an endpoint that is only checked looks up no name")
+
+
+class IServerTls(Protocol):
+    """A certificate with its key."""
+
+    def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint: ...
 
 
 def split_list(text: str) -> list[str]:
@@ -171,6 +178,15 @@ def server_endpoint(reactor: Any, text: str) -> IStreamServerEndpoint:
     """
     endpoint: IStreamServerEndpoint = _parse(_server, reactor, text)
     return endpoint
+
+
+async def bind_option(option: str, text: str, factory: Any, reactor: Any, security: IServerTls | None) -> Any:
+    """Listen at the server endpoint that an option gives, and return the port. Raises StartRefused."""
+    try:
+        server = server_endpoint(reactor, text)
+        return await (server if security is None else security.server_endpoint(server)).listen(factory)
+    except Exception as error:
+        raise StartRefused(f"cannot listen on {option} {text}: {error}") from error
 
 
 def _server(reactor: Any, text: str) -> Any:

@@ -14,19 +14,18 @@ from twisted_kv.interfaces import Handler, NotSent
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.connection import TIMEOUTS, Connection, Login, Timeouts
 from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunction
-from twisted_kv.transport.endpoints import ITlsClient, client_endpoint, server_endpoint
+from twisted_kv.transport.endpoints import IServerTls, ITlsClient, client_endpoint, server_endpoint
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
 
 if TYPE_CHECKING:
-    from twisted.internet.interfaces import IStreamServerEndpoint
+    pass
 
 
-class ITlsContext(ITlsClient, Protocol):
+class ITlsContext(ITlsClient, IServerTls, Protocol):
     """TLS settings (transport/tls), as a network uses them."""
 
-    def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint: ...
     def problem_with(self, transport: Any) -> str: ...
     def revoke(self, hosts: Collection[str]) -> None: ...
 

@@ -9,18 +9,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred
-from twisted.internet.interfaces import IStreamServerEndpoint
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.web.server import Request
 
 from twisted_kv._version import __version__
 from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport
-from twisted_kv.errors import StartRefused
-from twisted_kv.transport.endpoints import server_endpoint
+from twisted_kv.transport.endpoints import IServerTls, bind_option
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_actions import ControllerFunctions
 from twisted_kv.web.console_api import POSTS, ConsoleApi
@@ -43,12 +41,6 @@ INDEX: Final = b"""twisted-kv
 /readyz           200 if it is ready to serve, otherwise 503 with the reason
 /readyz?verbose   also lists every check
 """
-
-
-class IServerTls(Protocol):
-    """A certificate with its key."""
-
-    def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint: ...
 
 
 class WebServer:
@@ -121,13 +113,7 @@ class WebServer:
         return self._port.getHost()
 
     async def _listen(self) -> None:
-        try:
-            server = server_endpoint(self._reactor, self._endpoint)
-            if self._security is not None:
-                server = self._security.server_endpoint(server)
-            self._port = await server.listen(self._factory)
-        except Exception as error:
-            raise StartRefused(f"cannot listen on --web {self._endpoint}: {error}") from error
+        self._port = await bind_option("--web", self._endpoint, self._factory, self._reactor, self._security)
         self.log.info("Metrics and console at {address}", event="web_listening", address=str(self._port.getHost()))
 
     async def _close(self) -> None:
