@@ -60,10 +60,11 @@ def test_the_readme_begins_with_two_commands() -> None:
     assert next(line for line in README.splitlines() if "pytest" in line) == tests, ".ci/run takes the first one"
 
 
-def test_the_readme_and_the_site_list_the_same_pages_in_the_same_order() -> None:
-    listed = re.findall(r"\]\(docs/([a-z/-]+)\.md\)", README.partition("## Documentation")[2])
+def test_the_readme_leads_to_every_part_of_the_site_in_its_order() -> None:
+    linked = re.findall(r"\]\(docs/([a-z-]+/[a-z-]+)\.md\)", README.partition("## Documentation")[2])
     lines = "".join(blocks((ROOT / "docs" / "index.md").read_text(), "{toctree}")).splitlines()
-    assert listed == [line for line in lines if line and line[0] != ":"]
+    assert linked == [line for line in lines if line in linked]
+    assert {page.partition("/")[0] for page in linked} == {file.parent.name for file in PAGE_FILES.values()}
 
 
 def test_the_site_lists_every_page_once() -> None:

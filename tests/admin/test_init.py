@@ -19,7 +19,7 @@ from twisted_kv.admin.server_configurations import EXAMPLE, STEPS_FILE, parse_de
 from twisted_kv.cli.commands.init import init_command
 from twisted_kv.errors import CommandRefused
 
-DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "without-hosts" / "by-hand.md").read_text()
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "controllers-and-groups" / "by-hand.md").read_text()
 
 
 def run_init(*arguments: str) -> tuple[int, str, str]:

@@ -1,4 +1,4 @@
-"""The files, units and commands in docs/operate/deploy.md and docs/without-hosts/by-hand.md exist."""
+"""The files, units and commands in docs/operate/deploy.md and docs/controllers-and-groups/by-hand.md exist."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from twisted_kv.cli.all_commands import cli
 
 ROOT = DEPLOY.parents[1]
 DOCUMENT = (ROOT / "docs" / "operate" / "deploy.md").read_text()
-_, BY_HAND = (ROOT / "docs" / "without-hosts" / "by-hand.md").read_text().split("## On three machines")
+_, BY_HAND = (ROOT / "docs" / "controllers-and-groups" / "by-hand.md").read_text().split("## On three machines")
 LINES = [
     line
     for block in re.findall(r"^```sh\n(.*?)^```$", DOCUMENT + BY_HAND, re.DOTALL | re.MULTILINE)

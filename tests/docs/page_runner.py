@@ -75,9 +75,9 @@ def working_directory(path: Path) -> Iterator[Path]:
         yield directory
     finally:
         for file in directory.glob("run/*.pid"):
-            pid = int(file.read_text())
-            # The id may belong to another process since the server ended.
+            # The server may be ending, and its id may belong to another process since it ended.
             with suppress(OSError):
+                pid = int(file.read_text())
                 if Path(f"/proc/{pid}/cwd").resolve() == directory.resolve():
                     os.kill(pid, signal.SIGKILL)
 

@@ -24,7 +24,7 @@ from twisted_kv.server.host import Options as HostOptions
 from twisted_kv.server.node import Options as NodeOptions
 
 ROOT = Path(__file__).resolve().parents[2]
-RUN_PAGES = ("procedures.md", "backup.md", "upgrade.md", "losses.md", "rare-cases.md")
+RUN_PAGES = ("procedures.md", "backup.md", "upgrade.md", "losses.md")
 RUN_SECTION = re.compile(r"^## A local cluster$.*?(?=^## )", re.DOTALL | re.MULTILINE)
 OWN_SCRIPTS = ("quickstart.md", "tutorial.md")
 """Pages whose scripts the reader writes. They are not in the repository; ``test_start_documents.py`` runs them."""
@@ -111,4 +111,4 @@ def test_scripts_have_the_options(script: str) -> None:
 
 def test_commands_are_found() -> None:
     assert len(arguments_of("twisted-kv")) > 20
-    assert {page for page, _ in arguments_of("twistd")} >= {"README.md", "console.md", "options.md", "security.md"}
+    assert {page for page, _ in arguments_of("twistd")} >= {"README.md", "console.md", "options.md", "certificates.md"}

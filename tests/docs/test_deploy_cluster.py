@@ -1,4 +1,4 @@
-"""Runs the commands of "On three machines" in docs/without-hosts/by-hand.md, with a directory for each machine."""
+"""Runs the commands of "On three machines" in docs/controllers-and-groups/by-hand.md, with a directory for each machine."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGE = (DOCS / "without-hosts" / "by-hand.md").read_text()
+PAGE = (DOCS / "controllers-and-groups" / "by-hand.md").read_text()
 HOSTS = ("alpha", "beta", "gamma")
 STAND_INS = """
 scp() { cp -rp "$2" "home-${3%:*}"; }

@@ -16,8 +16,8 @@ import pytest
 from manual_pages import page_text
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGES = ("upgrade", "procedures", "backup", "losses", "rare-cases")
-WALK = (DOCS / "without-hosts" / "by-hand.md").read_text()
+PAGES = ("upgrade", "procedures", "backup", "losses", "repair")
+WALK = (DOCS / "controllers-and-groups" / "by-hand.md").read_text()
 
 THIRD_GROUP = """
 [groups.102]
@@ -60,6 +60,7 @@ twistd --pidfile run/node.pid --logfile run/node.log kv-node --data data/node --
        --listen tcp:7401:interface=127.0.0.1 \\
        --tls-ca certs/ca.pem --tls-cert certs/node-1.pem --tls-key certs/node-1.key
 """,
+    "Move to a new cluster": "stop group-101-3\n",
 }
 """Title of a section → commands to run before its first block."""
 COMPARE = """
@@ -79,6 +80,7 @@ def sections(name: str) -> dict[str, list[str]]:
 
 
 PROCEDURES = {title: blocks for page in PAGES for title, blocks in sections(page).items()}
+START_NEW = PROCEDURES["Replace a server"][0]
 ON_ONE_CLUSTER = (
     "From 0.1 to 0.2",
     "Add or remove a group",
@@ -86,7 +88,7 @@ ON_ONE_CLUSTER = (
     "Renew certificates",
     "Replace the authority",
     "Take a backup",
-    "Nothing is left of a group",
+    "Move to a new cluster",
 )
 """The procedures that the first test runs, in this order."""
 IN_OTHER_TESTS = (
@@ -100,6 +102,8 @@ IN_OTHER_TESTS = (
     "Better directories are found after a recovery",
     "Recover the controllers",
     "A group of another cluster was joined",  # processes/test_processes_two_clusters.py
+    "A damaged directory",  # hosts/test_failing_servers.py
+    "Most hosts are lost",  # hosts/test_kv_host.py
     "Regular backups",  # hosts/run_s3_backups.py
 )
 
@@ -129,9 +133,11 @@ def test_every_procedure_works(tmp_path: Path) -> None:
     ]
     for title in ON_ONE_CLUSTER:
         blocks.append(PREPARATIONS.get(title, "\n"))
-        # The other cluster is a kv-node here.
+        # The old cluster has no hosts here, and the new one is a kv-node.
         blocks += [
-            block.replace("--controller tls:127.0.0.1:7001", "--controller tls:127.0.0.1:7401")
+            block.replace("/var/lib/kv/group-2-3", "data/group-101-3").replace(
+                "--data /var/lib/kv", "--controller tls:127.0.0.1:7401"
+            )
             for block in PROCEDURES[title]
         ]
     blocks.append("start group-101-3\nuntil twisted-kv hash; do sleep 1; done\n")
@@ -188,7 +194,7 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
     blocks = [block for block, _ in shell_blocks(WALK)[:4]]
     grow, shrink = PROCEDURES["Change the number of servers"]
     listed = "twisted-kv put a 1 # 7104 7105\ntwisted-kv member list 100\n"
-    script = with_free_ports("\0".join([*blocks, grow, listed, shrink, listed]))
+    script = with_free_ports("\0".join([*blocks, START_NEW, grow, listed, shrink, listed]))
     with working_directory(tmp_path) as directory:
         *_, larger, _, smaller = run_blocks(script.split("\0"), directory)
     assert rows_of_members(larger, 5) == ["1", "2", "3", "4", "5"]
@@ -202,7 +208,7 @@ def test_a_group_of_two_is_restarted_and_gets_a_spare(tmp_path: Path) -> None:
     blocks = [block for block, _ in shell_blocks(WALK)[:4]]
     pair, spare = PROCEDURES["A group of two"], PROCEDURES["Add a spare"]
     lose = "stop group-100-1\ntwisted-kv --timeout 60 put a 1\ntwisted-kv status\n"
-    script = with_free_ports("\0".join([*blocks, *pair, *spare, lose]))
+    script = with_free_ports("\0".join([*blocks, START_NEW, *pair, *spare, lose]))
     with working_directory(tmp_path) as directory:
         *_, added, status = run_blocks(script.split("\0"), directory)
     assert "with spares" in added and "\tspare" in added

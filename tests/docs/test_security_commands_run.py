@@ -1,4 +1,4 @@
-"""Runs all commands of docs/operate/security.md, with one kv-node."""
+"""Runs all commands of docs/controllers-and-groups/certificates.md and docs/operate/security.md, with one kv-node."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import shutil
 from pathlib import Path
 
 import pytest
-from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
+from manual_pages import page_text
+from page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGE = (DOCS / "operate" / "security.md").read_text()
+PAGE = page_text("certificates") + page_text("security")
 # On the page, the first server runs in the foreground at the default port, and the cluster on other hosts.
 REPLACEMENTS = {
     "twistd -n kv-node": "mkdir run; twistd --pidfile run/node.pid kv-node --listen tcp:7000:interface=127.0.0.1",

@@ -1,4 +1,4 @@
-"""docs/troubleshoot/symptoms.md quotes messages that exist."""
+"""The symptoms, with hosts and without, quote messages that exist."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from manual_pages import page_text
 from page_runner import DOCS
 
 PACKAGE = DOCS.parent / "twisted_kv"
@@ -26,11 +27,11 @@ def texts_of(module: Path) -> Iterator[str]:
                 yield node.value
 
 
-def test_the_headings_of_the_symptoms_quote_messages() -> None:
-    """An operator searches the page for the text of a message, so a reworded message needs a new heading."""
+def test_the_symptoms_quote_messages() -> None:
+    """An operator searches the page for the text of a message, so a reworded message needs a new heading or row."""
     modules = [module for module in PACKAGE.rglob("*.py") if "simulation" not in module.relative_to(PACKAGE).parts]
     texts = "\n".join(text for module in modules for text in texts_of(module))
-    headings = re.findall(r"^### .*$", (DOCS / "troubleshoot" / "symptoms.md").read_text(), re.MULTILINE)
-    quoted = re.findall(r"`(.+?)`", "\n".join(headings))
-    assert len(quoted) > 40
+    pages = page_text("symptoms") + page_text("losses").partition("\n## Messages")[2]
+    quoted = re.findall(r"`(.+?)`", "\n".join(re.findall(r"^### .*$|^\| `.+? \|", pages, re.MULTILINE)))
+    assert len(quoted) > 80
     assert [text for text in quoted if any(part.strip() not in texts for part in EXAMPLE_NUMBER.split(text))] == []

@@ -1,4 +1,4 @@
-"""Runs all commands of "A local cluster" in docs/without-hosts/by-hand.md, and compares their output with the page.
+"""Runs the two trials of docs/controllers-and-groups, and compares their output with the pages.
 
 ``…`` in the output on the page matches any text within a line; on a line of its own, it matches any lines.
 """
@@ -10,9 +10,13 @@ import shutil
 from pathlib import Path
 
 import pytest
-from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
+from manual_pages import page_text
+from page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGE = (DOCS / "without-hosts" / "by-hand.md").read_text().partition("## A local cluster")[2].partition("\n## ")[0]
+TRIALS = {
+    "sharded-store": page_text("sharded-store"),
+    "by-hand": page_text("by-hand").partition("## A local cluster")[2].partition("\n## ")[0],
+}
 
 
 def pattern_of(shown: str) -> re.Pattern[str]:
@@ -26,10 +30,11 @@ def pattern_of(shown: str) -> re.Pattern[str]:
 
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.skipif(not (shutil.which("bash") and shutil.which("curl")), reason="the page is for bash and curl")
-def test_the_output_is_the_one_on_the_page(tmp_path: Path) -> None:
-    blocks = shell_blocks(with_free_ports(PAGE))
-    assert len(blocks) > 10
+@pytest.mark.skipif(not shutil.which("bash"), reason="the pages are for bash")
+@pytest.mark.parametrize("page", TRIALS)
+def test_the_output_is_the_one_on_the_page(page: str, tmp_path: Path) -> None:
+    blocks = shell_blocks(with_free_ports(TRIALS[page]))
+    assert len(blocks) == TRIALS[page].count("```sh") > 0
     with working_directory(tmp_path) as directory:
         outputs = run_blocks([block for block, _ in blocks], directory)
     for (block, shown), output in zip(blocks, outputs, strict=True):

@@ -14,7 +14,7 @@ from twisted_kv import Unavailable
 
 pytestmark = pytest.mark.process
 
-PAGE = (Path(__file__).parents[2] / "docs" / "without-hosts" / "rare-cases.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "controllers-and-groups" / "losses.md").read_text()
 SECTION = PAGE.partition("## A group of another cluster was joined")[2].partition("\n## ")[0]
 KEYS = [f"key {number}" for number in range(20)]
 

@@ -1,4 +1,4 @@
-"""Mistakes of administrators, and their repair as in docs/without-hosts/rare-cases.md."""
+"""Mistakes of administrators, and their repair as in the help of ``join`` and ``readdress``."""
 
 from __future__ import annotations
 

@@ -42,6 +42,9 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
     Several groups make one configuration. Nothing is changed unless a majority of the servers of each group answers,
     and all that answer belong to this group and cluster. Servers that are not named are found.
 
+    After --unchecked with a group that does not exist, leave alone does not bring its shards back. Also start a new
+    group with that gid, readdress it, and stop it when status shows that it holds nothing more.
+
     \b
     twisted-kv join 100=tcp:127.0.0.1:7101,tcp:127.0.0.1:7102,tcp:127.0.0.1:7103
     """
@@ -154,6 +157,8 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
 
     Nothing is changed if one of the servers belongs to another group or cluster. If there is no answer at a new
     address, a terminal is asked first, and a script needs --unchecked.
+
+    If two groups have exchanged their addresses, first give one of them an unused address, with --unchecked.
 
     If a group of another cluster was joined with this gid by mistake, new servers of this cluster can replace it:
     readdress first, then start them with empty directories.

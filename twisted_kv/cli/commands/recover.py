@@ -75,6 +75,10 @@ def recover_command(
     before it asks; with --json, only --yes changes anything. The lost servers can never come back: make sure that they
     stay off. If controllers are named, it is refused while a majority of the group answers.
 
+    The directories are ranked by the epoch of their last log entry, which grows with each change of the voters, and
+    then by term and index; with Paxos, by applied and index. The column epoch is higher if a server has only heard of a
+    change. Do not judge by the column written, which also changes when a server is merely started.
+
     On a kv-host, give --data in place of directories, while the host runs. The command then recovers each of its
     servers whose group has no majority, and lets the group serve again.
 

@@ -1,7 +1,6 @@
 """Operators who make a mistake while faults are injected, and undo it when the faults have ended.
 
-Some mistakes are refused only if the servers can reach each other (docs/without-hosts/rare-cases.md), so their last
-step comes after the faults, too.
+Some mistakes are refused only if the servers can reach each other, so their last step comes after the faults, too.
 """
 
 from __future__ import annotations

@@ -138,7 +138,7 @@ groups:
           summary: "Group {{ $labels.gid }} is degraded: one server serves alone"
           description: >-
             New writes are on one disk only, and the group stops if this server fails. Start the other one, or replace
-            it. See "A group of two" in docs/without-hosts/procedures.md.
+            it. See "A group of two" in docs/controllers-and-groups/procedures.md.
 
       - alert: TwistedKvMemberAlone
         expr: twisted_kv_has_leader == 0
@@ -174,7 +174,7 @@ groups:
           description: >-
             After that, new connections fail. A host renews its own certificates if it reaches a host with a controller.
             Otherwise renew the certificate, or replace the authority if it expires first; no restart is needed.
-            See "Renew certificates" and "Replace the authority" in docs/without-hosts/procedures.md.
+            See "Renew certificates" and "Replace the authority" in docs/controllers-and-groups/procedures.md.
 
       - alert: TwistedKvSlowFsync
         expr: >-
@@ -228,7 +228,8 @@ groups:
           summary: "Shard migrations of group {{ $labels.gid }} make no progress"
           description: >-
             Shards are moving, but no data was received or sent for 15 minutes. The other group may be down, or have
-            other endpoints than configured: see "Correct the address of a group" in docs/without-hosts/procedures.md.
+            other endpoints than configured: see "Correct the address of a group" in
+            docs/controllers-and-groups/procedures.md.
 
       - alert: TwistedKvDiskFull
         expr: twisted_kv_disk_full == 1
