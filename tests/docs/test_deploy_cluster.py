@@ -1,4 +1,4 @@
-"""Runs the commands of "On three machines" in docs/controllers-and-groups/by-hand.md, with a directory for each machine."""
+"""Runs "On three machines" of docs/controllers-and-groups/by-hand.md, with a directory for each machine."""
 
 from __future__ import annotations
 
