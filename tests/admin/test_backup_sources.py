@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from twisted_kv.admin.backup_sources import FoundCopy, is_complete, parse_copy, select_copies
 from twisted_kv.state_machine.configuration import ShardOwner
-from twisted_kv.state_machine.shards.migration import STATES, Absent, Handing, Leaving, Parked, Pulling, Serving
+from twisted_kv.state_machine.shards.migration import Absent, Handing, Leaving, Parked, Pulling, Serving, State
 from twisted_kv.state_machine.shards.shard_table import HeldShard
 
 ONE, TWO, THREE = ShardOwner(1, 1, 1), ShardOwner(2, 1, 2), ShardOwner(3, 3, 3)
@@ -42,7 +44,9 @@ def test_the_newer_of_two_complete_copies_is_selected() -> None:
 def test_shards_without_a_complete_copy_are_left_out() -> None:
     assert select_copies([FoundCopy(5, 2, Pulling(ONE, ()), 0)], {5}) == {}
     assert select_copies([], {5}) == {}
-    assert [state for state in STATES if not is_complete(state(*[ONE, ()][: len(state.__struct_fields__)][:2]))] == [
+    assert [
+        state for state in get_args(State) if not is_complete(state(*[ONE, ()][: len(state.__struct_fields__)][:2]))
+    ] == [
         Absent,
         Pulling,
     ]

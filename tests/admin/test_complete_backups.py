@@ -15,10 +15,9 @@ from test_restore import no_preparation, restore_into, take_backup
 
 from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup_directory import USERS, ArchiveWriter, DamagedBackup
-from twisted_kv.admin.backup_users import differing_users, restore_users
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import dump, load
-from twisted_kv.admin.restore import CheckCounts, RestoreCounts, check_restore, restore
+from twisted_kv.admin.restore import CheckCounts, RestoreCounts, check_restore, differing_users, restore, restore_users
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.client.calls import bulk
 from twisted_kv.errors import CommandRefused

@@ -9,8 +9,8 @@ from test_host_registry import ADDRESS, OTHER, Leader
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock, deferLater
 
-from twisted_kv.hosts.handovers import HANDOVER_SECONDS, KEPT_SECONDS, PAUSES_SECONDS, Handovers
 from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
+from twisted_kv.hosts.observer import HANDOVER_SECONDS, KEPT_SECONDS, PAUSES_SECONDS, Handovers
 from twisted_kv.hosts.timing_probes import PEAK_SAMPLES, SAMPLES, UNREACHED_SECONDS, TimingProbes
 from twisted_kv.interfaces import NotSent
 from twisted_kv.placement.layout import Action, HostTimings, ObservedGroup, PlacementStep, Timing

@@ -6,7 +6,7 @@ from twisted.internet.defer import CancelledError, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import Unavailable
-from twisted_kv.simulation.cluster.address_updates import CHECK_SECONDS, UNKNOWN_IDENTITY, update_addresses
+from twisted_kv.simulation.cluster.cluster import CHECK_SECONDS, UNKNOWN_IDENTITY, update_addresses
 
 
 class Clerk:

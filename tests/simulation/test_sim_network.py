@@ -4,9 +4,11 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.simulation.world.links import LONG_REORDERING, RELIABLE, UNRELIABLE, Conditions
+from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE, Conditions
 from twisted_kv.simulation.world.network import PING_SECONDS, Hub
 from twisted_kv.simulation.world.world import World
+
+LONG_REORDERING = Conditions(late=2 / 3)
 
 
 class NetworkSetup:

@@ -17,7 +17,6 @@ from twisted_kv.state_machine.shards.migration import (
     ROUNDS_MAX,
     ROUNDS_PER_CHUNK,
     SERVED_STATES,
-    STATES,
     TRANSITIONS,
     Absent,
     ChunkReceived,
@@ -64,9 +63,9 @@ BEFALLS = {
 
 
 def test_the_table_has_every_state_with_every_event():
-    assert set(STATES) == set(typing.get_args(State)) == set(EXAMPLES)
+    assert set(typing.get_args(State)) == set(EXAMPLES)
     assert set(EVENTS) == set(typing.get_args(Event)) == set(BEFALLS)
-    assert set(TRANSITIONS) == set(itertools.product(STATES, EVENTS))
+    assert set(TRANSITIONS) == set(itertools.product(EXAMPLES, EVENTS))
 
 
 MOVES = {

@@ -6,7 +6,7 @@ from service_identity import VerificationError
 from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.python.failure import Failure
 
-from twisted_kv.transport.tls_close_reason import REASON_CHARACTERS_MAX, tls_reason
+from twisted_kv.transport.broker import REASON_CHARACTERS_MAX, tls_reason
 
 
 def test_errors_of_openssl():

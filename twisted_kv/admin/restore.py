@@ -9,8 +9,9 @@ tokens of locks.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
@@ -18,8 +19,9 @@ from itertools import product
 from math import inf
 from operator import call
 from random import Random
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
+import msgspec
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
@@ -27,7 +29,6 @@ from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
 from twisted_kv.admin.key_pages import KeyPage, scan_pages, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
-from twisted_kv.admin.restored_jobs import ChangedJobs
 from twisted_kv.client.calls.bulk import read_many
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
@@ -43,6 +44,7 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import OLD_SERVERS
+from twisted_kv.state_machine.users import User
 from twisted_kv.transport.protocol import ADM_REVISIONS
 
 RETRY_SECONDS: Final = 0.2
@@ -53,6 +55,11 @@ LEVEL_SECONDS: Final = 3.0
 RestoreMode = Literal["empty", "merge", "overwrite"]
 RunRead = Callable[[Callable[[], Any]], Any]
 """Calls a function, and returns its result."""
+_JOB_KEY: Final = re.compile(
+    r"(queue/\{[^{}]+\}/)(value|waiting|running|worker|delayed|failed-value|failed/[^/]*)/(.+)", re.DOTALL
+)
+_STATES: Final = ("waiting", "running", "failed-value")
+"""Each job has a key of exactly one of these kinds (state_machine/keys/jobs)."""
 
 
 @dataclass
@@ -442,3 +449,60 @@ async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) ->
         if any(configuration.shards) or clock.seconds() >= deadline:
             return configuration
         await deferLater(clock, RETRY_SECONDS)
+
+
+class ChangedJobs:
+    """The jobs whose state in the cluster is not that in the backup.
+
+    A restore deletes no key. So it leaves such a job as it is, which would otherwise be both waiting and failed, say.
+
+    Args:
+        there: the keys of the cluster.
+    """
+
+    def __init__(self, there: Collection[str]) -> None:
+        self._there = there
+        matches = [found for key in there if (found := _JOB_KEY.match(key)) and found[2] in _STATES]
+        # Each job of the cluster → the number of its keys that only the backup has.
+        self._missing = Counter({(found[1], found[3]): 0 for found in matches})
+        self._changed: set[tuple[str, str]] = set()
+
+    def note(self, key: str) -> None:
+        """Take note of a key of the backup."""
+        if key not in self._there and (found := _JOB_KEY.match(key)) and (job := (found[1], found[3])) in self._missing:
+            self._missing[job] += 1
+            if found[2] in _STATES:
+                self._changed.add(job)
+
+    def is_skipped(self, key: str) -> bool:
+        """Return whether a key belongs to such a job."""
+        found = _JOB_KEY.match(key) if self._changed else None
+        return found is not None and (found[1], found[3]) in self._changed
+
+    def count_skipped(self) -> int:
+        """Return the number of such keys that only the backup has."""
+        return sum(self._missing[job] for job in self._changed)
+
+
+class RestoredUsers(NamedTuple):
+    """The names of the users of a backup that were written, and of those that the cluster had and keeps."""
+
+    written: list[str]
+    kept: list[str]
+
+
+async def restore_users(admin: ControllerClerk, users: Sequence[User], replaces: bool, timeout: float) -> RestoredUsers:
+    """Create the users that the cluster lacks. ``replaces``: also replace those of the same names."""
+    present = {} if replaces else (await admin.users(timeout=timeout)).by_name
+    done = RestoredUsers([], [])
+    for user in users:
+        if user.name not in present:
+            await admin.set_user(**msgspec.structs.asdict(user), timeout=timeout)
+        (done.kept if user.name in present else done.written).append(user.name)
+    return done
+
+
+async def differing_users(admin: ControllerClerk, users: Sequence[User], timeout: float) -> list[str]:
+    """Return the names of the users that the cluster lacks, or has with other rights. It reveals no passwords."""
+    present = (await admin.users(timeout=timeout)).by_name
+    return [user.name for user in users if present.get(user.name) != msgspec.structs.replace(user, verifier=None)]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, TimeoutError
 from twisted.internet.interfaces import IReactorTime
@@ -14,13 +15,13 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.calls.transactions import check_size
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.shard_changes import next_changes
+from twisted_kv.codec import Codec
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB
 from twisted_kv.errors import BadRequest, Closed, GroupFull, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.etcd.older_reads import read_from_older_server
 from twisted_kv.etcd.operations import EtcdOperation
-from twisted_kv.etcd.result_decoding import decode_result
 from twisted_kv.etcd.space import Space
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, ReadAt, ShardPosition
@@ -28,12 +29,25 @@ from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
-from twisted_kv.state_machine.transactions import READ_STEP, TRANSACTIONS, Step, Transaction, TransactionResult
+from twisted_kv.state_machine.slices import KEY_WORK, Work
+from twisted_kv.state_machine.transactions import (
+    READ_STEP,
+    TRANSACTION_RESULTS,
+    TRANSACTIONS,
+    Step,
+    Transaction,
+    TransactionResult,
+)
 from twisted_kv.state_machine.users import ANONYMOUS, Users
 
 READ_BYTES_MAX: Final = 32 * KIB
 """A longer transaction is executed through the log, even if it only reads."""
 LOCK_VALUE_BYTES_MAX: Final = 256
+DECODED_AT_ONCE: Final = 256 * KIB
+_WHOLE: Final[Codec[msgspec.Raw]] = Codec(msgspec.Raw)
+_ELEMENTS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_LIST_TYPES: Final = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
+"""The first bytes of arrays in MessagePack."""
 
 
 class EtcdStore:
@@ -215,3 +229,23 @@ def _with_locks_from_reserve(transaction: Transaction) -> Transaction:
     return Transaction(
         transaction.when, *[tuple(map(marked, each)) for each in (transaction.then, transaction.otherwise)]
     )
+
+
+def decode_result(encoded: bytes) -> Work[TransactionResult]:
+    """Return what TRANSACTION_RESULTS decodes, in slices: a result can have half a million entries."""
+    if len(encoded) <= DECODED_AT_ONCE:
+        return TRANSACTION_RESULTS.decode(encoded)
+    succeeded, results, revision = yield from _decode(_WHOLE.decode(encoded))
+    return TransactionResult(succeeded, tuple(results), revision)
+
+
+def _decode(raw: msgspec.Raw) -> Work[Any]:
+    yield 2 * KEY_WORK + 4 * len(raw)
+    if len(raw) <= DECODED_AT_ONCE or memoryview(raw)[0] not in _LIST_TYPES:
+        value = msgspec.msgpack.decode(raw)
+        # An entry begins with its key. The garbage collector visits it only once if it is a tuple.
+        return tuple(value) if type(value) is list and value and type(value[0]) is str else value
+    elements = _ELEMENTS.decode(raw)
+    for place, element in enumerate(elements):
+        elements[place] = yield from _decode(element)
+    return elements

@@ -14,13 +14,12 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import KVError
-from twisted_kv.hosts.handovers import Handovers
 from twisted_kv.hosts.load_meter import LastingLoad, room_of
 from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
 from twisted_kv.hosts.timing_probes import UNREACHED_SECONDS
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.memory.process_memory import FILLING_SHARE
-from twisted_kv.placement.layout import HostProgram, HostState, Layout, ObservedGroup
+from twisted_kv.placement.layout import HostProgram, HostState, Layout, ObservedGroup, PlacementStep
 from twisted_kv.placement.rules import is_majority_silent
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done
@@ -44,6 +43,11 @@ DETOUR_SECONDS: Final = 4.0
 """A leader that has just answered gets so long. If its link has broken, a follower can then pass the request on."""
 SERVER_SECONDS_MIN: Final = 60
 """A silent server on a host that answers is not replaced sooner: it may be starting on a busy machine."""
+HANDOVER_SECONDS: Final = 3.0
+KEPT_SECONDS: Final = 30.0
+"""A handover has succeeded if the new leader still leads after this time."""
+PAUSES_SECONDS: Final = (15.0, 60.0, 240.0, 960.0)
+"""After the first failure of a host, after the second one, and so on."""
 
 
 class ClusterObserver:
@@ -251,3 +255,49 @@ class ClusterObserver:
             self.handovers.pending(self._groups),
             frozenset([id for host in watched for id in self.reports[host.row.id].failing]),
         )
+
+
+class Handovers:
+    """Follows the handovers of leadership that one controller has ordered, and notices those that fail.
+
+    A group takes no writes during a handover. So a host that does not take the lead, or loses it again at once, is not
+    asked again for a time, which grows with each failure.
+    """
+
+    def __init__(self) -> None:
+        self._ordered: dict[int, tuple[PlacementStep, float]] = {}  # gid → the last step, and its time
+        self._failures: dict[str, tuple[int, float]] = {}  # id of a host → their number, and the end of its pause
+
+    def add(self, now: float, step: PlacementStep) -> None:
+        """Record that a LEAD was sent."""
+        self._ordered[step.gid] = step, now
+
+    def check(self, now: float, groups: Mapping[int, ObservedGroup]) -> None:
+        """Compare the orders with the present leaders."""
+        for gid, (step, ordered_at) in [*self._ordered.items()]:
+            state, seconds = groups.get(gid), now - ordered_at
+            is_leading = state is not None and state.members.leader == step.node
+            if seconds >= KEPT_SECONDS:
+                del self._ordered[gid]
+                if is_leading and not self.is_pausing(now, step.host):
+                    self._failures.pop(step.host, None)
+            elif state is not None and not is_leading and seconds >= HANDOVER_SECONDS:
+                del self._ordered[gid]
+                # The host is not to blame if it was stopped, or if an administrator has chosen another leader.
+                chosen = state.members.chosen_seconds
+                if step.node in state.answering and (chosen is None or chosen > seconds):
+                    self._note_failure(now, step.host)
+
+    def pending(self, groups: Mapping[int, ObservedGroup]) -> frozenset[int]:
+        """Return the gids of the groups whose ordered leader does not lead, and has not failed yet."""
+        leaders = {gid: state.members.leader for gid, state in groups.items()}
+        return frozenset([gid for gid, (step, _) in self._ordered.items() if leaders.get(gid) != step.node])
+
+    def is_pausing(self, now: float, id: str) -> bool:
+        """Return whether a host must not be given a leader now."""
+        return id in self._failures and now < self._failures[id][1]
+
+    def _note_failure(self, now: float, id: str) -> None:
+        if not self.is_pausing(now, id):
+            count = self._failures.get(id, (0, 0.0))[0]
+            self._failures[id] = count + 1, now + PAUSES_SECONDS[min(count, len(PAUSES_SECONDS) - 1)]

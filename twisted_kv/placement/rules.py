@@ -43,11 +43,6 @@ _UNUSED_GID: Final = -1
 """Stands for a group that has no servers yet."""
 
 
-def next_step(layout: Layout) -> PlacementStep | None:
-    """Return the most urgent step that can be executed; None if there is none."""
-    return next((step for step in steps(layout) if step.action not in IDLE_ACTIONS), None)
-
-
 def steps(layout: Layout) -> Iterator[PlacementStep]:
     """Yield the steps that may be taken next, the most urgent first, and what is waited for.
 

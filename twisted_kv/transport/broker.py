@@ -37,7 +37,7 @@ from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolVio
 from twisted_kv.transport.chunks import PING
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.jelly import Jelly, PlainOnly, PlainValue, from_jelly, to_jelly
-from twisted_kv.transport.tls_close_reason import tls_reason
+from twisted_kv.transport.rate_limited_log import escape
 from twisted_kv.transport.wire_errors import error_to_send, from_wire, internal_error, to_wire
 
 if TYPE_CHECKING:
@@ -57,6 +57,7 @@ NEGOTIATION: Final = Budget(bytes_max=256, items_max=8, depth_max=1)
 UNAUTHENTICATED: Final = Budget(bytes_max=4096, items_max=64, depth_max=4)
 REQUEST: Final = Budget(bytes_max=1 * MIB, items_max=16_384, depth_max=16)
 ANSWER: Final = Budget(bytes_max=8 * MIB, items_max=1 << 19, depth_max=32)
+REASON_CHARACTERS_MAX = 200
 
 
 class Limits(NamedTuple):
@@ -497,3 +498,23 @@ class LimitedBroker(pb.Broker):
 
 def _refuse_command(*ignored: object) -> NoReturn:
     raise ProtocolViolation("an unknown command")
+
+
+def tls_reason(reason: Failure) -> str:
+    """Return why TLS has ended a connection; "" if it did not. This works without the extra ``tls``.
+
+    >>> class Error(Exception):
+    ...     "As OpenSSL raises it."
+    >>> tls_reason(Failure(Error([("SSL routines", "", "tlsv1 alert unknown ca")])))
+    'TLS: tlsv1 alert unknown ca'
+    >>> tls_reason(Failure(OSError("gone")))
+    ''
+    """
+    error = reason.value
+    if type(error).__name__ == "VerificationError":
+        return "TLS: its certificate is not for this host"
+    errors = error.args[0] if error is not None and len(error.args) == 1 else None
+    if not isinstance(errors, list) or not all(isinstance(each, tuple) and each for each in errors):
+        return ""
+    words = ", ".join(str(each[-1]) for each in errors) or "it ended without a reason"
+    return f"TLS: {escape(words)[:REASON_CHARACTERS_MAX]}"

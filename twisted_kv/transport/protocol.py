@@ -164,9 +164,6 @@ def cluster_of(answer: Any) -> str:
     return answer.cluster if isinstance(answer, WrongCluster | ConfigurationAnswer) else ""
 
 
-RefusalAnswer = NotLeading | Unsettled | Busy | Rejected | WrongCluster | WrongServer
-
-
 OPENED_LEVEL: Final = 5
 """The last feature level of the older versions, whose clients read it."""
 

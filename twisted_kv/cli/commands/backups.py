@@ -27,7 +27,6 @@ from twisted_kv.admin.backup_directory import (
     open_archive,
 )
 from twisted_kv.admin.backup_targets import find_backup, parse_target
-from twisted_kv.admin.backup_users import differing_users, restore_users
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
 from twisted_kv.admin.import_formats import read_lines
@@ -36,10 +35,12 @@ from twisted_kv.admin.redis_copy import RedisCopy
 from twisted_kv.admin.restore import (
     RestoreMode,
     check_restore,
+    differing_users,
     following_revision,
     raise_revisions,
     record_restore,
     restore,
+    restore_users,
     wait_for_a_group,
 )
 from twisted_kv.cli import render

@@ -6,12 +6,13 @@ the next one reads the keys of the last one at one moment if that wrote nothing,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import PageRequest
-from twisted_kv.client.calls.snapshots import ReadSnapshot, Scans
 from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
 from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.constants import VALUE_BYTES_CEILING
@@ -24,7 +25,7 @@ from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.operations import OPERATIONS, check_key
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import STEPS_MAX, Condition, Transaction
+from twisted_kv.state_machine.transactions import READ_STEP, STEPS_MAX, Condition, Step, Transaction
 
 PAUSE_SECONDS: Final = 0.004
 PAUSE_SECONDS_MAX: Final = 0.25
@@ -45,6 +46,7 @@ _TIMED_OUT: Final = (
 _INCONSISTENT: Final = (
     "other clients have changed what this attempt has read; it is repeated when the function has ended"
 )
+_Range = tuple[str, str]
 
 
 def too_many_conflicts(attempts: int) -> KVError:
@@ -378,3 +380,66 @@ class Attempts:
 
 def _revision(entry: Entry | None) -> int:
     return 0 if entry is None else entry.revision
+
+
+class Scans:
+    """The ranges that an attempt has asked for.
+
+    Attributes:
+        counted, listed: those that it has only counted, and the others.
+        has_values: whether it has needed the values of any.
+        are_too_long: whether one has too many keys to read it whole.
+    """
+
+    def __init__(self) -> None:
+        self.counted: dict[_Range, None] = {}
+        self.listed: dict[_Range, None] = {}
+        self.has_values = self.are_too_long = False
+
+    def add(self, query: ReadAt, page: PageAt) -> None:
+        """Note a query with its answer."""
+        (self.listed if query.keys_max else self.counted)[query.start, query.end] = None
+        if query.keys_max:
+            self.has_values |= not query.lacks_values
+            self.are_too_long |= page.count > STEPS_MAX
+
+
+class ReadSnapshot:
+    """The results of the steps that ``steps_for`` has returned.
+
+    Attributes:
+        entries: of the single keys.
+    """
+
+    def __init__(self, steps: Sequence[Step], results: Sequence[Any]) -> None:
+        self.entries: dict[str, Entry | None] = {}
+        self._counts: dict[_Range, int] = {}
+        self._ranges: list[tuple[_Range, bool, list[Entry]]] = []
+        for step, result in zip(steps, results, strict=True):
+            if step.end is None:
+                self.entries[step.key] = None if result is None else Entry(*result)
+            elif step.keys_max == 0:
+                self._counts[step.key, step.end] = result[0]
+            else:
+                self._ranges.append(((step.key, step.end), step.lacks_values, [Entry(*each) for each in result]))
+
+    @staticmethod
+    def steps_for(keys: Iterable[str], scans: Scans) -> tuple[Step, ...]:
+        """Return the steps that read these keys and ranges."""
+        lacks_values = not scans.has_values
+        return (
+            *[Step(READ_STEP, key) for key in keys],
+            *[Step(READ_STEP, start, end=end, keys_max=0) for start, end in scans.counted],
+            *[Step(READ_STEP, start, end=end, lacks_values=lacks_values) for start, end in merge_ranges(scans.listed)],
+        )
+
+    def page(self, query: ReadAt) -> PageAt | None:
+        """Return the answer to a query at the moment of the snapshot; None if that lacks the range."""
+        if not query.keys_max and (query.start, query.end) in self._counts:
+            return PageAt((), self._counts[query.start, query.end], 0, 0)
+        for (start, end), lacks_values, entries in self._ranges:
+            if start <= query.start and query.end <= end and (query.lacks_values or not lacks_values):
+                first, last = (bisect_left(entries, bound, key=attrgetter("key")) for bound in (query.start, query.end))
+                places = range(first, last)[:: -1 if query.reverse else 1][: query.keys_max]
+                return PageAt(tuple([entries[place] for place in places]), last - first, 0, 0)
+        return None

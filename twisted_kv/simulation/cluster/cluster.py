@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Final
 
 from twisted.internet.defer import ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.admin.member_admin import MemberAdmin
@@ -22,7 +24,7 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.errors import Overloaded, StartRefused
+from twisted_kv.errors import KVError, Overloaded, StartRefused
 from twisted_kv.interfaces import INetwork
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.simulation.checkers.behaviour_during_faults import check_stopped
@@ -32,7 +34,6 @@ from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.checkers.new_session_ids import SessionIdChecker
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.simulation.cluster.address_updates import update_addresses
 from twisted_kv.simulation.cluster.authenticated_clients import ANONYMOUS, AuthenticatedNetwork, ClientIdentity
 from twisted_kv.simulation.cluster.cluster_state import CONTROLLERS
 from twisted_kv.simulation.cluster.member_factory import (
@@ -64,6 +65,10 @@ TERMINATE_SECONDS: Final = 10.0
 """The longest time that a clean stop may take."""
 
 SPARE_SECONDS: Final = 60.0
+CHECK_SECONDS: Final = 2.0
+"""Time between two comparisons of the configuration with the real endpoints."""
+UNKNOWN_IDENTITY: Final = "a group of another cluster"
+"""The identity in withdrawn claims. No group has it, so withdrawing it changes nothing."""
 
 
 class Cluster(ReplaceableMembers):
@@ -499,3 +504,27 @@ class Cluster(ReplaceableMembers):
     def _restart_if_dead(self, name: str) -> None:
         if name not in self._running and name not in self._lost and not self._closing:
             self.restart(name)
+
+
+async def update_addresses(
+    clerk: ControllerClerk, clock: IReactorTime, moved: Collection[int], endpoints: Callable[[int], tuple[str, ...]]
+) -> None:
+    """Readdress groups forever, whenever the configuration has other endpoints than they use.
+
+    Every second attempt withdraws the claim of a group that does not exist, which must change nothing else.
+
+    Args:
+        moved: gids of groups that have ever changed their endpoints.
+        endpoints: returns the current endpoints of a group.
+    """
+    disclaimed = ""
+    while True:
+        await deferLater(clock, CHECK_SECONDS)
+        disclaimed = "" if disclaimed else UNKNOWN_IDENTITY
+        try:
+            groups = (await clerk.query(-1, timeout=5.0)).groups
+            for gid in sorted(moved):
+                if gid in groups and groups[gid] != endpoints(gid):
+                    await clerk.readdress(gid, endpoints(gid), disclaimed=disclaimed, timeout=5.0)
+        except KVError:
+            continue  # the next round finds out whether the change was made

@@ -1,7 +1,7 @@
 """The links between simulated hosts: which of them are cut, slow or unreliable.
 
-A link is a pair of hosts in one direction. ``UNRELIABLE``, ``LONG_REORDERING`` and ``LONG_DELAYS`` have the values of
-the network of the public Raft labs (MIT 6.5840).
+A link is a pair of hosts in one direction. ``UNRELIABLE`` has the values of the network of the public Raft labs
+(MIT 6.5840).
 """
 
 from __future__ import annotations
@@ -51,8 +51,6 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
 
 RELIABLE: Final = Conditions()
 UNRELIABLE: Final = Conditions(request_seconds=(0.0, 0.026), request_loss=0.1, reply_loss=0.1)
-LONG_REORDERING: Final = Conditions(late=2 / 3)
-LONG_DELAYS: Final = Conditions(error_seconds=(0.0, 7.0))
 
 
 class Links:

@@ -79,7 +79,6 @@ class Parked(msgspec.Struct, frozen=True, tag="parked", tag_field="phase"):
 
 State = Absent | Pulling | Serving | Handing | Leaving | Parked
 
-STATES: Final[tuple[type[State], ...]] = (Absent, Pulling, Serving, Handing, Leaving, Parked)
 SERVED_STATES: Final = frozenset((Serving, Handing))
 BLOCKING_STATES: Final = frozenset((Pulling, Handing))
 """States that block the next configuration, so that a shard never takes part in two moves at once."""
