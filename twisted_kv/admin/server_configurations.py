@@ -20,6 +20,7 @@ from typing import Any, Final
 from twisted.internet.endpoints import quoteStringArgument
 
 from twisted_kv.admin.atomic_file import write_atomically
+from twisted_kv.cluster_status.hosts import GroupHosts
 from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.errors import CommandRefused
 from twisted_kv.settings.server_settings import BadSettings, Kind, number, options_of, settings_from
@@ -152,8 +153,9 @@ def find_critical_hosts(layout: ClusterLayout) -> list[str]:
     lines = []
     groups = [(f"group {gid}", servers) for gid, servers in layout.groups.items() if len(servers) != PAIR]
     for title, servers in [("the controllers", layout.controllers), *groups]:
-        for host, count in Counter(server.host.name for server in servers).items():
-            if 1 < len(servers) <= 2 * count:
+        group = _hosts_of(servers)
+        for host, count in Counter(group.voters).items():
+            if group.size > 1 and not group.has_majority([host]):
                 lines.append(
                     f"{title}: {count} of {len(servers)} are on {host}, so the failure of that host leaves no majority"
                 )
@@ -162,19 +164,23 @@ def find_critical_hosts(layout: ClusterLayout) -> list[str]:
 
 def _find_critical_hosts_of_pairs(layout: ClusterLayout) -> list[str]:
     """Return a line for each host whose failure stops a group of two."""
-    controllers = Counter(server.host.name for server in layout.controllers)
-    lines = []
+    controllers, lines = _hosts_of(layout.controllers), []
     for gid, servers in layout.groups.items():
-        for host, count in Counter(server.host.name for server in servers if len(servers) == PAIR).items():
+        group = _hosts_of(servers)
+        for host, count in Counter(group.voters if group.is_pair else ()).items():
             if count == PAIR:
                 lines.append(f"group {gid}: both servers are on {host}, and fail together")
-            elif 2 * controllers[host] >= len(layout.controllers):
+            elif group.without([host], controllers) is None:
                 lines.append(
                     f"group {gid} would stop with {host}: the other server goes on alone only if a majority of the "
-                    f"controllers agrees, and {host} has {controllers[host]} of {len(layout.controllers)}. Put three "
-                    "controllers on three hosts; the third one can be small"
+                    f"controllers agrees, and {host} has {controllers.voters.count(host)} of {controllers.size}. Put "
+                    "three controllers on three hosts; the third one can be small"
                 )
     return lines
+
+
+def _hosts_of(servers: Sequence[LayoutServer]) -> GroupHosts:
+    return GroupHosts(tuple(server.host.name for server in servers), len(servers), is_pair=len(servers) == PAIR)
 
 
 def find_shared_endpoints(layout: ClusterLayout) -> list[str]:

@@ -23,7 +23,7 @@ from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.settings.server_settings import Settings
-from twisted_kv.transport.endpoints import bind_option, host_of
+from twisted_kv.transport.endpoints import bind_option, host_name_in
 from twisted_kv.transport.network import PBNetwork
 
 
@@ -59,7 +59,7 @@ class RedisSetup:
         if clients.member is not None:
             self._shared.read_at_once = clients.member.read_at_once
         if own_endpoint is not None and hasattr(bound := self._port.getHost(), "port"):
-            self._shared.background.start(self._announce, host_of(own_endpoint), bound.host, bound.port)
+            self._shared.background.start(self._announce, host_name_in(own_endpoint), bound.host, bound.port)
 
     def drain(self) -> Deferred[None]:
         """Stop listening, and finish the commands that were begun, whose clients cannot learn their outcome later."""

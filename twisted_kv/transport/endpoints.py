@@ -237,10 +237,10 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def host_of(text: str) -> str:
-    """Return the host of a client endpoint; "" if it has none.
+def host_name_in(text: str) -> str:
+    """Return the host of a client endpoint as it is written; "" if it has none.
 
-    >>> host_of("tls:kv1:7001"), host_of("tcp:[::1]:7001"), host_of("unix:/run/kv")
+    >>> host_name_in("tls:kv1:7001"), host_name_in("tcp:[::1]:7001"), host_name_in("unix:/run/kv")
     ('kv1', '::1', '')
     """
     kind, positional, named = _split(text)
