@@ -150,3 +150,13 @@ def test_close_ends_every_call(clock: Clock, calls: PendingCalls):
     calls.close()
     assert [type(results[0].value) for results in outcomes] == [Closed] * 3
     assert clock.getDelayedCalls() == []
+
+
+def test_a_new_call_never_gets_the_sequence_number_of_another(calls: PendingCalls):
+    """Also if the calls end out of order. The servers would take the new call for a retry."""
+    oldest = numbered(begin(calls)[0])
+    session = oldest.session
+    ended, pending, new = (begin(calls)[0] for _ in range(3))
+    assert session.assign_sequence(ended) and session.assign_sequence(pending)
+    ended.succeed(None)
+    assert session.assign_sequence(new) and new.sequence > pending.sequence > oldest.sequence

@@ -77,6 +77,13 @@ def test_hazard_01_votes_and_vote_requests_are_sent_after_their_save():
     assert len(select(VoteRequest, list(ready.messages))) == 2
 
 
+def test_hazard_01_a_vote_is_also_saved_if_the_term_is_not_new():
+    voter = Node(disk=restored(term=5))
+    voter.core.step(VoteRequest(2, 1, 5, 0, 0, False))
+    ready = voter.core.ready()
+    assert (ready.hard_state, ready.messages) == (HardState(5, 2), (VoteAnswer(1, 2, 5, True),))
+
+
 def test_hazard_01_the_own_vote_counts_only_once_it_is_durable():
     """Otherwise a node could lead with one other vote, crash, and vote for another candidate."""
     node = Node()

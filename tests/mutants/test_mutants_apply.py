@@ -15,6 +15,8 @@ import pytest
 from mutant_list import ROOT, Change, DoesNotApply, Mutant, all_mutants, read_sources
 
 MUTANTS = all_mutants()
+RELIABLE_RUNS_MAX = 10
+"""A bug that needed more runs may not be found at all after the next change of the simulator."""
 
 pytestmark = pytest.mark.bugs
 
@@ -53,11 +55,12 @@ def test_a_bug_follows_its_lines_to_another_file_and_indentation() -> None:
         mutant.apply({})
 
 
-def test_every_bug_was_found_by_the_simulation_or_by_a_test_that_exists() -> None:
+def test_every_bug_was_found_soon_by_the_simulation_or_has_a_test_that_exists() -> None:
     rows = mutant_table.read()
     assert sorted(rows) == [mutant.name for mutant in MUTANTS]
     for mutant in MUTANTS:
         assert rows[mutant.name].runs or rows[mutant.name].found_by == mutant.test, mutant.name
+        assert mutant.test or mutant_table.runs(mutant.name) <= RELIABLE_RUNS_MAX, f"{mutant.name} needs a test"
         if mutant.test:
             file, _, name = mutant.test.partition("::")
             assert name in {getattr(each, "name", "") for each in ast.parse((ROOT / file).read_text()).body}

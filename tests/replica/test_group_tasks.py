@@ -55,6 +55,16 @@ def test_scenario_21_configurations_are_not_skipped():
     assert env.logged() == []
 
 
+@pytest.mark.parametrize("newest", [1, 2])
+def test_a_recovered_group_serves_only_by_the_newest_configuration(newest):
+    answers = {CTL_NEXT: configuration(), CTL_QUERY: configuration(newest)}
+    env = Env([NextConfiguration(1)], **{verb: ConfigurationAnswer("C", each, "me") for verb, each in answers.items()})
+    env.client.answers[CTL_CLAIM] = Done("me")
+    env.machine.needs_claim = True
+    env.reconciler.poke()
+    assert env.logged() == [Configure("C", configuration(), True, is_outdated=newest > 1)]
+
+
 def test_a_configuration_that_contradicts_an_earlier_one_is_shown():
     """The controllers were restored from an old copy. ``status`` reports it until they agree again."""
     env = Env([NextConfiguration(1)], **{CTL_NEXT: ConfigurationAnswer("C", configuration(), "me")})

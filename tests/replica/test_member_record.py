@@ -2,8 +2,10 @@
 
 import pytest
 from changing_group import ChangingGroup
+from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.errors import StartRefused
+from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import OUTDATED_FACT
 from twisted_kv.state_machine.members import read_membership
 
@@ -14,6 +16,15 @@ def test_a_directory_keeps_its_random_id(make_group):
     group.stop(1)
     group.start(1)
     assert group.members[1].record.incarnation == first != ""
+
+
+def test_a_directory_that_has_left_its_epoch_stays_out_after_a_restart(make_group):
+    group = make_group(size=2)
+    group.leader()
+    member = group.members[1]
+    assert not MemberRecord(member.parts).has_left
+    ensureDeferred(member.record.leave_epoch(member.parts.directory.log.restore()))
+    assert MemberRecord(member.parts).has_left
 
 
 def test_an_older_copy_of_a_directory_is_refused(make_group):

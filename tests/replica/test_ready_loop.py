@@ -37,6 +37,8 @@ from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAban
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.work_queue import PAUSE_SECONDS
 from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.commands import SetMembers
+from twisted_kv.state_machine.members import Members, formed_members
 from twisted_kv.state_machine.slices import SLICE_WORK
 
 
@@ -363,6 +365,29 @@ def test_pause_waits_for_the_ready_in_progress(env):
     turn(env.clock)
     assert ("sent", "later") in env.events
     assert env.replica.applied == 7
+
+
+def test_entries_after_the_end_of_an_epoch_are_not_applied(env):
+    """Also if they are committed together with its last entry."""
+    env.machine.apply = lambda index, command: SetMembers(Members(num=1, epoch=1))
+    env.listener.change_members = lambda proposed, at: True
+    env.core.readys.append(Ready(committed=(Entry(1, 1, (b"change",)), Entry(2, 1, (b"later",)))))
+    env.replica.wake()
+    turn(env.clock)
+    assert env.replica.applied == 1 and ("applied", (1,)) in env.events
+
+
+def test_the_only_voter_reads_only_when_the_core_has_confirmed_it(env):
+    """A server of two that goes on alone may not have committed the entries of the epoch before."""
+    env.replica.members = formed_members({1: "a"}, {}, "me")
+    env.lead()
+    answer = env.replica.read("q")
+    turn(env.clock)
+    assert not answer.called
+    env.core.readys.append(Ready(committed=(Entry(1, 1, (b"a",)),), reads=(ReadIndex(*env.core.reads, 1),)))
+    env.replica.wake()
+    turn(env.clock)
+    assert answer.result == ("q", 1)
 
 
 def test_a_snapshot_may_be_complete_while_an_epoch_is_left(env):

@@ -101,6 +101,18 @@ def test_a_shard_that_is_written_to_is_copied_completely(bytes_max, writes):
     }
 
 
+def test_a_key_that_is_created_during_the_copy_is_sent_again_if_the_answer_is_lost():
+    source = filled(3)
+    source.track_changes()
+    export = ShardExport(3, 5, source)
+    assert export.sort_some()
+    _, cursor, _ = export.chunk(BEGINNING, 10**6)
+    finish(source.execute(Operation("p", "new", "value", 1, 30, 1), LIMIT))
+    for _ in range(2):
+        batches, _, _ = export.chunk(cursor, 10**6)
+        assert [row.name for row in rows_of(batches) if row.space == KEY_SPACE] == ["new"]
+
+
 def test_a_cursor_is_valid_on_every_replica_of_the_source():
     """One replica was restarted, another started to export later; each continues where the other stopped."""
     source = filled(9)
