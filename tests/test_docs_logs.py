@@ -62,12 +62,16 @@ def fields_in(text: str) -> frozenset[str]:
     return frozenset(re.findall(r"`(\w+)`", text)) | (MEMBER if "*member*" in text else frozenset())
 
 
-TABLES, _, BUGS = DOCUMENT.partition("## Bugs\n")
+TABLE, _, LISTS = DOCUMENT.partition("## Other events\n")
 ROWS = {
     event: (level.strip(), fields_in(fields))
-    for events, level, fields in re.findall(r"^\| ((?:`\w+` )+)\|([^|]*)\|([^|]*)\|", TABLES, re.MULTILINE)
+    for events, level, fields in re.findall(r"^\| ((?:`\w+` )+)\|([^|]*)\|([^|]*)\|", TABLE, re.MULTILINE)
     for event in re.findall(r"\w+", events)
-} | {event: ("critical", fields_in(fields)) for event, fields in re.findall(r"`(\w+)`(?: \(([^)]*)\))?[,:]", BUGS)}
+} | {
+    event: (level, fields_in(fields))
+    for level, events in re.findall(r"^- \*\*(\w+):\*\*(.+?\.)$", LISTS, re.MULTILINE | re.DOTALL)
+    for event, fields in re.findall(r"`(\w+)`(?: \(([^)]*)\))?[,.]", events)
+}
 
 
 def test_something_was_found(calls: list[Call]) -> None:

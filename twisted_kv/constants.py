@@ -88,7 +88,7 @@ HISTORY_BYTES_DEFAULT: Final = 128 * MIB
 # Sessions per shard, and stored results per session.
 SESSIONS_PER_SHARD_MAX: Final = 4096
 SESSION_RESULTS_MAX: Final = 1024
-SESSION_RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 1 * MIB
+SESSION_RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 1 * MIB  # beyond it, a call fails with Overloaded
 
 # A longer log is compacted as soon as a checkpoint covers it.
 LOG_BYTES_MAX_DEFAULT: Final = 32 * MIB

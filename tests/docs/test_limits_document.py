@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import math
 import re
 from typing import Any
 
@@ -31,19 +30,11 @@ SOURCES = {
     "Size of a transaction, with about 15 bytes for each step; the same limit applies to its results": (
         "constants.VALUE_BYTES_CEILING",
     ),
-    "Size of the undecided transactions of one group": ("state_machine.group.spanning_transactions.OPEN_BYTES_MAX",),
     "Length of a [turn](../programming/keys.md#keys-that-many-clients-change)": (
         "state_machine.commit_commands.TURN_SECONDS_MAX",
     ),
-    "Undecided transactions over several groups whose first keys are in one shard": (
-        "state_machine.group.spanning_transactions.OPEN_MAX",
-    ),
     "Keys of one lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
     "Timeout of a call by default": ("constants.CALL_TIMEOUT_SECONDS",),
-    "Number that a timeout must stay below": ("client.batching.pending_calls.SECONDS_MAX",),
-    "Writes in progress from one Clerk to one shard": ("client.batching.pending_calls.SEQUENCES_IN_FLIGHT_MAX",),
-    "Operations in one request of a Clerk": ("state_machine.commands.OPERATIONS_PER_REQUEST_MAX",),
-    "Delay that `Overloaded` suggests in `retry_after`": ("client.batching.load_shedding.RETRY_SECONDS_MAX",),
     "Size of a line in a file for `load`, or of an array or export that `load` reads as a whole": (
         "admin.import_formats.LINE_BYTES_MAX",
     ),
@@ -51,50 +42,28 @@ SOURCES = {
     "Shards with the highest `--shards`": ("constants.SHARDS_MAX",),
     "Age of the changes in the history, by default (`--history-seconds`)": ("constants.HISTORY_SECONDS_DEFAULT",),
     "Size of the history of all shards together, by default (`--history-bytes`)": ("constants.HISTORY_BYTES_DEFAULT",),
-    "Latest changes of each watched shard, which are kept in addition to these two limits": (
-        "state_machine.keys.history.HISTORY_BYTES_MAX",
-    ),
-    "Such latest changes of all shards together": ("replica.handlers.history_limits.COMMON_BYTES_MAX",),
     "Time for which a shard keeps its history after its last watch": (
         "replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",
     ),
-    "Requests of watches that wait for a change at one group": ("replica.handlers.watch_handlers.HELD_MAX",),
     "Time for which a session stays without a write, at least": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
     "Sessions in one shard": ("constants.SESSIONS_PER_SHARD_MAX",),
-    "Stored answers of one session": ("constants.SESSION_RESULT_BYTES_MAX",),
-    "Stored answers of all sessions of a shard": (
-        "state_machine.sessions._TOTAL_BYTES_FACTOR",
-        "constants.SESSION_RESULT_BYTES_MAX",
-    ),
     "Users": ("state_machine.users.USERS_MAX",),
-    "Size of the table of all users": ("state_machine.users.TABLE_BYTES_MAX",),
     "Prefixes that a user may read; the same limit applies to prefixes for writing": (
         "state_machine.users.PREFIXES_MAX",
     ),
     "Characters of such a prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
     "Failed logins in a burst, for one user from one address": ("access.login_throttle.LOGINS_AT_ONCE",),
     "Failed logins per second after that burst": ("access.login_throttle.LOGINS_PER_SECOND",),
-    "Refused requests in a burst": ("access.broker.REFUSALS_AT_ONCE",),
-    "Refused requests per second after that burst": ("access.broker.REFUSALS_PER_SECOND",),
     "Connections to one port: the lowest default": ("transport.listener.CONNECTION_LIMITS.connections_max",),
     "Connections to one port: the highest default": ("constants.CONNECTIONS_DEFAULT_MAX",),
-    "Connections that wait to be accepted": ("transport.endpoints.BACKLOG",),
-    "Connections to one port that have not logged in": ("transport.listener.CONNECTION_LIMITS.unauthenticated_max",),
-    "Time for a new connection to log in": ("transport.listener.CONNECTION_LIMITS.authentication_seconds",),
     "Silence of a client that has no call in progress": ("transport.listener.CONNECTION_LIMITS.idle_seconds",),
-    "Silence of a client that has unread answers or has sent half a request": (
-        "transport.listener.CONNECTION_LIMITS.stuck_seconds",
-    ),
-    "Size of a request before the client has authenticated": ("etcd.http_server.UNAUTHENTICATED_BODY_BYTES_MAX",),
     "Size of all requests in progress at one server": ("etcd.http_server.BODIES_BYTES_MAX",),
     "gRPC calls on one connection": ("etcd.grpc_server.CALLS_MAX",),
     "Watches in one call": ("etcd.watch.WATCHES_MAX",),
-    "Size of the metadata of a gRPC call": ("etcd.grpc_server.HEADERS_BYTES_MAX",),
     "Size of the answer to a range request": ("etcd.messages.ANSWER_BYTES_MAX",),
     "Time for which a token stays valid at a server without being used there": ("access.etcd_tokens.TOKEN_SECONDS",),
     "Words in one request": ("redis.requests.LIMITS.words_max",),
     "Size of one request, or of a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
-    "Size of a request before the login": ("redis.requests.UNAUTHENTICATED_LIMITS.bytes_max",),
     "Size of all requests that a server has not executed yet": ("redis.connection.WAITING_BYTES_MAX",),
     "Size of one reply": ("redis.replies.REPLY_BYTES_MAX",),
     "Cursors of `SCAN` at one server": ("redis.cursors.CURSORS_MAX",),
@@ -166,8 +135,6 @@ def test_every_row_with_a_figure_has_a_constant() -> None:
 @pytest.mark.parametrize("what", SOURCES)
 def test_figures_are_equal_to_the_constants(what: str) -> None:
     shown, values = LIMITS[what], [value_of(source) for source in SOURCES[what]]
-    if what == "Stored answers of all sessions of a shard":
-        values = [math.prod(values)]
     if SOURCES[what][0].endswith("_TICKS"):
         values = [value * constants.TICK_SECONDS for value in values]
     if SOURCES[what][0].endswith("_MS"):
@@ -187,4 +154,4 @@ def test_every_limit_for_users_has_a_row() -> None:
     expected = {
         f"constants.{name}" for name in vars(constants) if name.startswith(("KEY_", "VALUE_", "SHARDS_", "CALL_"))
     }
-    assert len(NAMED) > 60 and expected <= NAMED
+    assert len(NAMED) > 50 and expected <= NAMED

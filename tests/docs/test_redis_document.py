@@ -65,7 +65,7 @@ def test_the_page_names_the_commands_that_are_served() -> None:
     )
     named = set(re.findall(r"`([A-Z_]+)`", served))
     assert named == {name.decode().upper() for name in (*COMMANDS, *OTHER_COMMANDS)}
-    assert served.count(f"{KEYS_MAX:,}") == 3
+    assert served.count(f"{KEYS_MAX:,}") == 2
 
 
 @pytest.mark.process

@@ -47,6 +47,7 @@ from twisted_kv.transport.tls import Identity, binding_of
 
 REFUSALS_AT_ONCE: Final = 200
 REFUSALS_PER_SECOND: Final = 10.0
+"""Of one user, or of one address before the login. A client that is refused more often is disconnected."""
 NONCE_BYTES_MAX: Final = 64
 LOGIN_FAILED: Final = "the user name or the password is wrong"
 

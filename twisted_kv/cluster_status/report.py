@@ -143,8 +143,8 @@ class MemberStatus(ServerFields):
     # The server (member_status, server_process/reactor_lag)
     version: str = ""
     compiled: bool = False
-    stall_ms: float = 0.0
-    stall_longest_ms: float = 0.0
+    stall_ms: float = 0.0  # the longest time without an answer in the last minute
+    stall_longest_ms: float = 0.0  # the same since its start
     peers: dict[int, str] = {}  # node → endpoint at which it connects to that member
 
     # The member and its log (replica/member, replica/running_member, replica/log/checkpoints)
@@ -156,7 +156,7 @@ class MemberStatus(ServerFields):
     leader: int | None = None  # 0: it knows no leader
     applied: int = 0
     commit: int | None = None
-    behind: int | None = None
+    behind: int | None = None  # committed entries that it has not applied; None while it fetches the data
     late: bool = False  # it lacks entries that were committed some seconds ago
     lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
     last: int = 0  # the last index of its log; sent only without a leader
@@ -165,27 +165,27 @@ class MemberStatus(ServerFields):
     spare: bool = False
     voters: int = 0
     replicas: int = 0
-    learners: list[LearnerStatus] = []
+    learners: list[LearnerStatus] = []  # only from a leader; with the spares
     alone: bool = False  # it leads a group of two without the other server
     disk_full: bool = False
     unchecked: bool = False  # it has started, and waits for the controllers
-    checkpoints: int = 0
+    checkpoints: int = 0  # since its start; the next two describe the last one
     checkpoint_rows: int = 0
     checkpoint_ms: float = 0.0
-    fetched_bytes: int = 0
+    fetched_bytes: int = 0  # of the snapshot that it is fetching
 
     # Both state machines
     cluster: str = ""
-    level: int = 0
-    users: int = 0
+    level: int = 0  # the feature level of its group
+    users: int = 0  # the version of its table of users
     sessions: int = 0
     keys: int = 0
     bytes: int = 0
     shards: int = 0
-    migrations: int = 0
+    migrations: int = 0  # shards that move in or out, or wait to be deleted in another group
 
     # Only controllers (member_status, unjoined_groups)
-    configurations: int = 0
+    configurations: int = 0  # the number of the newest one
     config: ConfigurationStatus | None = None
     former: dict[int, list[str]] = {}
     earlier: dict[int, list[str]] = {}
@@ -195,27 +195,27 @@ class MemberStatus(ServerFields):
 
     # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
     configuration: int | None = None
-    copies: int = 0
+    copies: int = 0  # shards of which it has data, also those that it does not serve
     arriving: list[ArrivingShard] = []
     pending: list[PendingShard] = []
-    pending_untold: int = 0
-    expiring: int = 0
+    pending_untold: int = 0  # the number of further such shards
+    expiring: int = 0  # the number of keys that expire
     leases: int = 0
-    locks: int = 0
-    open_transactions: int = 0
+    locks: int = 0  # of transactions over several shards
+    open_transactions: int = 0  # the unfinished ones that its group decides
     oldest_lock: OldestLock | None = None  # only from a leader
-    history_bytes: int = 0
+    history_bytes: int = 0  # of the changes that it keeps for watches
     memory_limit: int = 0  # this and the next three are in bytes (replica/tasks/memory_watch)
     memory_capacity: int = 0  # the estimated size of the data that it can hold
     memory_need: int = 0  # that of its data
     memory_demanded: int = 0  # that of the leader's data, if it stays out of its group because they do not fit
     full: bool = False  # the group refuses further data
     waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
-    writes: int | None = None
+    writes: int | None = None  # this and the next five count from its start
     reads: int = 0
     transactions: int = 0
-    two_phase_commits: int = 0
-    aborts: int = 0
+    two_phase_commits: int = 0  # those that its group has begun
+    aborts: int = 0  # those of them that were aborted
     lease_changes: int = 0
     other_group_joined: bool = False  # other servers have joined with its gid
     recovering: bool = False  # its group was recovered, and does not know the newest configuration yet
@@ -344,7 +344,7 @@ class ClusterReport(Struct, kw_only=True):
     gone: dict[int, list[int]] = {}  # gid → shards that it should receive, and their old owners no longer have
     not_joined: dict[int, list[str]] = {}  # gid → endpoints of running servers whose group is in no configuration
     ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
-    joining: list[LearnerStatus] = []
+    joining: list[LearnerStatus] = []  # learners that are no spares
     spares: list[LearnerStatus] = []
     other_controllers: list[str] = []  # given endpoints that are silent and not of this cluster, if at least half are
     moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks

@@ -45,6 +45,7 @@ NUMBERS_SKIPPED: Final = 1 << 32
 """More than any server can have given out since it was last in contact with the others."""
 
 _TOTAL_BYTES_FACTOR: Final = 4
+"""All sessions of a shard may store so many times the results of one. Then the user with the most loses a session."""
 _VERB_HASHES: Final = {verb: crc32(verb.encode()) for verb in LEVELS}
 
 

@@ -55,7 +55,7 @@ from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 OPEN_MAX = 256
-"""Open transactions of one home. Tests lower it."""
+"""Open transactions of one home. Further ones wait in their Clerks, and time out with Overloaded. Tests lower it."""
 OPEN_BYTES_MAX = 64 * MIB
 """A large transaction does not begin while the open ones of the group have so many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
