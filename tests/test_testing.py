@@ -18,11 +18,11 @@ from twisted.internet.defer import Deferred, fail, succeed
 
 import twisted_kv.asyncio
 from twisted_kv import testing
-from twisted_kv.client.calls.transactions import Put
+from twisted_kv.client.calls.transactions import Append, Put
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import KVError, Unavailable, WrongType
 from twisted_kv.state_machine.operations import OPERATION_NAMES
-from twisted_kv.testing import Misused, SimulatedCluster, Stuck
+from twisted_kv.testing import Misused, SimulatedCluster, Stuck, TransactionHistory
 
 PAGE = Path(__file__).parents[1] / "docs" / "programming" / "testing.md"
 REFERENCE = (Path(__file__).parents[1] / "docs" / "reference" / "api.md").read_text()
@@ -41,6 +41,30 @@ def test_the_example_in_the_document_runs() -> None:
     names["test_one_guest_per_seat"]()
 
 
+def test_no_reader_sees_half_a_transaction() -> None:
+    history = TransactionHistory()
+
+    async def write(clerk: Any) -> None:
+        for item in "abcde":
+            with history.transaction("writer") as recorded:
+                recorded.appends("left", item)
+                recorded.appends("right", item)
+                await clerk.transact(then=[Append("left", item), Append("right", item)])
+
+    async def read(clerk: Any) -> None:
+        for _ in range(10):
+            with history.transaction("reader") as recorded:
+                found = await clerk.get_many(["left", "right"], atomic=True)
+                recorded.read("left", found.get("left", ""))
+                recorded.read("right", found.get("right", ""))
+
+    with SimulatedCluster(seed=1) as cluster:
+        writing = cluster.start(write(cluster.clerk()))
+        cluster.run(read(cluster.clerk()))
+        cluster.run(writing)
+    history.check()
+
+
 @pytest.mark.process
 def test_the_fixture_in_the_document_starts_a_store(tmp_path: Path) -> None:
     """All examples of the page are one test module."""
@@ -51,7 +75,7 @@ def test_the_fixture_in_the_document_starts_a_store(tmp_path: Path) -> None:
     environment.pop("PYTEST_ADDOPTS", None)
     command.append("test_page.py")
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "3 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert "2 passed" in ended.stdout, ended.stdout + ended.stderr
 
 
 def test_every_public_name_is_in_the_reference() -> None:

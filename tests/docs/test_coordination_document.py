@@ -13,10 +13,11 @@ from typing import Any
 
 import pytest
 from manual_pages import page_text
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.task import deferLater
 
 import twisted_kv.asyncio
-from twisted_kv import OutcomeUnknown, Unavailable, blocking
+from twisted_kv import Closed, OutcomeUnknown, Overloaded, Unavailable, blocking
 from twisted_kv.testing import RealStore, SimulatedClerk, SimulatedCluster
 
 PAGES = "".join(page_text(page) for page in ("keys", "locks", "queues", "watches"))
@@ -37,7 +38,25 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
-def test_one_active_instance(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
+async def run_on_reactor(clerk: SimulatedClerk, name: str, work: Any, clock: Any) -> Any:
+    """``run_service`` of locks.md, changed for Deferreds as that page says."""
+    while True:
+        try:
+            async with clerk.election("scheduler", name, ttl=5) as term:
+                working = ensureDeferred(work())
+                term.lost.addCallback(lambda _, working=working: working.cancel())
+                try:
+                    return await working
+                except CancelledError:
+                    if not term.is_lost:
+                        raise
+        except Closed:
+            raise
+        except (Overloaded, Unavailable):
+            await deferLater(clock, 1)
+
+
+def test_one_active_instance(cluster: SimulatedCluster) -> None:
     active: list[str] = []
 
     def start(name: str) -> Deferred[Any]:
@@ -48,7 +67,7 @@ def test_one_active_instance(cluster: SimulatedCluster, recipes: dict[str, Any])
             finally:
                 active.remove(name)
 
-        running = cluster.start(recipes["run_on_reactor"](cluster.clerk(name), name, work, cluster.clock))
+        running = cluster.start(run_on_reactor(cluster.clerk(name), name, work, cluster.clock))
         cluster.pass_time(1)
         return running.addErrback(lambda failure: failure.trap(CancelledError))
 

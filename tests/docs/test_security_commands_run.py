@@ -38,7 +38,7 @@ END
 @pytest.mark.process
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_users_and_certificates_of_the_page_work(tmp_path: Path) -> None:
-    node, administrator, cluster, users, user = [block for block, _ in shell_blocks(PAGE)]
+    node, administrator, cluster, users, user, _shop = [block for block, _ in shell_blocks(PAGE)]
     [example] = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
     certificates = cluster.partition("twistd")[0]
     environment = "export TWISTED_KV_CONTROLLERS=tls:127.0.0.1:7000\n"

@@ -19,7 +19,7 @@ import pytest
 from manual_pages import page_text
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-INSTALL, QUICK_START, TUTORIAL, KEYS = [page_text(page) for page in ("install", "quickstart", "tutorial", "keys")]
+INSTALL, QUICK_START, TUTORIAL = [page_text(page) for page in ("install", "quickstart", "tutorial")]
 SECONDS_MAX = 120
 
 
@@ -135,8 +135,8 @@ except NotAuthorized:
 
 @pytest.mark.process
 @pytest.mark.long
-def test_the_shop_works_with_the_rights_in_the_page_on_keys(tmp_path: Path) -> None:
-    [grant] = blocks(KEYS, "sh")
+def test_the_shop_works_with_the_rights_in_the_page_on_security(tmp_path: Path) -> None:
+    [grant] = [block for block in blocks(page_text("security"), "sh") if "queue/{shop}/" in block]
     files = "--tls-ca certs/ca.pem --tls-cert certs/node-1.pem --tls-key certs/node-1.key"
     as_administrator = (
         "export TWISTED_KV_TLS_CA=certs/ca.pem\n"

@@ -163,7 +163,9 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         controllers: Twisted client endpoint strings of controllers, as for twisted_kv.Clerk.
         options: as for twisted_kv.Clerk.
 
-    It can be created anywhere, and belongs to the event loop of its first call.
+    It can be created anywhere, and belongs to the event loop of its first call until that loop is closed; a call from
+    another loop raises RuntimeError. It also works with uvloop. The function of ``update`` must not be a coroutine. A
+    Clerk that the program drops without closing it is closed as soon as it has no lease.
     """
 
     def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClerkOptions]) -> None:

@@ -348,6 +348,11 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     One background thread for all clients of the process runs from the first call until the last client is closed. It
     does not keep the process alive. Signal handlers and the callbacks of futures may make blocking calls. Ctrl-C raises
     KeyboardInterrupt at once, and cancels the call. After a call, a fork makes Python 3.12 and newer print a warning.
+
+    A Clerk can be pickled, and works in every process after a fork; its locks, leases and watches stay with the process
+    that created them. The function of ``update`` runs in the calling thread, and may use the Clerk. Those of
+    ``futures.update`` and ``futures.transaction`` run in the background thread and must not; the latter is an ``async
+    def``. ``futures`` has no watches, leases, locks or queues.
     """
 
     def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClerkOptions]) -> None:

@@ -51,6 +51,10 @@ class Clerk(clerk.Clerk):
         BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials cannot be used.
         RuntimeError: an asyncio program needs the client of ``twisted_kv.asyncio``.
 
+    Once a Clerk exists, ``reactor.seconds()`` ignores steps of the wall clock, so that leases are renewed in time. The
+    first call to a ``tls:`` endpoint installs Twisted's default reactor, so install another one before. The calls that
+    return an iterator or a lock raise the error of an invalid argument; the others return it in their Deferred.
+
     Every call returns a Deferred. If it is cancelled, the call is not sent again, but an attempt that was already sent
     may still take effect, once. Every call can fail with
 

@@ -61,6 +61,16 @@ def run(
         BadRequest: an argument is invalid, or no key begins with ``source``.
         Unavailable: another job writes into this prefix, or the store does not answer.
         OutcomeUnknown: ``into`` may be replaced in part. After all other errors it is as it was.
+
+    The values of a key are ordered by their source keys, and then as ``map`` has yielded them. Each task loads the
+    functions anew, so tasks share no variables. JSON results cannot contain NaN or infinity.
+
+    A job fails if a group or the driver does not answer for three times ``timeout``. After a driver was killed, the
+    next job with the same ``into`` is refused for that time. After one Ctrl-C, the driver finishes its writes.
+
+    Workers that this call starts listen on loopback, accept only their driver, and end with it. Dask's settings apply,
+    such as ``distributed.scheduler.allowed-failures``. Dask does not notice a function that blocks for ever, and a job
+    waits while the scheduler has no workers.
     """
     try:
         check_prefixes(source, into)
