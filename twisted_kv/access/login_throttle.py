@@ -4,6 +4,9 @@ Failed logins use up a token bucket of their name and address. A client of Persp
 secret itself. For the others that takes time and memory in a thread, so few are checked at once, in order of arrival.
 Their number in progress is limited per address, and per name and address; a failed one counts for REFUSED_SECONDS more.
 Further logins from an address wait, since many users of one machine may start together.
+
+Accounts are never locked, because an attacker could then lock out their owner. Clients behind a proxy share one
+address.
 """
 
 from __future__ import annotations

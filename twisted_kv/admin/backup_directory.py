@@ -3,6 +3,8 @@
 A file contains the JSON lines of ``dump`` and ``load``, compressed with gzip. Files are written under temporary names,
 synced and renamed, the manifest last: without a manifest, also after a power failure, the backup is incomplete. The
 manifest contains the SHA-256 of each file and of itself. Keys with a lease are left out, as in a dump.
+
+To load the keys of an incomplete backup without any checks: ``gzip -dc DIR/*.gz | twisted-kv load -``.
 """
 
 from __future__ import annotations

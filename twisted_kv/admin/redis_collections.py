@@ -3,6 +3,10 @@
 Every change of a collection deletes some of its pages, so a reader may not find all pages of the value that it has
 read. It then watches the pages and reads the key again: the history of the shard has those that are deleted from then
 on. Writers are never held up.
+
+``dump`` holds one collection in memory, and ``load`` writes it when all its pages are read. If a page is missing, both
+leave the collection out, and ``restore`` writes the rest; each names it, and exits with 1. The commands count each page
+as a key. While a collection is written, clients that read it can get an error.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Copies the keys of a running Redis, with their deadlines, to the listener of ``--redis``."""
+"""Copies the keys of a running Redis, with their deadlines, to the listener of ``--redis``.
+
+The source can be any node of a Redis Cluster, but no Sentinel. A key that cannot be copied, such as a hash with fields
+that expire, is absent at the target afterwards. The copy of a replica that has lost its master counts as a failure.
+Scripts are not copied, since clients load them again.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The table of hosts has the setting and the last good backup. So a new leader goes on where the last one stopped, and
 takes a backup at once if that one was interrupted. Failures are only in the memory of the leader.
+
+A failed backup is repeated after 10 s, and then ever more slowly. One that takes longer than an hour and than the
+interval is ended. Only the backups of this cluster are ever deleted from the target.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Each voter has *handicaps*, in a fixed order of importance. The lead moves to a voter with lesser ones, and is spread
 evenly among equals. Hosts are only compared with each other, so nothing moves if all are slow. A leader is judged by
 the last seconds and a successor by the last minutes, so the lead does not return to a host that is slow now and then.
+
+Each host measures its disk and its round trips once a second. A leader that has been slow for ten seconds gives up the
+lead, and its host gets leaders again when it has been fast for two minutes. The choice of ``member lead`` holds for an
+hour, except on a host in maintenance; after a minute, a slow disk, a broken link and ``--no-leaders`` outweigh it.
 """
 
 from __future__ import annotations

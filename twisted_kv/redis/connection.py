@@ -5,6 +5,9 @@ before they read. Redis has no error for an unknown outcome, so the connection i
 
 A client whose timeout has passed closes its connection, and often sends the command again on a new one. So commands
 that wait for the store are cancelled when their client has given up.
+
+A client may also close its connection right after its commands. They are still executed, unless they must wait for more
+than a second. A flush, a divided command that has begun, and a script that has worked for a second are always finished.
 """
 
 from __future__ import annotations

@@ -1,26 +1,24 @@
 """Libraries whose own suites need containers, as programs use them. run_redis_suites.py installs and runs them."""
 
 import os
-import re
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
+import flask
+import flask_session
 import limits
 import pytest
+import redis
 from django.conf import settings
 from django_redis.cache import RedisCache
 from limits.strategies import FixedWindowRateLimiter, SlidingWindowCounterRateLimiter
 
 SERVER = f"redis://127.0.0.1:{os.environ['REDIS_PORT']}"
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "other-clients" / "redis.md").read_text()
 
 
-def test_the_flask_program_of_the_manual():
-    [block] = re.findall(r"^```python\n(import flask.*?)^```$", PAGE, re.S | re.M)
-    assert "redis://127.0.0.1:6379" in block
-    names = {"__name__": __name__}
-    exec(block.replace("redis://127.0.0.1:6379", SERVER), names)
-    app, flask = names["app"], names["flask"]
+def test_flask_session():
+    app = flask.Flask(__name__)
+    app.config.update(SESSION_TYPE="redis", SESSION_REDIS=redis.from_url(f"{SERVER}/1"))
+    flask_session.Session(app)
 
     @app.get("/")
     def visit():

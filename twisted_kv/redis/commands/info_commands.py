@@ -1,4 +1,8 @@
-"""INFO and CONFIG GET, in Redis' format. Keys and memory are those of the cluster, and the rest is of this listener."""
+"""INFO and CONFIG GET, in Redis' format. Keys and memory are those of the cluster, and the rest is of this listener.
+
+If a group is down, a request for keys or memory gets an error. INFO without a section, which clients send when they
+connect, leaves these fields out after 0.5 s instead.
+"""
 
 from __future__ import annotations
 

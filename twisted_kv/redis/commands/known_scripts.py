@@ -2,6 +2,9 @@
 
 A script is recognised by the SHA-1 of its text, as EVALSHA sends it. All of them count as loaded, at every server.
 Their keys are given in the stored form. tests/redis/run_redis_suites.py runs the libraries themselves.
+
+They are the lock of redis-py 4.6 to 8.2, ``incr`` of django-redis 5.4 to 7.0, and the fixed and sliding windows of
+limits 4.8 to 5.8, which Flask-Limiter uses.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A script runs in another process (redis/lua/processes), and its commands act on the view of its job
 (redis/commands/script_runs). So it is atomic as a MULTI is, and it runs again after a conflict.
+
+A script may compute for 4 s. Each command that it calls adds 0.5 ms to the time that is left, up to those 4 s, and
+waits for the store do not count. Unlike in Redis, a read-only script gets an error only for a command that would really
+change or publish something, and an error in ``return redis.call(…)`` has no line number.
 """
 
 from __future__ import annotations

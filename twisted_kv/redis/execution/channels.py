@@ -3,6 +3,10 @@
 A message is written by the transaction of its command, to a key for its channel that expires soon. So PUBLISH is atomic
 with the rest of a MULTI, and needs the right to write this key. The listener of the publisher delivers the message
 after the transaction. Every other listener with subscribers watches these keys.
+
+A subscriber can miss messages of another listener that are on their way when it unsubscribes, and one whose outcome
+remains unknown to its own listener, which then disconnects the publisher. A listener that was cut off for longer than
+the history of changes reaches disconnects all its subscribers.
 """
 
 from __future__ import annotations

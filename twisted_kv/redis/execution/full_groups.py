@@ -3,6 +3,9 @@
 The store refuses a transaction that needs more room. But many commands share a transaction, and even the removal of a
 member can make a page larger. So after a refusal each command is judged by its effect on the view, and the changes
 of those that remain are written from the group's reserve.
+
+Commands that remove or move members or change a time to live go on, and so do those of consumer groups. As in Redis,
+``SET NX`` is refused. So is a ``SET`` that gives a key its first time to live, unless the value gets shorter.
 """
 
 from __future__ import annotations

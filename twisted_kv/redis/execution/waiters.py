@@ -4,6 +4,9 @@ A command that fills a key serves the clients that wait for it at the same liste
 the key reports what other listeners write. Each listener also announces since when its clients wait, and leaves one
 member for each client that has waited longer elsewhere. An announcement only delays a pop, so a lost or stale one
 harms the order but no data.
+
+Between listeners, the order holds for clients that arrive more than about 0.2 s apart, as far as the wall clocks agree.
+The clients of a listener that has died delay the others for up to 3 s.
 """
 
 from __future__ import annotations
