@@ -41,7 +41,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
             return int(ended.value)
         raise AssertionError("the command waits for something")
 
-    monkeypatch.setattr(recover, "with_reactor", without_reactor)
+    monkeypatch.setattr("twisted_kv.cli.command_runner.run", without_reactor)
 
     def run_command(*arguments: str, typed: str = "") -> Any:
         return CliRunner().invoke(cli, ["recover", *arguments], input=typed, standalone_mode=False)

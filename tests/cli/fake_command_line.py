@@ -11,7 +11,7 @@ from single_calls import SingleCalls
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.cli import all_commands, options
+from twisted_kv.cli import all_commands, command_clients, command_runner
 from twisted_kv.cli.command_runner import interrupted_status, report_result
 from twisted_kv.cli.options import CONTROLLERS_VARIABLE
 
@@ -34,9 +34,9 @@ class CommandLine:
         self.seconds = 0.0
         self.capture = capfdbinary
         monkeypatch.delenv(CONTROLLERS_VARIABLE, raising=False)
-        monkeypatch.setattr(options, "run", self.run_on_clock)
-        monkeypatch.setattr(options, "Clerk", self.make)
-        monkeypatch.setattr(options, "ControllerClerk", self.make)
+        monkeypatch.setattr(command_runner, "run", self.run_on_clock)
+        monkeypatch.setattr(command_clients, "Clerk", self.make)
+        monkeypatch.setattr(command_clients, "ControllerClerk", self.make)
 
     def make(self, controllers: list[str], reactor: Any, credentials: Any = None) -> CommandLine:
         self.made.append(controllers)

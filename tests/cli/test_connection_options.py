@@ -108,8 +108,9 @@ def test_later_options_override_earlier_ones() -> None:
 def options_of_get(monkeypatch: pytest.MonkeyPatch, *line: str) -> ConnectionOptions:
     """Return the connection options that ``get`` has with this command line."""
     given_options: list[ConnectionOptions] = []
-    monkeypatch.setattr(options, "with_clerk", lambda given, _: given_options.append(given) or 0)
-    monkeypatch.setattr("twisted_kv.cli.commands.data.with_clerk", options.with_clerk)
+    monkeypatch.setattr(
+        "twisted_kv.cli.commands.data.run_with_clients", lambda given, _: given_options.append(given) or 0
+    )
     ended = CliRunner().invoke(cli, [*line])
     assert ended.exit_code == 0, ended.output
     return given_options[0]

@@ -17,7 +17,6 @@ import pytest
 from click.testing import CliRunner
 from sqlite_utils.cli import cli as sqlite_utils_cli
 
-from twisted_kv.cli import options
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.storage.schema import DATA, LOG
 
@@ -53,7 +52,7 @@ def run(command: Any) -> int:
 def test_the_examples_have_the_output_of_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     example_directories.make_group_directory(tmp_path / "replica")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(options, "run", run)
+    monkeypatch.setattr("twisted_kv.cli.command_runner.run", run)
     examples = shown()
     assert len(examples) >= 5
     for line, output in examples:

@@ -10,7 +10,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fai
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
-from twisted_kv.cli.options import START_ADVICE, run_checked
+from twisted_kv.cli.command_clients import START_ADVICE, run_checked
 from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import NotSent
 

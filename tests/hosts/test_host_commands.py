@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import ensureDeferred, succeed
 from twisted.internet.task import Clock
 
+from twisted_kv.cli.command_clients import CommandClients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, error_line
 from twisted_kv.cli.commands import hosts, status
@@ -104,7 +105,7 @@ def run_with(monkeypatch, shown, *words, **group):
     admin = HostAdmin(None, None, clock, 1)
     admin._request, admin.report = lambda *_, **__: succeed(shown), lambda _: succeed(report)
     monkeypatch.setattr(hosts, "_with_admin", lambda _, work: finish(work(admin)))
-    monkeypatch.setattr(status, "with_network", lambda _, work: finish(work(None, None, [])))
+    monkeypatch.setattr(status, "run_with_clients", lambda options, work: finish(work(CommandClients(options, clock))))
     monkeypatch.setattr(status.collector, "cluster_status", lambda *_: succeed(report))
     return CliRunner().invoke(cli, words, standalone_mode=False, catch_exceptions=False), report
 

@@ -1,4 +1,4 @@
-"""Options that all commands share, such as controllers and credentials, and functions that run a command with them.
+"""Options that all commands share, such as controllers and credentials.
 
 The options can stand before or after the name of the command. The later one wins, and the environment counts only if
 neither is given. Secrets are read from files, because other users can see the command line.
@@ -8,21 +8,15 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial, wraps
 from typing import Any, ClassVar, Final
 
 import click
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
-from twisted.internet.task import deferLater
 
-from twisted_kv import Clerk, ControllerClerk, Credentials
-from twisted_kv.cli import render
-from twisted_kv.cli.command_runner import Command, ExitStatus, run, write_error
+from twisted_kv import Credentials
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
-from twisted_kv.cluster_status import query
 from twisted_kv.constants import (
     CALL_TIMEOUT_SECONDS,
     CONTROLLERS_VARIABLE,
@@ -31,15 +25,12 @@ from twisted_kv.constants import (
     VALUE_BYTES_CEILING,
 )
 from twisted_kv.credentials import load_security, make_login
-from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable, ValueTooLarge
-from twisted_kv.interfaces import NotSent
+from twisted_kv.errors import CommandRefused, ValueTooLarge
 from twisted_kv.settings import client_environment
 from twisted_kv.settings.server_settings import plain
-from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list
 from twisted_kv.transport.network import PBNetwork
-from twisted_kv.transport.protocol import CTL_QUERY
 
 ENVIRONMENT: Final = click.core.ParameterSource.ENVIRONMENT
 
@@ -311,123 +302,6 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-def with_reactor(work: Callable[[Any], Coroutine[Any, Any, int]]) -> int:
-    """Run a command that opens no connection, or its own."""
-    return run(work)
-
-
-def _run_checked(options: ConnectionOptions, command: Command, endless: bool = False) -> int:
-    """Run a command that needs the controllers; ``endless`` as in ``run``."""
-    endpoints = options.endpoints
-    is_default = endpoints in ([NODE_ENDPOINT], [TLS_NODE_ENDPOINT])
-
-    async def checked(reactor: Any) -> int:
-        network = partial(options.network, reactor)
-        return await run_checked(command(reactor), reactor, network, endpoints, START_ADVICE if is_default else "")
-
-    return run(checked, endless)
-
-
-def with_clerk(options: ConnectionOptions, work: Callable[[Any], Awaitable[int]], endless: bool = False) -> int:
-    """Run a command with a Clerk, which is closed afterwards. ``endless``: as in ``run``."""
-    return with_clerks(options, 1, lambda clerks: work(clerks[0]), endless)
-
-
-def with_clerks(
-    options: ConnectionOptions, count: int, work: Callable[[list[Any]], Awaitable[int]], endless: bool = False
-) -> int:
-    """Run a command with ``count`` Clerks, which are closed afterwards."""
-    make = partial(Clerk, options.endpoints, credentials=options.credentials)
-
-    async def command(reactor: Any) -> int:
-        async with _open(options, reactor, [make] * count) as clerks:
-            return await work(clerks)
-
-    return _run_checked(options, command, endless)
-
-
-def with_configuration(options: ConnectionOptions, work: Callable[[Any, Any], Awaitable[Any]]) -> int:
-    """Run a command with a ControllerClerk, and print the configuration that it returns."""
-
-    async def shown(reactor: Any, admin: Any) -> int:
-        render.write_configuration(await work(reactor, admin), options.as_json)
-        return ExitStatus.DONE
-
-    return with_controllers(options, shown)
-
-
-def with_controllers(options: ConnectionOptions, work: Callable[[Any, Any], Awaitable[int]]) -> int:
-    """Run a command with a ControllerClerk, which is closed afterwards."""
-    make = partial(ControllerClerk, options.endpoints, credentials=options.credentials)
-
-    async def command(reactor: Any) -> int:
-        async with _open(options, reactor, [make]) as [admin]:
-            return await work(reactor, admin)
-
-    return _run_checked(options, command)
-
-
-@asynccontextmanager
-async def _open(
-    options: ConnectionOptions, reactor: Any, makes: Sequence[Callable[..., Any]]
-) -> AsyncIterator[list[Any]]:
-    """Yield clients that are closed afterwards. An error names a space around the secret."""
-    clerks = [make(reactor) for make in makes]
-    try:
-        yield clerks
-    except NotAuthorized as error:
-        secret = options.credentials and options.credentials.secret
-        if secret and secret != secret.strip():
-            raise NotAuthorized(
-                f"{error.text}; the password in {options.secret_file} begins or ends with a space, "
-                "which is a part of it"
-            ) from None
-        raise
-    finally:
-        for clerk in clerks:
-            await clerk.close()
-
-
-def with_network(
-    options: ConnectionOptions, work: Callable[[Any, Any, list[str]], Awaitable[int]], endless: bool = False
-) -> int:
-    """Run a command that sends requests to single servers, whether they lead or not.
-
-    Args:
-        work: gets the reactor, a network that is closed afterwards, and the endpoints of the controllers.
-        endless: the command runs until Ctrl-C.
-    """
-    endpoints = options.endpoints
-
-    async def command(reactor: Any) -> int:
-        network = options.network(reactor)
-        try:
-            return await work(reactor, network, endpoints)
-        finally:
-            await network.close()
-
-    return _run_checked(options, command, endless)
-
-
-def with_clerk_and_network(
-    options: ConnectionOptions,
-    work: Callable[[Any, Any, Any, list[str]], Awaitable[int]],
-    kind: Callable[..., Any] | None = None,
-) -> int:
-    """Run a command with a client, by default a ControllerClerk, and a network.
-
-    Args:
-        work: gets the reactor, the client, the network, and the endpoints of the controllers.
-    """
-
-    async def with_clerk_too(reactor: Any, network: Any, endpoints: list[str]) -> int:
-        make = partial(kind or ControllerClerk, endpoints, credentials=options.credentials)
-        async with _open(options, reactor, [make]) as [clerk]:
-            return await work(reactor, clerk, network, endpoints)
-
-    return with_network(options, with_clerk_too)
-
-
 def read_value(argument: str) -> str | bytes:
     """Return the value for a VALUE argument: itself, or standard input for ``-``; bytes if it is not UTF-8.
 
@@ -491,46 +365,3 @@ def parse_endpoint(endpoint: str, needs_tls: bool = False) -> str:
     except ValueError as error:
         raise click.BadParameter(plain(error), param_hint="endpoint") from None
     return endpoint
-
-
-CHECKED_AFTER_SECONDS: Final = 1.0
-START_ADVICE: Final = "to start a server: twistd -n kv-node --data DIR"
-
-
-async def run_checked(
-    work: Coroutine[Any, Any, int], reactor: Any, make_network: Callable[[], Any], endpoints: Sequence[str], advice: str
-) -> int:
-    """Run a command; report after a second if none of its controllers can be reached.
-
-    The clients go on trying until their timeout, since servers may be starting.
-
-    Args:
-        make_network: returns a network for the check.
-        advice: how to start a server, "" if the user has named some.
-    """
-    checking = deferLater(reactor, CHECKED_AFTER_SECONDS).addCallback(
-        lambda _: ensureDeferred(_check(make_network(), endpoints, advice))
-    )
-    checking.addErrback(lambda _: None)
-    try:
-        return await work
-    except Unavailable as error:
-        if advice and "cannot be reached" in error.text:
-            raise type(error)(f"{error.text}; {advice}") from None
-        raise
-    finally:
-        checking.cancel()
-
-
-async def _check(network: Any, endpoints: Sequence[str], advice: str) -> None:
-    try:
-        body = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1))
-        asked: list[Deferred[bytes]] = [
-            network.call(endpoint, CTL_QUERY, body, query.QUERY_SECONDS) for endpoint in endpoints
-        ]
-        answers: list[Any] = await DeferredList(asked, consumeErrors=True)
-        is_unreachable = all(not succeeded and isinstance(answer.value, NotSent) for succeeded, answer in answers)
-        if is_unreachable and sys.stderr.isatty():
-            write_error(f"no server can be reached at {', '.join(endpoints)}; still trying{advice and '; ' + advice}")
-    finally:
-        await network.close()

@@ -16,16 +16,10 @@ import click
 import msgspec
 from twisted.internet.defer import CancelledError
 
-from twisted_kv import Clerk
 from twisted_kv.admin import import_export
 from twisted_kv.admin.atomic_file import write_atomically
 from twisted_kv.admin.backup import Backup
-from twisted_kv.admin.backup_directory import (
-    Archive,
-    ArchiveWriter,
-    Manifest,
-    open_archive,
-)
+from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
 from twisted_kv.admin.backup_targets import find_backup, parse_target
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
@@ -43,7 +37,8 @@ from twisted_kv.admin.restore import (
     restore_users,
     wait_for_a_group,
 )
-from twisted_kv.cli import render
+from twisted_kv.cli import command_runner, render
+from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import (
     ExitStatus,
     call_interruptibly,
@@ -52,16 +47,7 @@ from twisted_kv.cli.command_runner import (
     write_error,
 )
 from twisted_kv.cli.commands.data import DATA
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    FileParameter,
-    PathParameter,
-    pass_connection_options,
-    with_clerk,
-    with_clerk_and_network,
-    with_network,
-    with_reactor,
-)
+from twisted_kv.cli.options import ConnectionOptions, FileParameter, PathParameter, pass_connection_options
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import CommandRefused
@@ -120,11 +106,11 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
 
     problems = _Problems()
 
-    async def work(clerk: Any) -> int:
+    async def work(clients: CommandClients) -> int:
         with _explaining_interrupt("load all again"), render.progress_bar("loading keys", None) as update:
             lines, on_progress = read_lines(interruptible_file(file)), lambda done: update(done, _share_read(file))
             found = await import_export.load(
-                clerk, lines, options.timeout_seconds, on_progress, problems.report, write_error
+                clients.clerk, lines, options.timeout_seconds, on_progress, problems.report, write_error
             )
         if not any(found) and not problems:
             write_error("the input has no keys; if it comes from another program, that one may have failed")
@@ -136,7 +122,7 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
                 render.write_line(import_export.leased_text(found.leased))
         return problems.status
 
-    return with_clerk(options, work)
+    return run_with_clients(options, work)
 
 
 def _share_read(file: BinaryIO) -> float:
@@ -182,20 +168,26 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
             write_error(import_export.leased_text(leased))
         return problems.status
 
-    async def work(clerk: Any) -> int:
-        configuration = await clerk.configuration(timeout=options.timeout_seconds)
+    async def work(clients: CommandClients) -> int:
+        configuration = await clients.clerk.configuration(timeout=options.timeout_seconds)
         with (
             _open_output(file, problems) as opened,
             render.progress_bar("dumping keys", None) as on_progress,
         ):
             found = await import_export.dump(
-                clerk, configuration, opened.write, options.timeout_seconds, on_progress, problems.report, prefix
+                clients.clerk,
+                configuration,
+                opened.write,
+                options.timeout_seconds,
+                on_progress,
+                problems.report,
+                prefix,
             )
         if found.leased:
             write_error(import_export.leased_text(found.leased))
         return problems.status
 
-    return with_clerk(options, work) if directory is None else with_reactor(read_directory)
+    return run_with_clients(options, work) if directory is None else command_runner.run(read_directory)
 
 
 @DATA.command("copy-redis")
@@ -261,10 +253,18 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
     """
     place = parse_target(target)
 
-    async def work(reactor: Any, network: Any, endpoints: list[str]) -> int:
+    async def work(clients: CommandClients) -> int:
         with place.writing(call_interruptibly) as directory, render.progress_bar("saving keys", None) as on_progress:
             archive = ArchiveWriter(directory)
-            taking = Backup(network, reactor, Random(), endpoints, archive, options.timeout_seconds, on_progress)
+            taking = Backup(
+                clients.network,
+                clients.reactor,
+                Random(),
+                clients.endpoints,
+                archive,
+                options.timeout_seconds,
+                on_progress,
+            )
             manifest = await taking.take(_utc_time)
         write_manifest(manifest, options.as_json)
         if taking.has_old_servers and manifest.format > 1:
@@ -274,7 +274,7 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
             )
         return ExitStatus.DONE
 
-    return with_network(options, work)
+    return run_with_clients(options, work)
 
 
 def write_manifest(manifest: Manifest, as_json: bool) -> None:
@@ -359,7 +359,7 @@ def restore_command(
         if saved_users == []:
             write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
         request = _Restore(archive, prefix, saved_users, options)
-        return with_clerk_and_network(options, request.check if check else partial(request.write, mode), Clerk)
+        return run_with_clients(options, request.check if check else partial(request.write, mode))
 
 
 class _Restore(NamedTuple):
@@ -370,10 +370,11 @@ class _Restore(NamedTuple):
     users: list[User] | None
     options: ConnectionOptions
 
-    async def write(self, mode: RestoreMode, reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
+    async def write(self, mode: RestoreMode, clients: CommandClients) -> int:
         """Restore it."""
+        clerk, network, reactor = clients.clerk, clients.network, clients.reactor
         manifest, timeout, problems = self.archive.manifest, self.options.timeout_seconds, _Problems()
-        admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
+        admin = ControllerClerk(clients.endpoints, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
 
         async def continue_revisions() -> None:
             # This ends the history of all watches, which a repair of some keys need not do to other applications.
@@ -417,13 +418,14 @@ class _Restore(NamedTuple):
         if self.prefix and not count:
             problems.report(f"this backup has no key with the prefix {quote(self.prefix)}; an older one may have")
 
-    async def check(self, reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
+    async def check(self, clients: CommandClients) -> int:
         """Compare it with the cluster."""
+        clerk, network, reactor = clients.clerk, clients.network, clients.reactor
         timeout, problems = self.options.timeout_seconds, _Problems()
         with render.progress_bar("comparing keys", None if self.prefix else self.archive.manifest.keys) as on_progress:
             found = await check_restore(clerk, self.archive, self.prefix, datetime.now(UTC), timeout, on_progress)
         self._require_keys(found.keys, problems)
-        admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
+        admin = ControllerClerk(clients.endpoints, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
         wrong_users = await differing_users(admin, self.users, timeout) if self.users else []
         if self.options.as_json:
             render.write_json({**vars(found), "different_users": wrong_users})

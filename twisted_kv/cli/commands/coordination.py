@@ -9,9 +9,10 @@ from typing import Any, Final
 import click
 
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
-from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, pass_connection_options, with_clerk
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, pass_connection_options
 from twisted_kv.cli.run_under_lock import find_program, run_once, run_under_lock
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.coordination.watched_changes import Change
@@ -40,17 +41,17 @@ def watch(options: ConnectionOptions, prefix: str, present: bool, after: str | N
     if present and after is not None:
         raise click.UsageError("--present and --after exclude each other")
 
-    async def work(clerk: Any) -> int:
+    async def work(clients: CommandClients) -> int:
         # A watch waits for its servers without a limit, and would not say that the endpoints are wrong.
-        await clerk.configuration(timeout=options.timeout_seconds)
-        async for change in clerk.watch(prefix, after="" if present else after):
+        await clients.clerk.configuration(timeout=options.timeout_seconds)
+        async for change in clients.clerk.watch(prefix, after="" if present else after):
             if options.as_json:
                 render.write_json(json_change(change))
             else:
                 render.write_line("\t".join(text_change(change)))
         return ExitStatus.DONE
 
-    return with_clerk(options, work, endless=True)
+    return run_with_clients(options, work, endless=True)
 
 
 def json_change(change: Change) -> dict[str, Any]:
@@ -99,7 +100,7 @@ def lock(options: ConnectionOptions, name: str, command: tuple[str, ...], ttl: f
     """
     find_program(command)
     limits = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
-    return with_clerk(options, lambda clerk: run_under_lock(clerk.lock(name, **limits), command))
+    return run_with_clients(options, lambda clients: run_under_lock(clients.clerk.lock(name, **limits), command))
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # of a later click than the oldest allowed
@@ -142,11 +143,11 @@ def once(
     find_program(command)
     limits = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
 
-    async def work(clerk: Any) -> int:
-        job = clerk.once(name, within, platform.node(), **limits)
+    async def work(clients: CommandClients) -> int:
+        job = clients.clerk.once(name, within, platform.node(), **limits)
         return await run_once(job, command, lambda done_by: _print_run(options, name, done_by))
 
-    return with_clerk(options, work)
+    return run_with_clients(options, work)
 
 
 def _print_run(options: ConnectionOptions, name: str, done_by: Any) -> None:
@@ -179,12 +180,14 @@ def elect(
     twisted-kv elect scheduler
     """
     if value is None:
-        return with_clerk(options, lambda clerk: _print_leader(options, clerk, name))
+        return run_with_clients(options, lambda clients: _print_leader(options, clients.clerk, name))
     if not command:
         raise click.UsageError("Missing argument 'COMMAND...': what to run while leading.")
     find_program(command)
     limits = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
-    return with_clerk(options, lambda clerk: run_under_lock(clerk.election(name, value, **limits), command))
+    return run_with_clients(
+        options, lambda clients: run_under_lock(clients.clerk.election(name, value, **limits), command)
+    )
 
 
 async def _print_leader(options: ConnectionOptions, clerk: Any, name: str) -> int:
@@ -215,12 +218,16 @@ def holders(options: ConnectionOptions, name: str, election: bool, semaphore: in
     if election and semaphore:
         raise click.UsageError("--election and --semaphore exclude each other")
 
-    async def work(clerk: Any) -> int:
+    async def work(clients: CommandClients) -> int:
         timeout = options.timeout_seconds
         if semaphore:
-            held_name = clerk.semaphore(name, semaphore, timeout=timeout)
+            held_name = clients.clerk.semaphore(name, semaphore, timeout=timeout)
         else:
-            held_name = clerk.election(name, "", timeout=timeout) if election else clerk.lock(name, timeout=timeout)
+            held_name = (
+                clients.clerk.election(name, "", timeout=timeout)
+                if election
+                else clients.clerk.lock(name, timeout=timeout)
+            )
         found = await held_name.holders()
         held = [*zip(found.values, found.tokens, strict=True)]
         if options.as_json:
@@ -232,4 +239,4 @@ def holders(options: ConnectionOptions, name: str, election: bool, semaphore: in
             render.write_line(f"{found.waiting} waiting" if held else "not held")
         return ExitStatus.DONE if held else ExitStatus.NO
 
-    return with_clerk(options, work)
+    return run_with_clients(options, work)

@@ -10,16 +10,10 @@ import click
 from twisted_kv.admin import import_export
 from twisted_kv.admin.import_formats import read_json
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, error_line, interruptible_file, write_error
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    FileParameter,
-    IntegerRange,
-    pass_connection_options,
-    read_value,
-    with_clerk,
-)
+from twisted_kv.cli.options import ConnectionOptions, FileParameter, IntegerRange, pass_connection_options, read_value
 from twisted_kv.client.calls.plain_transactions import parse_transaction
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, CommandRefused
@@ -58,10 +52,10 @@ def get(options: ConnectionOptions, key: str, exists: bool, revision: bool) -> i
             render.write_line("0" if entry is None else str(entry.revision))
         return ExitStatus.NO if exists and entry is None else ExitStatus.DONE
 
-    async def work(clerk: Any) -> int:
+    async def work(clients: CommandClients) -> int:
         if revision:
-            return await print_revision(clerk)
-        value = await clerk.get(key, None, timeout=options.timeout_seconds)
+            return await print_revision(clients.clerk)
+        value = await clients.clerk.get(key, None, timeout=options.timeout_seconds)
         if options.as_json:
             render.write_json({"key": key, "exists": value is not None, **render.json_value(value)})
         elif value is not None:
@@ -70,7 +64,7 @@ def get(options: ConnectionOptions, key: str, exists: bool, revision: bool) -> i
             render.write_line("")
         return ExitStatus.NO if exists and value is None else ExitStatus.DONE
 
-    return with_clerk(options, work)
+    return run_with_clients(options, work)
 
 
 def add_write_command(name: str, method: str, help_text: str, option: Callable[[Any], Any] = lambda f: f) -> None:
@@ -88,16 +82,16 @@ def add_write_command(name: str, method: str, help_text: str, option: Callable[[
         # Read before the reactor runs, so that Ctrl-C interrupts it.
         content = read_value(value)
 
-        async def work(clerk: Any) -> int:
+        async def work(clients: CommandClients) -> int:
             named = {name: setting for name, setting in given.items() if setting is not None}
-            answer = await getattr(clerk, method)(key, content, timeout=options.timeout_seconds, **named)
+            answer = await getattr(clients.clerk, method)(key, content, timeout=options.timeout_seconds, **named)
             if options.as_json:
                 render.write_json({"key": key, **({} if answer is None else render.json_value(answer))})
             elif answer is not None:
                 render.write_value(answer)
             return ExitStatus.DONE
 
-        return with_clerk(options, work)
+        return run_with_clients(options, work)
 
 
 _FROM_STDIN = "If VALUE is -, standard input is read: as text if it is UTF-8, otherwise as bytes."
@@ -144,17 +138,17 @@ def delete(options: ConnectionOptions, key: str, if_revision: int | None, prefix
     twisted-kv delete --prefix cache/
     """
 
-    async def delete_prefix(clerk: Any) -> int:
-        count = await clerk.delete_prefix(key, everything=everything, timeout=options.timeout_seconds)
+    async def delete_prefix(clients: CommandClients) -> int:
+        count = await clients.clerk.delete_prefix(key, everything=everything, timeout=options.timeout_seconds)
         if options.as_json:
             render.write_json({"prefix": key, "count": count})
         else:
             render.write_line(str(count))
         return ExitStatus.DONE
 
-    async def work(clerk: Any) -> int:
+    async def work(clients: CommandClients) -> int:
         named = {} if if_revision is None else {"if_revision": if_revision}
-        deleted = await clerk.delete(key, timeout=options.timeout_seconds, **named)
+        deleted = await clients.clerk.delete(key, timeout=options.timeout_seconds, **named)
         if options.as_json:
             render.write_json({"key": key, "deleted": deleted})
         elif not deleted:
@@ -166,14 +160,14 @@ def delete(options: ConnectionOptions, key: str, if_revision: int | None, prefix
     if not key and not (prefix and everything):
         all_keys = "the empty prefix would delete all keys: add --everything if you want that"
         raise CommandRefused(all_keys if prefix else import_export.EMPTY_KEY)
-    return with_clerk(options, delete_prefix if prefix else work)
+    return run_with_clients(options, delete_prefix if prefix else work)
 
 
 @DATA.command("incr")
 @click.argument("key", callback=check_key)
 @click.argument("by", type=int, default=1)
-@pass_connection_options
-def increment(options: ConnectionOptions, key: str, by: int) -> int:
+@pass_clients
+async def increment(options: ConnectionOptions, clients: CommandClients, key: str, by: int) -> int:
     """Add BY (1) to the whole number under KEY, and print the sum.
 
     A missing key counts as 0.
@@ -182,16 +176,12 @@ def increment(options: ConnectionOptions, key: str, by: int) -> int:
     twisted-kv incr visits
     twisted-kv incr stock -- -5
     """
-
-    async def work(clerk: Any) -> int:
-        total = await clerk.increment(key, by, timeout=options.timeout_seconds)
-        if options.as_json:
-            render.write_json({"key": key, "value": total})
-        else:
-            render.write_line(str(total))
-        return ExitStatus.DONE
-
-    return with_clerk(options, work)
+    total = await clients.clerk.increment(key, by, timeout=options.timeout_seconds)
+    if options.as_json:
+        render.write_json({"key": key, "value": total})
+    else:
+        render.write_line(str(total))
+    return ExitStatus.DONE
 
 
 @DATA.command()
@@ -224,16 +214,16 @@ def scan(
 
     bounds = {"start": start, "end": end, "timeout": options.timeout_seconds}
 
-    async def print_count(clerk: Any) -> int:
-        found = await clerk.count(prefix, **bounds)
+    async def print_count(clients: CommandClients) -> int:
+        found = await clients.clerk.count(prefix, **bounds)
         if options.as_json:
             render.write_json({"count": found})
         else:
             render.write_line(str(found))
         return ExitStatus.DONE
 
-    async def work(clerk: Any) -> int:
-        scanned = clerk.keys if keys else clerk.items
+    async def work(clients: CommandClients) -> int:
+        scanned = clients.clerk.keys if keys else clients.clerk.items
         async for found in scanned(prefix, reverse=reverse, limit=limit, **bounds):
             key, *value = [found] if keys else found
             if options.as_json:
@@ -243,10 +233,10 @@ def scan(
         return ExitStatus.DONE
 
     if not count:
-        return with_clerk(options, work)
+        return run_with_clients(options, work)
     if keys or reverse or limit is not None:
         raise click.UsageError("--count cannot be used with --keys, --limit or --reverse")
-    return with_clerk(options, print_count)
+    return run_with_clients(options, print_count)
 
 
 @DATA.command("txn")
@@ -274,9 +264,9 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
     except (BadRequest, CommandRefused) as error:
         raise click.UsageError(error_line(error)) from None
 
-    async def work(clerk: Any) -> int:
+    async def work(clients: CommandClients) -> int:
         try:
-            done = await clerk.transact(when, then, otherwise, timeout=options.timeout_seconds)
+            done = await clients.clerk.transact(when, then, otherwise, timeout=options.timeout_seconds)
         except BadRequest as error:
             write_error(error_line(error))
             return ExitStatus.UNPARSED
@@ -284,4 +274,4 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
         render.write_json({"succeeded": done.succeeded, "results": results, "revision": done.revision})
         return ExitStatus.DONE if done.succeeded else ExitStatus.NO
 
-    return with_clerk(options, work)
+    return run_with_clients(options, work)

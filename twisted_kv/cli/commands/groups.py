@@ -4,25 +4,19 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import click
 
 from twisted_kv.admin import group_changes
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    parse_group,
-    parse_groups,
-    pass_connection_options,
-    with_clerk_and_network,
-    with_configuration,
-)
+from twisted_kv.cli.options import ConnectionOptions, parse_group, parse_groups, pass_connection_options
 from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
 from twisted_kv.cluster_status import change_plan, collector
 from twisted_kv.errors import CommandRefused
+from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationChange
 
 GROUPS = cli.add_section("Groups")
@@ -50,27 +44,28 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
     """
     wanted = parse_groups(groups)
 
-    async def work(reactor: Any, admin: Any, network: Any, controllers: list[str]) -> int:
+    async def work(clients: CommandClients) -> int:
         timeout = options.timeout_seconds
         if unchecked:
-            after = await admin.join(wanted, identities={}, timeout=timeout)
+            after = await clients.admin.join(wanted, identities={}, timeout=timeout)
         else:
-            before = await collector.StatusCollector(network, controllers).collect()
-            after = await group_changes.join(admin, network, reactor, controllers, wanted, timeout, write_error)
+            before = await collector.StatusCollector(clients.network, clients.endpoints).collect()
+            after = await group_changes.join(
+                clients.admin, clients.network, clients.reactor, clients.endpoints, wanted, timeout, write_error
+            )
             joined = join_command({gid: after.groups[gid] for gid in wanted if gid in after.groups}, {})
             for line in change_plan.change_warnings(before, joined):
                 write_error(line)
-        render.write_configuration(after, options.as_json)
-        return ExitStatus.DONE
+        return _show_configuration(options, after)
 
-    return with_clerk_and_network(options, work)
+    return run_with_clients(options, work)
 
 
 @GROUPS.command()
 @click.argument("gids", nargs=-1, required=True, type=int, metavar="GID ...")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation before removing the last group.")
-@pass_connection_options
-def leave(options: ConnectionOptions, gids: tuple[int, ...], yes: bool) -> int:
+@pass_clients
+async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple[int, ...], yes: bool) -> int:
     """Remove groups; their shards move to the others.
 
     Shut the servers of a group down only when status shows that it holds nothing more. Groups that have left already
@@ -79,52 +74,44 @@ def leave(options: ConnectionOptions, gids: tuple[int, ...], yes: bool) -> int:
     \b
     twisted-kv leave 100
     """
-
-    async def work(_: Any, admin: Any) -> Any:
-        newest = await admin.query(-1, timeout=options.timeout_seconds)
-        mistyped = sorted({*gids} - newest.groups.keys() - {group.gid for group in newest.former})
-        if mistyped and newest.groups.keys() & gids:
-            raise CommandRefused(f"there is no group {', '.join(map(str, mistyped))}; nothing was changed")
-        if newest.groups and newest.groups.keys() <= set(gids):
-            write_error("warning: no group remains, so no key can be read or written until one joins")
-            if sys.stdin.isatty() and not (yes or options.as_json or ask_for("leave", "to remove the last group")):
-                raise CommandRefused("nothing was changed")
-        leaving = [gid for gid in dict.fromkeys(gids) if gid in newest.groups]
-        for gid in await group_changes.find_unavailable(admin, leaving, options.timeout_seconds):
-            write_error(
-                f"warning: no majority of the servers of group {gid} answers; until one does, the shards of this group "
-                "stay unavailable"
-            )
-        after = await admin.leave(list(gids), timeout=options.timeout_seconds)
-        unknown = [str(gid) for gid in dict.fromkeys(gids) if gid not in newest.groups]
-        if unknown:
-            write_error(f"warning: skipped, because not in configuration {newest.num}: {', '.join(unknown)}")
-        return after
-
-    return with_configuration(options, work)
+    newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
+    mistyped = sorted({*gids} - newest.groups.keys() - {group.gid for group in newest.former})
+    if mistyped and newest.groups.keys() & gids:
+        raise CommandRefused(f"there is no group {', '.join(map(str, mistyped))}; nothing was changed")
+    if newest.groups and newest.groups.keys() <= set(gids):
+        write_error("warning: no group remains, so no key can be read or written until one joins")
+        if sys.stdin.isatty() and not (yes or options.as_json or ask_for("leave", "to remove the last group")):
+            raise CommandRefused("nothing was changed")
+    leaving = [gid for gid in dict.fromkeys(gids) if gid in newest.groups]
+    for gid in await group_changes.find_unavailable(clients.admin, leaving, options.timeout_seconds):
+        write_error(
+            f"warning: no majority of the servers of group {gid} answers; until one does, the shards of this group "
+            "stay unavailable"
+        )
+    after = await clients.admin.leave(list(gids), timeout=options.timeout_seconds)
+    unknown = [str(gid) for gid in dict.fromkeys(gids) if gid not in newest.groups]
+    if unknown:
+        write_error(f"warning: skipped, because not in configuration {newest.num}: {', '.join(unknown)}")
+    return _show_configuration(options, after)
 
 
 @GROUPS.command()
 @click.argument("shard", type=int)
 @click.argument("gid", type=int)
-@pass_connection_options
-def move(options: ConnectionOptions, shard: int, gid: int) -> int:
+@pass_clients
+async def move(options: ConnectionOptions, clients: CommandClients, shard: int, gid: int) -> int:
     """Move one SHARD to group GID.
 
     \b
     twisted-kv move 3 100
     """
-
-    async def work(_: Any, admin: Any) -> Any:
-        return await admin.move(shard, gid, timeout=options.timeout_seconds)
-
-    return with_configuration(options, work)
+    return _show_configuration(options, await clients.admin.move(shard, gid, timeout=options.timeout_seconds))
 
 
 @GROUPS.command(context_settings={"ignore_unknown_options": True})
 @click.argument("num", type=int, default=-1)
-@pass_connection_options
-def query(options: ConnectionOptions, num: int) -> int:
+@pass_clients
+async def query(options: ConnectionOptions, clients: CommandClients, num: int) -> int:
     """Print configuration NUM, or the newest one.
 
     If NUM does not exist yet, prints the newest one and a warning.
@@ -133,14 +120,10 @@ def query(options: ConnectionOptions, num: int) -> int:
     twisted-kv query
     twisted-kv query 1 --json
     """
-
-    async def work(_: Any, admin: Any) -> Any:
-        found = await admin.query(num, timeout=options.timeout_seconds)
-        if num > found.num:
-            write_error(f"warning: there is no configuration {num} yet; this is the newest, {found.num}")
-        return found
-
-    return with_configuration(options, work)
+    found = await clients.admin.query(num, timeout=options.timeout_seconds)
+    if num > found.num:
+        write_error(f"warning: there is no configuration {num} yet; this is the newest, {found.num}")
+    return _show_configuration(options, found)
 
 
 @GROUPS.command()
@@ -178,23 +161,25 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
         write_error(f"warning: {text}")
         return ask_for("readdress", "to change the addresses all the same")
 
-    async def work(reactor: Any, admin: Any) -> Any:
+    async def work(clients: CommandClients) -> int:
         if unchecked:
-            return await admin.readdress(gid, endpoints, timeout=options.timeout_seconds)
-        return await group_changes.readdress(
-            admin,
-            reactor,
-            gid,
-            endpoints,
-            options.timeout_seconds,
-            claim_seconds=options.timeout or group_changes.CLAIM_SECONDS,
-            newer_servers_lost=newer_servers_lost,
-            warn=write_error,
-            on_wait=lambda line: write_error(line) if sys.stderr.isatty() else None,
-            accept_missing=accept_missing,
-        )
+            after = await clients.admin.readdress(gid, endpoints, timeout=options.timeout_seconds)
+        else:
+            after = await group_changes.readdress(
+                clients.admin,
+                clients.reactor,
+                gid,
+                endpoints,
+                options.timeout_seconds,
+                claim_seconds=options.timeout or group_changes.CLAIM_SECONDS,
+                newer_servers_lost=newer_servers_lost,
+                warn=write_error,
+                on_wait=lambda line: write_error(line) if sys.stderr.isatty() else None,
+                accept_missing=accept_missing,
+            )
+        return _show_configuration(options, after)
 
-    return with_configuration(options, work)
+    return run_with_clients(options, work)
 
 
 @GROUPS.group()
@@ -254,9 +239,9 @@ def plan_move(options: ConnectionOptions, shard: int, gid: int) -> int:
 def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChange]) -> int:
     """Print the effect of a change on the newest configuration."""
 
-    async def work(_: Any, admin: Any, network: Any, controllers: list[str]) -> int:
-        newest = await admin.query(-1, timeout=options.timeout_seconds)
-        report = await collector.StatusCollector(network, controllers).collect()
+    async def work(clients: CommandClients) -> int:
+        newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
+        report = await collector.StatusCollector(clients.network, clients.endpoints).collect()
         found = change_plan.plan_change(newest, change(), report.groups)
         found = change_plan.with_warnings(found, change_plan.change_warnings(report, change()))
         if options.as_json:
@@ -266,4 +251,9 @@ def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChan
                 render.write_line(line)
         return ExitStatus.DONE
 
-    return with_clerk_and_network(options, work)
+    return run_with_clients(options, work)
+
+
+def _show_configuration(options: ConnectionOptions, configuration: Configuration) -> int:
+    render.write_configuration(configuration, options.as_json)
+    return ExitStatus.DONE

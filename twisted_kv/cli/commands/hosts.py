@@ -16,16 +16,10 @@ import click
 import msgspec
 
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    IntegerRange,
-    NumberRange,
-    PathParameter,
-    pass_connection_options,
-    with_clerk_and_network,
-)
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, PathParameter, pass_connection_options
 from twisted_kv.cluster_status.problems import Severity, problems, warning_lines, worst_severity
 from twisted_kv.cluster_status.redundancy import survival_text
 from twisted_kv.cluster_status.regular_backups import backup_lines
@@ -562,8 +556,9 @@ def balance(options: ConnectionOptions, seconds: float, applies: bool) -> int:
 
 
 def _with_admin(options: ConnectionOptions, work: Callable[[HostAdmin], Awaitable[int]]) -> int:
-    return with_clerk_and_network(
-        options, lambda reactor, clerk, network, _: work(HostAdmin(clerk, network, reactor, options.timeout_seconds))
+    return run_with_clients(
+        options,
+        lambda clients: work(HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)),
     )
 
 

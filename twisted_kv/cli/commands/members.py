@@ -12,10 +12,11 @@ from twisted.internet.defer import CancelledError
 
 from twisted_kv.admin.group_servers import GroupServers, open_group
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.groups import plan
-from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connection_options, with_controllers
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connection_options
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.change_plan import with_warnings
 from twisted_kv.cluster_status.collector import StatusCollector
@@ -72,23 +73,14 @@ def member() -> None:
     """
 
 
-def with_servers(
-    options: ConnectionOptions, gid: int, work: Callable[[GroupServers, StatusCollector], Awaitable[int]]
-) -> int:
-    """Run a command with the servers of a group."""
-
-    async def command(reactor: Any, admin: Any) -> int:
-        network = options.network(reactor)
-        try:
-            call_leader = LeaderPool(reactor, Random(), network)
-            reached = (options.endpoints, call_leader, reactor, options.timeout_seconds, write_error)
-            servers = await open_group(admin, gid, *reached)
-            servers.admin.catch_up_seconds = options.timeout or servers.admin.catch_up_seconds
-            return await work(servers, StatusCollector(network, options.endpoints))
-        finally:
-            await network.close()
-
-    return with_controllers(options, command)
+async def open_servers(options: ConnectionOptions, clients: CommandClients, gid: int) -> GroupServers:
+    """Return the servers of a group."""
+    call_leader = LeaderPool(clients.reactor, Random(), clients.network)
+    servers = await open_group(
+        clients.admin, gid, clients.endpoints, call_leader, clients.reactor, options.timeout_seconds, write_error
+    )
+    servers.admin.catch_up_seconds = options.timeout or servers.admin.catch_up_seconds
+    return servers
 
 
 def run_member_command(
@@ -96,18 +88,19 @@ def run_member_command(
 ) -> int:
     """Do something with the servers of a group, and print them."""
 
-    async def command(servers: GroupServers, _: StatusCollector) -> int:
-        write_members(await work(servers), options.as_json)
+    async def command(clients: CommandClients) -> int:
+        write_members(await work(await open_servers(options, clients, gid)), options.as_json)
         return ExitStatus.DONE
 
-    return with_servers(options, gid, command)
+    return run_with_clients(options, command)
 
 
 def change_servers(options: ConnectionOptions, change: ServerChange) -> int:
     """Add, remove or replace a server, and print the servers."""
 
-    async def command(servers: GroupServers, collector: StatusCollector) -> int:
-        before = await collector.collect()
+    async def command(clients: CommandClients) -> int:
+        servers = await open_servers(options, clients, change.gid)
+        before = await StatusCollector(clients.network, clients.endpoints).collect()
         try:
             members = await servers.complete(change)
         except CancelledError:
@@ -119,7 +112,7 @@ def change_servers(options: ConnectionOptions, change: ServerChange) -> int:
         write_members(members, options.as_json)
         return ExitStatus.DONE
 
-    return with_servers(options, change.gid, command)
+    return run_with_clients(options, command)
 
 
 def write_members(report: MembersReport, as_json: bool) -> None:
@@ -268,10 +261,16 @@ def plan_member() -> None:
 def show_server_plan(options: ConnectionOptions, change: ServerChange, is_spare: bool = False) -> int:
     """Print the effect of a change."""
 
-    async def command(servers: GroupServers, collector: StatusCollector) -> int:
+    async def command(clients: CommandClients) -> int:
+        servers = await open_servers(options, clients, change.gid)
         members = await servers.admin.members()
         found = plan_servers(members, change, is_spare)
-        found = with_warnings(found, server_warnings(await collector.collect(), members, change, is_spare))
+        found = with_warnings(
+            found,
+            server_warnings(
+                await StatusCollector(clients.network, clients.endpoints).collect(), members, change, is_spare
+            ),
+        )
         if options.as_json:
             render.write_json(found)
         else:
@@ -279,7 +278,7 @@ def show_server_plan(options: ConnectionOptions, change: ServerChange, is_spare:
                 render.write_line(line)
         return ExitStatus.NO if found["changes"] and found["after"]["survives_now"] < 0 else ExitStatus.DONE
 
-    return with_servers(options, change.gid, command)
+    return run_with_clients(options, command)
 
 
 @plan_member.command("add")

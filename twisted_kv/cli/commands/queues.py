@@ -11,16 +11,10 @@ import click
 import msgspec
 
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_runner import ExitStatus, error_line, write_error
 from twisted_kv.cli.commands.coordination import COORDINATION, TTL_SECONDS, Duration
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    IntegerRange,
-    NumberRange,
-    pass_connection_options,
-    read_value,
-    with_clerk,
-)
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, pass_connection_options, read_value
 from twisted_kv.cli.run_under_lock import TOKEN_VARIABLE, find_program, run_guarded
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.coordination.job_queue import Job
@@ -41,8 +35,8 @@ def queue() -> None:
 
 @queue.command("list")
 @click.argument("name", required=False)
-@pass_connection_options
-def list_queues(options: ConnectionOptions, name: str | None) -> int:
+@pass_clients
+async def list_queues(options: ConnectionOptions, clients: CommandClients, name: str | None) -> int:
     """Print the number of jobs in each state, of the queue NAME or of all queues.
 
     "oldest" is the age of the oldest job that is due, and neither done nor failed.
@@ -51,32 +45,30 @@ def list_queues(options: ConnectionOptions, name: str | None) -> int:
     twisted-kv queue list
     twisted-kv queue list images --json
     """
-
-    async def work(clerk: Any) -> int:
-        if name is None:
-            found = await count_queues(clerk, inf, options.timeout_seconds)
-        else:
-            found = {name: await clerk.queue(name).counts(timeout=options.timeout_seconds)}
-        rows = []
-        for each, counts in found.items():
-            if options.as_json:
-                render.write_json({"name": each, **msgspec.structs.asdict(counts)})
-            numbers = [str(getattr(counts, state)) for state in JOB_STATES]
-            age = f"{counts.oldest_seconds:.0f} s" if counts.oldest_seconds else "-"
-            rows.append([render.one_line(each), *numbers, age])
-        for line in () if options.as_json else render.columns(["queue", *JOB_STATES, "oldest"], rows):
-            render.write_line(line)
-        return ExitStatus.DONE
-
-    return with_clerk(options, work)
+    if name is None:
+        found = await count_queues(clients.clerk, inf, options.timeout_seconds)
+    else:
+        found = {name: await clients.clerk.queue(name).counts(timeout=options.timeout_seconds)}
+    rows = []
+    for each, counts in found.items():
+        if options.as_json:
+            render.write_json({"name": each, **msgspec.structs.asdict(counts)})
+        numbers = [str(getattr(counts, state)) for state in JOB_STATES]
+        age = f"{counts.oldest_seconds:.0f} s" if counts.oldest_seconds else "-"
+        rows.append([render.one_line(each), *numbers, age])
+    for line in () if options.as_json else render.columns(["queue", *JOB_STATES, "oldest"], rows):
+        render.write_line(line)
+    return ExitStatus.DONE
 
 
 @queue.command()
 @click.argument("name")
 @click.option("--state", type=click.Choice(JOB_STATES), help="Print only the jobs in this state.")
 @click.option("--limit", type=IntegerRange(0), help="Print so many at most.")
-@pass_connection_options
-def jobs(options: ConnectionOptions, name: str, state: str | None, limit: int | None) -> int:
+@pass_clients
+async def jobs(
+    options: ConnectionOptions, clients: CommandClients, name: str, state: str | None, limit: int | None
+) -> int:
     """Print the jobs of the queue NAME.
 
     Each line has the id, the state, the attempts and the value, and for a failed job its last error.
@@ -84,18 +76,14 @@ def jobs(options: ConnectionOptions, name: str, state: str | None, limit: int | 
     \b
     twisted-kv queue jobs images --state failed
     """
-
-    async def work(clerk: Any) -> int:
-        for job in await clerk.queue(name).jobs(state, limit=limit, timeout=options.timeout_seconds):
-            if options.as_json:
-                facts = {"id": job.id, "state": job.state, "attempts": job.attempts, "delay": job.delay}
-                render.write_json({**facts, "error": job.error, **render.json_value(job.value)})
-            else:
-                cells = [job.id, job.state, str(job.attempts), job.value, *([job.error] if job.error else [])]
-                render.write_line("\t".join(map(render.one_line, cells)))
-        return ExitStatus.DONE
-
-    return with_clerk(options, work)
+    for job in await clients.clerk.queue(name).jobs(state, limit=limit, timeout=options.timeout_seconds):
+        if options.as_json:
+            facts = {"id": job.id, "state": job.state, "attempts": job.attempts, "delay": job.delay}
+            render.write_json({**facts, "error": job.error, **render.json_value(job.value)})
+        else:
+            cells = [job.id, job.state, str(job.attempts), job.value, *([job.error] if job.error else [])]
+            render.write_line("\t".join(map(render.one_line, cells)))
+    return ExitStatus.DONE
 
 
 @queue.command()
@@ -114,12 +102,12 @@ def add(options: ConnectionOptions, name: str, value: str, delay: float | None, 
     """
     content = read_value(value)
 
-    async def work(clerk: Any) -> int:
-        added = await clerk.queue(name).put(content, delay=delay or 0, id=id, timeout=options.timeout_seconds)
+    async def work(clients: CommandClients) -> int:
+        added = await clients.clerk.queue(name).put(content, delay=delay or 0, id=id, timeout=options.timeout_seconds)
         _write(options, "id", added)
         return ExitStatus.DONE
 
-    return with_clerk(options, work)
+    return run_with_clients(options, work)
 
 
 def _add_change(verb: str, done: str, refusal: str, help_text: str) -> None:
@@ -128,21 +116,18 @@ def _add_change(verb: str, done: str, refusal: str, help_text: str) -> None:
     @queue.command(verb, help=f"{help_text}\n\n\b\ntwisted-kv queue {verb} mail order-17")
     @click.argument("name")
     @click.argument("ids", metavar="ID...", nargs=-1, required=True)
-    @pass_connection_options
-    def change(options: ConnectionOptions, name: str, ids: tuple[str, ...]) -> int:
-        async def work(clerk: Any) -> int:
-            call: Callable[..., Any] = getattr(clerk.queue(name), verb)
-            status = ExitStatus.DONE
-            for id in ids:
-                if not (is_done := await call(id, timeout=options.timeout_seconds)):
-                    status = ExitStatus.NO
-                if options.as_json:
-                    render.write_json({"id": id, done: is_done})
-                elif not is_done:
-                    write_error(f"the job {id!r} {refusal}")
-            return status
-
-        return with_clerk(options, work)
+    @pass_clients
+    async def change(options: ConnectionOptions, clients: CommandClients, name: str, ids: tuple[str, ...]) -> int:
+        call: Callable[..., Any] = getattr(clients.clerk.queue(name), verb)
+        status = ExitStatus.DONE
+        for id in ids:
+            if not (is_done := await call(id, timeout=options.timeout_seconds)):
+                status = ExitStatus.NO
+            if options.as_json:
+                render.write_json({"id": id, done: is_done})
+            elif not is_done:
+                write_error(f"the job {id!r} {refusal}")
+        return status
 
 
 _add_change(
@@ -161,8 +146,8 @@ _add_change(
 
 @queue.command()
 @click.argument("name")
-@pass_connection_options
-def clear(options: ConnectionOptions, name: str) -> int:
+@pass_clients
+async def clear(options: ConnectionOptions, clients: CommandClients, name: str) -> int:
     """Remove all jobs of the queue NAME, and print their number.
 
     This includes delayed, failed and running jobs. The workers of running jobs are not interrupted.
@@ -170,12 +155,8 @@ def clear(options: ConnectionOptions, name: str) -> int:
     \b
     twisted-kv queue clear images
     """
-
-    async def work(clerk: Any) -> int:
-        _write(options, "count", await clerk.queue(name).clear(timeout=options.timeout_seconds))
-        return ExitStatus.DONE
-
-    return with_clerk(options, work)
+    _write(options, "count", await clients.clerk.queue(name).clear(timeout=options.timeout_seconds))
+    return ExitStatus.DONE
 
 
 @queue.command()
@@ -216,11 +197,11 @@ def work(
     """
     find_program(command)
 
-    async def do_jobs(clerk: Any) -> int:
-        clerk.timeout = options.timeout_seconds
-        waiting = clerk.queue(name, ttl=ttl, attempts_max=attempts_max)
+    async def do_jobs(clients: CommandClients) -> int:
+        clients.clerk.timeout = options.timeout_seconds
+        waiting = clients.clerk.queue(name, ttl=ttl, attempts_max=attempts_max)
         # A worker waits for its servers without a limit, and would not say that the endpoints are wrong.
-        await clerk.configuration()
+        await clients.clerk.configuration()
         while (job := await waiting.next(wait=wait)) is not None:
             try:
                 await _do(job, command)
@@ -228,7 +209,7 @@ def work(
                 write_error(error_line(error))
         return ExitStatus.DONE
 
-    return with_clerk(options, do_jobs, endless=True)
+    return run_with_clients(options, do_jobs, endless=True)
 
 
 async def _do(job: Job, command: Sequence[str]) -> None:

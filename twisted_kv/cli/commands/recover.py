@@ -15,16 +15,11 @@ from twisted.internet.defer import succeed
 
 from twisted_kv.admin.group_changes import find_majority
 from twisted_kv.admin.recover import LostGroup
-from twisted_kv.cli import render
+from twisted_kv.cli import command_runner, render
+from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
 from twisted_kv.cli.commands.members import SERVERS
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    PathParameter,
-    pass_connection_options,
-    with_controllers,
-    with_reactor,
-)
+from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options
 from twisted_kv.errors import CommandRefused, KVError, StartRefused
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.host_recovery import HostRecovery
@@ -102,9 +97,9 @@ def recover_command(
             write_error("nothing was changed")
         return ExitStatus.DONE if report["recovered"] or options.as_json else ExitStatus.NO
 
-    async def of_host(reactor: Any, clerk: Any) -> int:
+    async def of_host(clients: CommandClients) -> int:
         directory = HostDirectory(Path(expand_home(options.data or "")))
-        host = HostRecovery(directory, clerk, reactor, options.timeout_seconds, write_error)
+        host = HostRecovery(directory, clients.admin, clients.reactor, options.timeout_seconds, write_error)
         reports = await host.recover(lambda path: recover_group(options, [path], again, yes), newer_servers_lost)
         if options.as_json:
             render.write_json({"groups": reports})
@@ -116,7 +111,7 @@ def recover_command(
             write_error("the last group that was shown is not recovered")
         return ExitStatus.DONE if options.as_json or all(each["recovered"] for each in reports) else ExitStatus.NO
 
-    return with_reactor(of_directories) if directories else with_controllers(options, of_host)
+    return command_runner.run(of_directories) if directories else run_with_clients(options, of_host)
 
 
 async def recover_group(

@@ -9,25 +9,19 @@ from typing import Any
 
 import click
 
-from twisted_kv import Clerk
 from twisted_kv.admin.compare_replicas import ReplicaComparison, leave_out_listeners
 from twisted_kv.admin.inspect import find_replicas, inspect_replica, read_table
-from twisted_kv.cli import render
+from twisted_kv.cli import command_runner, render
+from twisted_kv.cli.command_clients import CommandClients, pass_clients
 from twisted_kv.cli.command_runner import ExitStatus, exiting_when_interrupted
 from twisted_kv.cli.commands.status import STATUS
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    PathParameter,
-    pass_connection_options,
-    with_clerk_and_network,
-    with_reactor,
-)
+from twisted_kv.cli.options import ConnectionOptions, PathParameter
 from twisted_kv.cluster_status.number_ranges import format_ranges
 
 
 @STATUS.command("hash")
-@pass_connection_options
-def hash_command(options: ConnectionOptions) -> int:
+@pass_clients
+async def hash_command(options: ConnectionOptions, clients: CommandClients) -> int:
     """Compare the data of the members of each group.
 
     Compares shard by shard, at the same applied index. Exits with 1 if any differ, and with 4 if some could not be
@@ -37,14 +31,12 @@ def hash_command(options: ConnectionOptions) -> int:
     twisted-kv hash
     twisted-kv hash --json
     """
-
-    async def work(reactor: Any, clerk: Any, network: Any, endpoints: list[str]) -> int:
-        found = await ReplicaComparison(network, reactor, Random(), endpoints, options.timeout_seconds).run()
-        await leave_out_listeners(found, clerk, options.timeout_seconds)
-        write_comparison(found, options.as_json, render.write_line)
-        return comparison_status(found)
-
-    return with_clerk_and_network(options, work, Clerk)
+    found = await ReplicaComparison(
+        clients.network, clients.reactor, Random(), clients.endpoints, options.timeout_seconds
+    ).run()
+    await leave_out_listeners(found, clients.clerk, options.timeout_seconds)
+    write_comparison(found, options.as_json, render.write_line)
+    return comparison_status(found)
 
 
 def comparison_status(found: Mapping[str, Any]) -> int:
@@ -112,7 +104,7 @@ def inspect_command(directory: Path, table: str | None, check: bool, values: boo
                     status = ExitStatus.NO
         return status
 
-    return with_reactor(work)
+    return command_runner.run(work)
 
 
 def write_report(report: Mapping[str, Any], as_json: bool) -> None:

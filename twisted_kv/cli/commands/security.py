@@ -17,17 +17,10 @@ import msgspec
 
 from twisted_kv.admin.atomic_file import write_durably
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    IntegerRange,
-    PathParameter,
-    pass_connection_options,
-    read_secret,
-    with_clerk_and_network,
-    with_controllers,
-)
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options, read_secret
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
@@ -198,21 +191,25 @@ def set_user(
     secret = generated if secret_from is None else read_secret(secret_from)
     verifier = None if secret is None else _verifier(secret)
 
-    async def work(reactor: Any, admin: Any, network: Any, endpoints: list[str]) -> int:
+    async def work(clients: CommandClients) -> int:
         if out is not None:
-            endpoints = await _endpoints_for_clients(HostAdmin(admin, network, reactor, options.timeout_seconds))
+            clients.endpoints = await _endpoints_for_clients(
+                HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
+            )
         keep = secret is None and not no_secret
         rights = {"reads": reads, "writes": writes, "admin": everything}
-        await admin.set_user(name, **rights, verifier=verifier, keep_secret=keep, timeout=options.timeout_seconds)
+        await clients.admin.set_user(
+            name, **rights, verifier=verifier, keep_secret=keep, timeout=options.timeout_seconds
+        )
         if out is not None:
-            _write_credentials(out, options.credentials, endpoints, name, secret or "")
+            _write_credentials(out, options.credentials, clients.endpoints, name, secret or "")
         if options.as_json:
             render.write_json({"user": name, "secret": None if out else generated})
         elif out is not None or generated is not None:
             click.echo(out or generated)
         return ExitStatus.DONE
 
-    return with_clerk_and_network(options, work)
+    return run_with_clients(options, work)
 
 
 def _check_replaceable(path: Path) -> None:
@@ -244,51 +241,43 @@ def _write_credentials(path: Path, own: Credentials | None, endpoints: list[str]
 
 @user.command("remove")
 @click.argument("name")
-@pass_connection_options
-def remove_user(options: ConnectionOptions, name: str) -> int:
+@pass_clients
+async def remove_user(options: ConnectionOptions, clients: CommandClients, name: str) -> int:
     """Remove a user.
 
     \b
     twisted-kv user remove bob
     """
-
-    async def work(_: Any, admin: Any) -> int:
-        before = await admin.users(timeout=options.timeout_seconds)
-        await admin.remove_user(name, timeout=options.timeout_seconds)
-        if all(each.name != name for each in before.users):
-            write_error(f"warning: there was no user {name!r}")
-        return ExitStatus.DONE
-
-    return with_controllers(options, work)
+    before = await clients.admin.users(timeout=options.timeout_seconds)
+    await clients.admin.remove_user(name, timeout=options.timeout_seconds)
+    if all(each.name != name for each in before.users):
+        write_error(f"warning: there was no user {name!r}")
+    return ExitStatus.DONE
 
 
 @user.command("list")
-@pass_connection_options
-def list_users(options: ConnectionOptions) -> int:
+@pass_clients
+async def list_users(options: ConnectionOptions, clients: CommandClients) -> int:
     """Show all users and their rights.
 
     \b
     twisted-kv user list --json
     """
-
-    async def work(_: Any, admin: Any) -> int:
-        table = await admin.users(timeout=options.timeout_seconds)
-        if options.as_json:
-            render.write_json({"version": table.version, "users": [_user_fields(user) for user in table.users]})
-        else:
-            for each in table.users:
-                click.echo(f"{each.name}: {_rights_text(each)}")
-        return ExitStatus.DONE
-
-    return with_controllers(options, work)
+    table = await clients.admin.users(timeout=options.timeout_seconds)
+    if options.as_json:
+        render.write_json({"version": table.version, "users": [_user_fields(user) for user in table.users]})
+    else:
+        for each in table.users:
+            click.echo(f"{each.name}: {_rights_text(each)}")
+    return ExitStatus.DONE
 
 
 @USERS.command()
 @click.option(
     "--last", default=20, show_default=True, type=IntegerRange(1, 1000), help="Number of records, up to 1000."
 )
-@pass_connection_options
-def audit(options: ConnectionOptions, last: int) -> int:
+@pass_clients
+async def audit(options: ConnectionOptions, clients: CommandClients, last: int) -> int:
     """Show the changes made by administrators.
 
     Each record has time, user, change and result, and the hash of the one before it. Exits with 1 if a hash does not
@@ -297,21 +286,17 @@ def audit(options: ConnectionOptions, last: int) -> int:
     \b
     twisted-kv audit --last 100
     """
-
-    async def work(_: Any, admin: Any) -> int:
-        answer = await admin.audit(-last, last, timeout=options.timeout_seconds)
-        broken = find_broken_record(answer.records)
-        records = [parse_record(text) for text in answer.records]
-        if options.as_json:
-            render.write_json({"records": [msgspec.to_builtins(record) for record in records], "broken_at": broken})
-        for record in () if options.as_json else records:
-            moment = datetime.fromtimestamp(record.at, UTC).isoformat(" ", "seconds")
-            click.echo(f"{record.number} {moment} {record.caller or '-'}: {record.change}: {record.outcome}")
-        if broken is not None:
-            write_error(f"record {broken} does not have the hash of the one before it: the audit log was altered")
-        return ExitStatus.DONE if broken is None else ExitStatus.NO
-
-    return with_controllers(options, work)
+    answer = await clients.admin.audit(-last, last, timeout=options.timeout_seconds)
+    broken = find_broken_record(answer.records)
+    records = [parse_record(text) for text in answer.records]
+    if options.as_json:
+        render.write_json({"records": [msgspec.to_builtins(record) for record in records], "broken_at": broken})
+    for record in () if options.as_json else records:
+        moment = datetime.fromtimestamp(record.at, UTC).isoformat(" ", "seconds")
+        click.echo(f"{record.number} {moment} {record.caller or '-'}: {record.change}: {record.outcome}")
+    if broken is not None:
+        write_error(f"record {broken} does not have the hash of the one before it: the audit log was altered")
+    return ExitStatus.DONE if broken is None else ExitStatus.NO
 
 
 def _verifier(secret: str) -> Verifier:

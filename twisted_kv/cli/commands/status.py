@@ -6,22 +6,16 @@ import sys
 import time
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
 
 import click
 from twisted.internet.defer import CancelledError
 
 from twisted_kv.admin import explain_shard
 from twisted_kv.cli import render, top_view
+from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    NumberRange,
-    pass_connection_options,
-    with_clerk_and_network,
-    with_network,
-)
+from twisted_kv.cli.options import ConnectionOptions, NumberRange, pass_connection_options
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.cluster_status import collector, poll, top
 from twisted_kv.cluster_status.problems import Severity, worst_severity
@@ -72,12 +66,14 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
             return ExitStatus.UNAVAILABLE
         return ExitStatus.NO if severity is Severity.BLOCKED else ExitStatus.DONE
 
-    async def work(reactor: Any, network: Any, controllers: list[str]) -> int:
-        report = await collector.cluster_status(network, reactor, controllers, options.timeout_seconds)
+    async def work(clients: CommandClients) -> int:
+        report = await collector.cluster_status(
+            clients.network, clients.reactor, clients.endpoints, options.timeout_seconds
+        )
         render.write_status(report, options.as_json)
         return outcome(report)
 
-    async def work_on(reactor: Any, network: Any, controllers: list[str]) -> int:
+    async def work_on(clients: CommandClients) -> int:
         last = ExitStatus.DONE
 
         def show(sample: poll.StatusSample) -> None:
@@ -86,13 +82,15 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
             last = outcome(sample.report)
 
         try:
-            await poll.poll_status(collector.StatusCollector(network, controllers).collect, reactor, every or 0, show)
+            await poll.poll_status(
+                collector.StatusCollector(clients.network, clients.endpoints).collect, clients.reactor, every or 0, show
+            )
         except CancelledError:
             if not check:
                 raise
         return last
 
-    return with_network(options, work) if every is None else with_network(options, work_on, endless=True)
+    return run_with_clients(options, work) if every is None else run_with_clients(options, work_on, endless=True)
 
 
 @STATUS.command("top")
@@ -122,15 +120,15 @@ def top_command(options: ConnectionOptions, sort: str, interval: float, once: bo
     twisted-kv top --once --json
     """
 
-    async def work(reactor: Any, network: Any, controllers: list[str]) -> int:
-        collect = collector.StatusCollector(network, controllers).collect
+    async def work(clients: CommandClients) -> int:
+        collect = collector.StatusCollector(clients.network, clients.endpoints).collect
         if once:
-            sample = await poll.poll_twice(collect, reactor, interval)
+            sample = await poll.poll_twice(collect, clients.reactor, interval)
             show_frame(sample, top_view.write_frame)
             found = sample.report.controller or any(sample.report.groups.values())
             return ExitStatus.DONE if found else ExitStatus.UNAVAILABLE
         with nullcontext(top_view.write_frame) if options.as_json else top_view.open_view() as show:
-            await poll.poll_status(collect, reactor, interval, lambda sample: show_frame(sample, show))
+            await poll.poll_status(collect, clients.reactor, interval, lambda sample: show_frame(sample, show))
         return ExitStatus.DONE
 
     def show_frame(sample: poll.StatusSample, show: top_view.Show) -> None:
@@ -141,7 +139,7 @@ def top_command(options: ConnectionOptions, sort: str, interval: float, once: bo
         else:
             show(frame, render.lines_below_table(sample.report), time.strftime("%H:%M:%S"))
 
-    return with_network(options, work, endless=not once)
+    return run_with_clients(options, work, endless=not once)
 
 
 @STATUS.group()
@@ -156,8 +154,8 @@ def shard() -> None:
 @shard.command("explain")
 @click.argument("key_or_num", metavar="KEY|NUM")
 @click.option("--key", "is_key", is_flag=True, help="Take the argument for a key, even if it is a number.")
-@pass_connection_options
-def shard_explain(options: ConnectionOptions, key_or_num: str, is_key: bool) -> int:
+@pass_clients
+async def shard_explain(options: ConnectionOptions, clients: CommandClients, key_or_num: str, is_key: bool) -> int:
     """Show where a shard, or the shard of a key, is stored.
 
     Shows its present and earlier groups, and what is still pending.
@@ -169,28 +167,24 @@ def shard_explain(options: ConnectionOptions, key_or_num: str, is_key: bool) -> 
     twisted-kv shard explain 7
     twisted-kv shard explain --key 7 --json
     """
-
-    async def work(_: Any, admin: Any, network: Any, controllers: list[str]) -> int:
-        try:
-            newest = await admin.query(-1, timeout=options.timeout_seconds)
-        except (Unavailable, Overloaded):
-            newest = None
-        report = await collector.StatusCollector(network, controllers).collect()
-        shards = len(newest.shards if newest is not None else report.config.shards)
-        if not shards:
-            raise Unavailable("no controller answered")
-        about = explain_shard.parse_target(key_or_num, is_key, shards)
-        past: list[explain_shard.Ownership] = []
-        if newest is not None:
-            query = partial(admin.query, timeout=options.timeout_seconds)
-            past = await explain_shard.find_owners(query, newest, about["shard"])
-        num = None if newest is None else newest.num
-        found = {**about, **explain_shard.explain_shard(about["shard"], num, past, report)}
-        if options.as_json:
-            render.write_json(found)
-        else:
-            for line in explain_shard.explanation_lines(found):
-                render.write_line(line)
-        return ExitStatus.DONE
-
-    return with_clerk_and_network(options, work)
+    try:
+        newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
+    except (Unavailable, Overloaded):
+        newest = None
+    report = await collector.StatusCollector(clients.network, clients.endpoints).collect()
+    shards = len(newest.shards if newest is not None else report.config.shards)
+    if not shards:
+        raise Unavailable("no controller answered")
+    about = explain_shard.parse_target(key_or_num, is_key, shards)
+    past: list[explain_shard.Ownership] = []
+    if newest is not None:
+        query = partial(clients.admin.query, timeout=options.timeout_seconds)
+        past = await explain_shard.find_owners(query, newest, about["shard"])
+    num = None if newest is None else newest.num
+    found = {**about, **explain_shard.explain_shard(about["shard"], num, past, report)}
+    if options.as_json:
+        render.write_json(found)
+    else:
+        for line in explain_shard.explanation_lines(found):
+            render.write_line(line)
+    return ExitStatus.DONE

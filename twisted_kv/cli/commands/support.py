@@ -8,7 +8,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
@@ -16,9 +15,10 @@ from click.shell_completion import get_completion_class
 
 from twisted_kv.admin import debug_bundle
 from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, pass_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
-from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_clerk_and_network
+from twisted_kv.cli.options import ConnectionOptions, PathParameter
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status import query as asking
 from twisted_kv.cluster_status.report import to_plain
@@ -40,8 +40,8 @@ def debug() -> None:
 
 @debug.command("bundle")
 @click.argument("file", type=PathParameter(dir_okay=False, path_type=Path), metavar="FILE.tar.gz")
-@pass_connection_options
-def bundle_command(options: ConnectionOptions, file: Path) -> int:
+@pass_clients
+async def bundle_command(options: ConnectionOptions, clients: CommandClients, file: Path) -> int:
     """Write a new FILE for a bug report.
 
     The file contains the status, the hosts, the last events, configurations and versions, but no keys, values or
@@ -52,35 +52,33 @@ def bundle_command(options: ConnectionOptions, file: Path) -> int:
     \b
     twisted-kv debug bundle report.tar.gz
     """
-
-    async def work(reactor: Any, admin: Any, network: Any, controllers: list[str]) -> int:
-        report = await collector.StatusCollector(network, controllers).collect()
-        try:
-            newest = await admin.query(-1, timeout=options.timeout_seconds)
-            first = max(0, newest.num + 1 - debug_bundle.CONFIGURATIONS_MAX)
-            query = partial(admin.query, timeout=options.timeout_seconds)
-            history = [*await wait_for_all([query(num) for num in range(first, newest.num)]), newest]
-        except (Unavailable, Overloaded):
-            history = None
-        hosts = None
-        if history is not None:
-            with suppress(KVError):  # older controllers do not know the request
-                overview = await HostAdmin(admin, network, reactor, options.timeout_seconds).overview()
-                hosts = msgspec.to_builtins(overview) if overview.hosts else None
-        endpoints = dict.fromkeys(member.endpoint for members in report.all_groups.values() for member in members)
-        events = await asking.query_events(network, list(endpoints))
-        taken_at = datetime.now(UTC).isoformat(timespec="seconds")
-        given = {"controllers": list(options.controllers), "timeout": options.timeout}
-        contents = debug_bundle.make_bundle(to_plain(report), history, events, given, os.environ, taken_at, hosts)
-        debug_bundle.write(file, contents)
-        if options.as_json:
-            render.write_json(json.loads(contents["manifest.json"]))
-        else:
-            for line in debug_bundle.summary_lines(file, contents):
-                render.write_line(line)
-        return ExitStatus.DONE
-
-    return with_clerk_and_network(options, work)
+    report = await collector.StatusCollector(clients.network, clients.endpoints).collect()
+    try:
+        newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
+        first = max(0, newest.num + 1 - debug_bundle.CONFIGURATIONS_MAX)
+        query = partial(clients.admin.query, timeout=options.timeout_seconds)
+        history = [*await wait_for_all([query(num) for num in range(first, newest.num)]), newest]
+    except (Unavailable, Overloaded):
+        history = None
+    hosts = None
+    if history is not None:
+        with suppress(KVError):  # older controllers do not know the request
+            overview = await HostAdmin(
+                clients.admin, clients.network, clients.reactor, options.timeout_seconds
+            ).overview()
+            hosts = msgspec.to_builtins(overview) if overview.hosts else None
+    endpoints = dict.fromkeys(member.endpoint for members in report.all_groups.values() for member in members)
+    events = await asking.query_events(clients.network, list(endpoints))
+    taken_at = datetime.now(UTC).isoformat(timespec="seconds")
+    given = {"controllers": list(options.controllers), "timeout": options.timeout}
+    contents = debug_bundle.make_bundle(to_plain(report), history, events, given, os.environ, taken_at, hosts)
+    debug_bundle.write(file, contents)
+    if options.as_json:
+        render.write_json(json.loads(contents["manifest.json"]))
+    else:
+        for line in debug_bundle.summary_lines(file, contents):
+            render.write_line(line)
+    return ExitStatus.DONE
 
 
 @SUPPORT.command()

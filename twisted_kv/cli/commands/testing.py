@@ -13,19 +13,12 @@ import click
 from twisted_kv import Clerk, ControllerClerk
 from twisted_kv._version import is_compiled
 from twisted_kv.admin.local_cluster import MIXED
-from twisted_kv.cli import bench, render
+from twisted_kv.cli import bench, command_runner, render
 from twisted_kv.cli import demo as tour
+from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
-from twisted_kv.cli.options import (
-    ConnectionOptions,
-    IntegerRange,
-    NumberRange,
-    PathParameter,
-    pass_connection_options,
-    with_clerks,
-    with_reactor,
-)
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, PathParameter, pass_connection_options
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import CommandRefused
 
@@ -70,7 +63,7 @@ def demo(keep: bool, consensus: str, replicas: int) -> int:
         )
         return ExitStatus.DONE
 
-    return with_reactor(work)
+    return command_runner.run(work)
 
 
 @TESTS.command("simulate")
@@ -201,7 +194,8 @@ def bench_command(
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--mix") from None
 
-    async def work(clerks: list[Any]) -> int:
+    async def work(opened: CommandClients) -> int:
+        clerks = [opened.new_clerk() for _ in range(connections)]
         warnings: list[str] = []
         try:
             result = await bench.bench(clerks, load, time.perf_counter, random.Random(), warnings.append)
@@ -211,4 +205,4 @@ def bench_command(
         render.write_bench_result(result.as_json(), options.as_json)
         return ExitStatus.NO if warnings else ExitStatus.DONE
 
-    return with_clerks(options, connections, work)
+    return run_with_clients(options, work)
