@@ -27,7 +27,7 @@ from real_hosts import RealHosts, wait_until
 from twisted_kv import GroupFull, Overloaded, Unavailable
 from twisted_kv.blocking import Clerk
 from twisted_kv.hosts.host_directory import read_access
-from twisted_kv.settings.server_settings import read_memory
+from twisted_kv.settings.option_values import read_memory
 
 HOSTS = (1, 2, 3)
 WRITERS = 4

@@ -5,14 +5,8 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.settings.server_settings import (
-    BadSettings,
-    read_client_endpoint,
-    read_directory,
-    read_flag,
-    read_server_endpoint,
-    settings_from,
-)
+from twisted_kv.settings.option_values import read_client_endpoint, read_directory, read_flag, read_server_endpoint
+from twisted_kv.settings.server_settings import BadSettings, settings_from
 
 
 def refused(**config: Any) -> str:

@@ -8,15 +8,8 @@ import pytest
 
 from twisted_kv.constants import LOG_BYTES_MAX_DEFAULT
 from twisted_kv.credentials import Credentials
-from twisted_kv.settings.server_settings import (
-    NODE_LISTEN,
-    BadSettings,
-    Kind,
-    Settings,
-    options_of,
-    settings_from,
-    split_numbered,
-)
+from twisted_kv.settings.option_values import split_numbered
+from twisted_kv.settings.server_settings import NODE_LISTEN, BadSettings, Kind, Settings, options_of, settings_from
 
 LOOPBACK = "tcp:7001:interface=127.0.0.1"
 PEERS = ["1=tcp:127.0.0.1:7001", "2=tcp:127.0.0.1:7002", "3=tcp:127.0.0.1:7003"]

@@ -23,7 +23,8 @@ from twisted_kv.admin.atomic_file import write_atomically
 from twisted_kv.cluster_status.hosts import GroupHosts
 from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.errors import CommandRefused
-from twisted_kv.settings.server_settings import BadSettings, Kind, number, options_of, settings_from
+from twisted_kv.settings.option_values import number
+from twisted_kv.settings.server_settings import BadSettings, Kind, options_of, settings_from
 from twisted_kv.state_machine.members import PAIR
 from twisted_kv.storage.text_files import read_toml
 

@@ -27,7 +27,7 @@ from twisted_kv.constants import (
 from twisted_kv.credentials import load_security, make_login
 from twisted_kv.errors import CommandRefused, ValueTooLarge
 from twisted_kv.settings import client_environment
-from twisted_kv.settings.server_settings import plain
+from twisted_kv.settings.option_values import plain
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list
 from twisted_kv.transport.network import PBNetwork

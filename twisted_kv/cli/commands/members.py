@@ -21,7 +21,7 @@ from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.change_plan import with_warnings
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
-from twisted_kv.settings.server_settings import split_numbered
+from twisted_kv.settings.option_values import split_numbered
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR, MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
 
