@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 from twisted_kv.access import refusals
 from twisted_kv.access.login_throttle import LoginThrottle
 from twisted_kv.errors import NotAuthorized, Overloaded
+from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.users import (
     ADMIN_PREFIX,
     ANONYMOUS,
@@ -92,7 +93,7 @@ class AccessControl:
         self._pepper = os.urandom(PEPPER_BYTES)
         # A pool opens many connections at once, and each sends the secret. So equal logins share one check, and the
         # slow hash is computed only for the first one.
-        self._waiting: dict[tuple[object, ...], list[Deferred[Login]]] = {}
+        self._waiting: dict[tuple[object, ...], Occurrence] = {}
         self._accepted: dict[bytes, Login] = {}
 
     @property
@@ -167,7 +168,7 @@ class AccessControl:
             Unavailable: this server may not know the user yet.
         """
         digest = hmac.digest(self._pepper, ascii((name, secret)).encode(), "sha256")
-        place, done = client_network(peer), Deferred[Login]()
+        place = client_network(peer)
         key = admins_only, place, digest
 
         async def check() -> Login:
@@ -181,11 +182,11 @@ class AccessControl:
                 reason = refusals.LOGIN if isinstance(error, NotAuthorized) else refusals.LOGINS
                 self.refusal_counters.count(refusals.UNAUTHENTICATED, reason)
                 self.log_refused_user(listener, peer, name, error.text)
-            for each in self._waiting.pop(key):
-                each.errback(result) if isinstance(result, Failure) else each.callback(result)
+            self._waiting.pop(key).happen(result)
 
-        self._waiting.setdefault(key, []).append(done)
-        if len(self._waiting[key]) == 1:
+        is_first = key not in self._waiting
+        done: Deferred[Login] = self._waiting.setdefault(key, Occurrence()).wait()
+        if is_first:
             # Also a known secret passes the throttle: otherwise guesses would not be limited.
             ensureDeferred(self.throttle.run(place, name, check)).addBoth(on_checked)
         return await done

@@ -24,6 +24,7 @@ from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.once import Once
 from twisted_kv.errors import CommandRefused
+from twisted_kv.scheduling.tasks import Timer
 
 TOKEN_VARIABLE: Final = "TWISTED_KV_TOKEN"
 KILL_SECONDS: Final = 5.0
@@ -155,13 +156,13 @@ class _Guard:
         self._child = child
         self._name = name
         self._needed_seconds = min(KILL_SECONDS, lock.ttl / 2)
-        self._timer = reactor.callLater(0, self._check)
+        self._timer = Timer(reactor)
+        self._timer.start(0, self._check)
         lock.lost.addCallback(lambda _: self._check())
 
     def stop(self) -> None:
         """Do nothing more: the program has ended."""
-        if self._timer.active():
-            self._timer.cancel()
+        self._timer.stop()
 
     def _check(self) -> None:
         if self.has_ended_program or self._child.ended.called:
@@ -170,7 +171,7 @@ class _Guard:
         left = self._lock.seconds_left
         self._child.limit(left or KILL_SECONDS)
         if left > self._needed_seconds:
-            self._timer = self._reactor.callLater(left - self._needed_seconds, self._check)
+            self._timer.start(left - self._needed_seconds, self._check)
             return
         self.has_ended_program = True
         self._child.send(signal.SIGTERM)

@@ -41,10 +41,10 @@ from twisted_kv.client.coordination.locks import Lock, read_holders
 from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
-from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
+from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.rows import Value

@@ -32,6 +32,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import NotAuthorized, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, Expired, Refused
 from twisted_kv.state_machine.configuration import Configuration
@@ -138,7 +139,7 @@ class ControllerClerk:
         self._controllers = ControllersClient(controllers, clock, random, network, lambda: self._cluster)
         self._cluster = ""
         self._session = AdminSession(draw_nonce(self._random))
-        self._probes: dict[Deferred[Any], None] = {}
+        self._probes = RunningTasks()
         self._closed = False
 
     def join(
@@ -296,8 +297,7 @@ class ControllerClerk:
         """End every call. Fires when the client has left nothing in the reactor."""
         self._closed = True
         self._controllers.close()
-        for probe in list(self._probes):
-            probe.cancel()
+        self._probes.cancel()
         return succeed(None)
 
     def _record_restore(self, origin: str, timeout: float) -> Deferred[Configuration]:
@@ -422,11 +422,9 @@ class ControllerClerk:
         return await self._controllers.call(verb, body, deadline, is_write)
 
     def _identify(self, endpoint: str, timeout: float, refusals: list[str]) -> Deferred[Iam | None]:
-        request = self._network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), timeout)
-        self._probes[request] = None
+        request = self._probes.add(self._network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), timeout))
 
         def on_answer(result: bytes | Failure) -> Iam | None:
-            del self._probes[request]
             if isinstance(result, Failure) and result.check(CallNotAuthorized):
                 refusals.append(str(result.value))
             try:

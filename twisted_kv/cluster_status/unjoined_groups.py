@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, INetwork
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 
@@ -49,18 +50,16 @@ class UnjoinedAnnouncer:
         self._peers = peers
         self._machine = machine
         self._network = network
-        self._clock = clock
+        self._announcing = Periodic(clock, ANNOUNCE_SECONDS, self._announce)
         # Not at once: after a restart, the configuration has not been read yet.
-        self._next = clock.callLater(ANNOUNCE_SECONDS, self._announce)
+        self._announcing.start()
 
     def close(self) -> Deferred[None]:
         """Stop announcing."""
-        if self._next.active():
-            self._next.cancel()
+        self._announcing.stop()
         return succeed(None)
 
     def _announce(self) -> None:
-        self._next = self._clock.callLater(ANNOUNCE_SECONDS, self._announce)
         own = self._peers.get(self._node)
         if own and self._gid not in self._machine.configuration.groups:
             body = WAITS.encode(Waits(self._gid, self._node, own))

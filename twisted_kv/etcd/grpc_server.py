@@ -24,7 +24,7 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 from twisted.internet import protocol
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IDelayedCall, IPushProducer, IReactorTime, ISSLTransport
+from twisted.internet.interfaces import IPushProducer, IReactorTime, ISSLTransport
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -52,6 +52,7 @@ from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_B
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.rate_limit import client_network
 
@@ -124,7 +125,7 @@ class GrpcConnection(protocol.Protocol):
         self.calls: dict[int, GrpcCall] = {}
         self.blocked: dict[GrpcCall, None] = {}
         self.clock = clock
-        self._writing: IDelayedCall | None = None
+        self._writing = Timer(clock)
         self._handler_count = 0
         self._is_closed = False
 
@@ -168,16 +169,14 @@ class GrpcConnection(protocol.Protocol):
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         self._is_closed = True
-        if self._writing is not None:
-            self._writing.cancel()
-            self._writing = None
+        self._writing.stop()
         for call in [*self.calls.values()]:
             call.cancel()
 
     def write_soon(self) -> None:
         """Write the new frames at the end of this turn of the reactor."""
-        if self._writing is None and not self._is_closed:
-            self._writing = self.clock.callLater(0, self._write)
+        if not self._writing.is_running and not self._is_closed:
+            self._writing.start(0, self._write)
 
     def count_handlers(self, change: int) -> None:
         """Count the calls that are executed. Without any, a new connection can replace this one."""
@@ -214,7 +213,6 @@ class GrpcConnection(protocol.Protocol):
                 call.send_unsent()
 
     def _write(self) -> None:
-        self._writing = None
         if data := self.frames.data_to_send():
             self._send(data)
         was_full, self.turn_bytes = self.is_full, 0
@@ -248,8 +246,8 @@ class GrpcCall:
         self._receiving: Deferred[None] | None = None
         self._unsent = bytearray()
         self._unsent_bytes = 0
-        self._deadline: IDelayedCall | None = None
-        self._senders: list[Deferred[None]] = []
+        self._deadline = Timer(connection.clock)
+        self._sent = Occurrence()
         self._has_begun = False
         self._is_over = False
 
@@ -329,12 +327,8 @@ class GrpcCall:
         # A single large answer must not use up the memory that all calls may hold.
         counted, self._unsent_bytes = self._unsent_bytes, min(len(self._unsent), MESSAGE_BYTES_MAX)
         self._hold(self._unsent_bytes - counted)
-        if self._unsent:
-            return
-        senders, self._senders = self._senders, []
-        for sender in senders:
-            if not sender.called:
-                sender.callback(None)
+        if not self._unsent:
+            self._sent.happen()
 
     async def _run(self, headers: Mapping[bytes, bytes]) -> None:
         with suppress(CancelledError):
@@ -389,7 +383,8 @@ class GrpcCall:
         requests = await self.receive(1)
         if not requests:
             raise EtcdError(INTERNAL, "grpc: the request is missing")
-        if self._deadline is not None and self._deadline.getTime() <= self._connection.clock.seconds():
+        due = self._deadline.due
+        if due is not None and due <= self._connection.clock.seconds():
             raise EtcdError(*DEADLINE_EXCEEDED)
         return requests[0]
 
@@ -398,7 +393,7 @@ class GrpcCall:
         if found is None:
             raise EtcdError(INTERNAL, "grpc: the header grpc-timeout is not a number with a unit")
         seconds = int(found[1]) * _SECONDS[found[2]]
-        self._deadline = self._connection.clock.callLater(seconds, self._abort, *DEADLINE_EXCEEDED)
+        self._deadline.start(seconds, self._abort, *DEADLINE_EXCEEDED)
 
     def _accept(self, headers: Mapping[bytes, bytes]) -> tuple[Gateway, Asked]:
         """Find method and user; return the gateway, and a request without fields."""
@@ -453,8 +448,7 @@ class GrpcCall:
 
     async def _wait_until_sent(self) -> None:
         if self._unsent:
-            self._senders.append(Deferred())
-            await self._senders[-1]
+            await self._sent.wait()
 
     def _admit(self, size: int) -> None:
         """Count bytes that the client has sent. Each connection may hold a few; more need a user, and free memory."""
@@ -499,8 +493,7 @@ class GrpcCall:
             return
         self._hold(-self._held_bytes)
         self._is_over = True
-        if self._deadline is not None and self._deadline.active():
-            self._deadline.cancel()
+        self._deadline.stop()
         del self._connection.calls[self._stream]
         self._connection.blocked.pop(self, None)
         self._connection.listener.count_call("grpc", code)

@@ -15,6 +15,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import NO_LEADER, EtcdError
+from twisted_kv.scheduling.tasks import RunningTasks
 
 T = TypeVar("T")
 
@@ -36,22 +37,21 @@ class LeaderProbe:
     def __init__(self, read: Callable[[float | None], Awaitable[object]], clock: IReactorTime) -> None:
         self._read = read
         self._clock = clock
-        self._probing: Deferred[None] | None = None
-        self._streams: dict[Deferred[Any], None] = {}
+        self._probing = RunningTasks()
+        self._may_start = True
+        self._streams = RunningTasks()
         self.is_lost = False
 
     def start(self) -> None:
         """Begin to read, unless that was done before."""
-        if self._probing is None:
-            self._probing = Deferred.fromCoroutine(self._probe())
-            self._probing.addErrback(lambda failure: failure.trap(CancelledError))
+        if self._may_start:
+            self._may_start = False
+            self._probing.start(self._probe())
 
     def close(self) -> None:
         """Stop reading."""
-        if self._probing is None:
-            self._probing = Deferred()
-        else:
-            self._probing.cancel()
+        self._may_start = False
+        self._probing.cancel()
 
     def check(self) -> None:
         """Raise the error "no leader" if there is none."""
@@ -60,15 +60,11 @@ class LeaderProbe:
 
     async def run_with_leader(self, stream: Coroutine[Any, Any, T]) -> T:
         """Run a stream or a read until it ends; raise the error "no leader" as soon as there is none."""
-        running = Deferred.fromCoroutine(stream)
-        self._streams[running] = None
         try:
-            return await running
+            return await self._streams.add(Deferred.fromCoroutine(stream))
         except CancelledError:
             self.check()
             raise
-        finally:
-            del self._streams[running]
 
     async def _probe(self) -> None:
         timeout = None
@@ -78,7 +74,6 @@ class LeaderProbe:
                 self.is_lost = False
             except KVError:
                 self.is_lost = True
-                for stream in [*self._streams]:
-                    stream.cancel()
+                self._streams.cancel()
             timeout = NO_LEADER_SECONDS
             await deferLater(self._clock, PROBE_SECONDS / 10 if self.is_lost else PROBE_SECONDS)

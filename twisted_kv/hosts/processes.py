@@ -32,6 +32,7 @@ from twisted_kv.hosts.machine import SyncTimer
 from twisted_kv.hosts.memory_shares import divide, memory_for_groups
 from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
 from twisted_kv.memory.process_memory import DATA_SHARE, LIMIT_BYTES_MIN, ProcessMemory
+from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.hosts import HostRow, ServerRow
 
@@ -187,9 +188,10 @@ class _ServerProcess(ProcessProtocol):
         self._silent_checks = 0
         self._unread: dict[int, bytes] = {}
         self._last_words = ""
-        self._waiting: list[Deferred[None]] = []
+        self._ended = Occurrence()
+        self._killing = Timer(reactor)
         self._reported_problem = ""
-        self._scrapes: list[Deferred[bytes]] = []
+        self._scraped = Occurrence()
 
     @property
     def problem(self) -> str:
@@ -204,11 +206,9 @@ class _ServerProcess(ProcessProtocol):
         return self._recent_failures() >= FAILURES_MAX
 
     def metrics(self) -> Deferred[bytes]:
-        scrape: Deferred[bytes] = Deferred(self._scrapes.remove)
-        self._scrapes.append(scrape)
-        if len(self._scrapes) == 1:
+        if not self._scraped.is_awaited:
             self._process.write(b"\n")
-        return scrape.addTimeout(METRICS_SECONDS, self._reactor).addErrback(lambda _: b"")
+        return self._scraped.wait().addTimeout(METRICS_SECONDS, self._reactor).addErrback(lambda _: b"")
 
     def update(self, options: Mapping[str, Any]) -> None:
         before, self._options = self._options, options
@@ -234,14 +234,11 @@ class _ServerProcess(ProcessProtocol):
         """End the process. The next check starts it again."""
         if self._process is None:
             return succeed(None)
-        ended: Deferred[None] = Deferred()
-        self._waiting.append(ended)
         if not self._is_ending:
             self._is_ending = True
             self._signal(self._process, "TERM")
-            late = self._reactor.callLater(seconds, self._signal, self._process, "KILL")
-            ended.addCallback(lambda _: late.cancel() if late.active() else None)
-        return ended
+            self._killing.start(seconds, self._signal, self._process, "KILL")
+        return self._ended.wait()
 
     def _start(self) -> None:
         self.state = ProcessState(is_starting=True, error=self.state.error)
@@ -266,8 +263,7 @@ class _ServerProcess(ProcessProtocol):
         *lines, self._unread[childFD] = (self._unread.get(childFD, b"") + data).split(b"\n")
         for line in [each.decode(errors="replace") for each in lines]:
             if childFD == METRICS_FD:
-                while self._scrapes:
-                    self._scrapes.pop().callback(msgspec.json.decode(line).encode())
+                self._scraped.happen(msgspec.json.decode(line).encode())
             elif childFD != REPORT_FD:
                 self._last_words = line
             elif line.startswith("{"):
@@ -331,6 +327,5 @@ class _ServerProcess(ProcessProtocol):
                 seconds=self._restart_seconds,
                 error=self.state.error,
             )
-        waiting, self._waiting = self._waiting, []
-        for ended in waiting:
-            ended.callback(None)
+        self._killing.stop()
+        self._ended.happen()

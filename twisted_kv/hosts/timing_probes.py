@@ -16,6 +16,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.interfaces import INetwork, LostAnswer, NotSent
 from twisted_kv.placement.layout import HostTimings, Timing
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.transport.protocol import WHO, WHO_REQUEST, Who
 
 PROBE_SECONDS: Final = 1.0
@@ -46,11 +47,12 @@ class TimingProbes:
         self._clock = clock
         self._disk = _Gauge(time_sync, clock)
         self._links: dict[tuple[str, str], _Gauge] = {}
-        self._probe()
+        self._probes = Periodic(clock, PROBE_SECONDS, self._probe)
+        self._probes.start(now=True)
 
     def close(self) -> None:
         """Stop probing."""
-        self._next.cancel()
+        self._probes.stop()
         for gauge in (self._disk, *self._links.values()):
             gauge.cancel()
 
@@ -61,7 +63,6 @@ class TimingProbes:
         return HostTimings(self._disk.timing() or Timing(), round_trips, tuple(unreached))
 
     def _probe(self) -> None:
-        self._next = self._clock.callLater(PROBE_SECONDS, self._probe)
         before = self._links
         self._links = {
             link: before.pop(link) if link in before else _Gauge(partial(self._time_call, link[1]), self._clock)

@@ -1,1 +1,1 @@
-"""Timers, Deferreds and callers on the path of every call. Each module can be read alone."""
+"""Timers, tasks, Deferreds and the callers that share a leader. Each module can be read alone."""

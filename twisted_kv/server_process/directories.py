@@ -19,6 +19,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import IDisk
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory, refuse_world_writable
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica, refuse_nested
@@ -67,7 +68,7 @@ class Directories:
         self._disk = disk
         self._failed = failed
         self._open: dict[Path, ReplicaDirectory] = {}
-        self._next: Any = None
+        self._next_check = Timer(clock)
         self._closing = False
 
     def open_existing(self) -> None:
@@ -104,14 +105,13 @@ class Directories:
         for location in self._locations:
             if location.path not in self._open:
                 self._open[location.path] = open_directory(str(location.path))
-        self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+        self._next_check.start(CHECK_SECONDS, self._check)
         return self._open
 
     def close(self) -> Deferred[None]:
         """Stop the checks and close the directories."""
         self._closing = True
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._next_check.stop()
         self._close_all()
         return self._disk.close()
 
@@ -127,7 +127,7 @@ class Directories:
         if self._closing:
             return
         if lost is None:
-            self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+            self._next_check.start(CHECK_SECONDS, self._check)
         else:
             text = f"{lost}: it stops, since a restart would not find what it acknowledges from now on"
             self._failed(Failure(StartRefused(text)))

@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from twisted.logger import Logger
 
+from twisted_kv.scheduling.tasks import Periodic
+
 STATUS_SECONDS: Final = 1.0
 WATCHDOG_MESSAGES: Final = 4
 """Watchdog messages in the time that the supervisor allows."""
@@ -36,13 +38,10 @@ class SupervisorNotifier:
 
     def __init__(self, send: Callable[[str], None] | None, clock: Any, watchdog_seconds: float | None = None) -> None:
         self._send = send
-        self._clock = clock
         self._has_watchdog = bool(watchdog_seconds)
-        self._seconds = (
-            min(STATUS_SECONDS, watchdog_seconds / WATCHDOG_MESSAGES) if watchdog_seconds else STATUS_SECONDS
-        )
+        seconds = min(STATUS_SECONDS, watchdog_seconds / WATCHDOG_MESSAGES) if watchdog_seconds else STATUS_SECONDS
         self._last_status = ""
-        self._next: Any = None
+        self._updates = Periodic(clock, seconds, self._update)
 
     def report_ready(self, describe: Describe) -> None:
         """Report that the server listens; from now on report changes of its state, and feed the watchdog."""
@@ -50,20 +49,14 @@ class SupervisorNotifier:
             return
         self._describe = describe
         self._notify("READY=1", *self._changed_status())
-        self._schedule()
+        self._updates.start()
 
     def report_stopping(self, line: str = "") -> None:
         """Report that the server stops, and the error if there was one. May be called repeatedly."""
-        if self._next is not None:
-            self._next.cancel()
-            self._next = None
+        self._updates.stop()
         self._notify("STOPPING=1", *([f"STATUS={line}"] if line else []))
 
-    def _schedule(self) -> None:
-        self._next = self._clock.callLater(self._seconds, self._update)
-
     def _update(self) -> None:
-        self._schedule()
         if self._has_watchdog:
             self._notify("WATCHDOG=1")
         if news := self._changed_status():

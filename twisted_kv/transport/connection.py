@@ -34,6 +34,7 @@ from twisted_kv.constants import (
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.scheduling.deadlines import Deadlines
+from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.call_outcome import CallOutcome
@@ -42,7 +43,7 @@ from twisted_kv.transport.jelly import PlainOnly
 from twisted_kv.transport.transfers import Window, fetch_parts, upload_parts
 
 if TYPE_CHECKING:
-    from twisted.internet.interfaces import IAddress, IDelayedCall, IStreamClientEndpoint
+    from twisted.internet.interfaces import IAddress, IStreamClientEndpoint
 
     from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
@@ -129,12 +130,12 @@ class Connection:
         self._waiting: list[Deferred[pb.RemoteReference]] = []
         self._outbox: list[tuple[str, bytes]] = []
         self._held_bytes = 0
-        # At most one of these is set: an attempt, the pause before the next one, an established connection.
+        # At most one of these exists at a time: an attempt, the pause before the next one, an established connection.
         self._attempt: Deferred[Any] | None = None
-        self._pause: IDelayedCall | None = None
+        self._pause = Timer(self._clock)
         self._root: pb.RemoteReference | None = None
         self._broker: LimitedBroker | None = None
-        self._timer: IDelayedCall | None = None
+        self._timer = Timer(self._clock)
         self._failures = 0
         self._not_before = 0.0
         self._attempted_at = 0.0
@@ -147,7 +148,8 @@ class Connection:
         self._missing_seconds = MISSING_SECONDS
         self._used_at = 0.0
         self._pinged_at: float | None = None
-        self._closing: list[Deferred[None]] | None = None
+        self._is_closing = False
+        self._closed = Occurrence()
 
     # ── use ────────────────────────────────────────────────────────────────────────────────────────
 
@@ -158,7 +160,7 @@ class Connection:
 
     def send(self, verb: str, body: bytes) -> Deferred[None] | None:
         """Send a one-way message (``INetwork.send``). It is dropped if more than OUTBOX_BYTES_MAX wait already."""
-        if self._closing is not None or self.backlog + len(body) > OUTBOX_BYTES_MAX:
+        if self._is_closing or self.backlog + len(body) > OUTBOX_BYTES_MAX:
             return None
         self._used_at = self._clock.seconds()
         if self._root is not None:
@@ -203,14 +205,12 @@ class Connection:
 
     def close(self) -> Deferred[None]:
         """Close the connection for good; fires when that is done. Pending calls fail."""
-        gone: Deferred[None] = Deferred()
-        if self._closing is not None:
-            self._closing.append(gone)
-        else:
-            self._closing = [gone]
-            self._stop_timer()
+        gone = self._closed.wait()
+        if not self._is_closing:
+            self._is_closing = True
+            self._timer.stop()
             if self._broker is not None:
-                self._timer = self._clock.callLater(self._timeouts.close, self._broker.abort)
+                self._timer.start(self._timeouts.close, self._broker.abort)
                 self._broker.close()
             elif self._attempt is not None:
                 self._attempt.cancel()
@@ -299,7 +299,7 @@ class Connection:
         self._used_at = self._clock.seconds()
         if self._root is not None:
             return succeed(self._root)
-        if self._closing is not None:
+        if self._is_closing:
             return fail(NotSent(f"the link to {self._name} is closed"))
 
         def cancelled(waiting: Deferred[pb.RemoteReference]) -> None:
@@ -319,25 +319,23 @@ class Connection:
                 yield waiting
 
     def _connect(self) -> None:
-        if self._attempt is not None or self._pause is not None:
+        if self._attempt is not None or self._pause.is_running:
             return
         wait = self._not_before - self._clock.seconds()
         if wait > 0:
             # Limited, in case the clock was set back.
-            self._pause = self._clock.callLater(min(wait, self._timeouts.retry_max), self._on_pause_over)
+            self._pause.start(min(wait, self._timeouts.retry_max), self._on_pause_over)
             return
-        self._timer = self._clock.callLater(self._timeouts.connect, self._on_timeout)
+        self._timer.start(self._timeouts.connect, self._on_timeout)
         self._attempted_at = self._clock.seconds()
         self._attempt = maybeDeferred(self._endpoint.connect, _ConnectionFactory(self))
         self._attempt.addErrback(self._on_connect_failed)
 
     def _on_pause_over(self) -> None:
-        self._pause = None
         self._not_before = 0.0
         self._connect()
 
     def _on_timeout(self) -> None:
-        self._timer = None
         if self._broker is not None:
             self._broker.end_reason = NO_LOGIN if self._broker.is_negotiated else self._no_handshake_text()
             self._broker.abort()
@@ -417,13 +415,13 @@ class Connection:
         self._last_error = ""
         self._missing_since = None
         self._missing_seconds = MISSING_SECONDS
-        self._stop_timer()
+        self._timer.stop()
         self._root = root
         self._upload_window = Window(root.callRemote, self._clock)
         self._fetch_window = Window(root.callRemote, self._clock)
         self._connected_at = self._clock.seconds()
         self._pinged_at = None
-        self._timer = self._clock.callLater(CHECK_SECONDS, self._check)
+        self._timer.start(CHECK_SECONDS, self._check)
         self.log.info("link to {endpoint} is up", event="link_up", endpoint=self._name)
         outbox, self._outbox = self._outbox, []
         for verb, body in outbox:
@@ -447,12 +445,12 @@ class Connection:
             self._report_missing(reason, now)
         self._attempt = self._root = self._broker = None
         self._answers_due.stop()  # the broker fails these calls
-        self._stop_timer()
+        self._timer.stop()
         self._held_bytes -= sum(len(body) for _, body in self._outbox)
         self._outbox.clear()
         for deferred in self._take_waiting():
             deferred.errback(self._error_because(reason))
-        if stood and self._closing is None:
+        if stood and not self._is_closing:
             self._lost()
         self._finish_close()
 
@@ -461,7 +459,7 @@ class Connection:
         if self._missing_since is None:
             self._missing_since = self._attempted_at
         lasted = now - self._missing_since
-        if lasted >= self._missing_seconds and self._closing is None:
+        if lasted >= self._missing_seconds and not self._is_closing:
             self._missing_seconds = 10 * lasted
             self.log.warn(
                 "{endpoint} has not been reached for {seconds} s: {reason}",
@@ -475,7 +473,7 @@ class Connection:
         """Check regularly that the server answers and that the connection is in use."""
         broker, root, now = self._broker, self._root, self._clock.seconds()
         assert broker is not None and root is not None
-        self._timer = self._clock.callLater(CHECK_SECONDS, self._check)
+        self._timer.start(CHECK_SECONDS, self._check)
         if self._pinged_at is not None:
             # On a slow connection the ping may wait behind large requests, whose answers arrive meanwhile.
             if now - max(self._pinged_at, broker.received_at) > self._timeouts.ping:
@@ -492,23 +490,14 @@ class Connection:
     def _on_ping_answered(self, result: object) -> None:
         self._pinged_at = None
 
-    def _stop_timer(self) -> None:
-        if self._timer is not None and self._timer.active():
-            self._timer.cancel()
-        self._timer = None
-
     def _finish_close(self) -> None:
-        if self._closing is None or self._broker is not None or self._attempt is not None:
+        if not self._is_closing or self._broker is not None or self._attempt is not None:
             return
-        if self._pause is not None:
-            self._pause.cancel()
-            self._pause = None
+        self._pause.stop()
         self._answers_due.stop()
         for deferred in self._take_waiting():
             deferred.errback(NotSent(f"the link to {self._name} is closed"))
-        gone, self._closing = self._closing, []
-        for closed in gone:
-            closed.callback(None)
+        self._closed.happen()
 
 
 def _is_announced(answer: Any) -> bool:

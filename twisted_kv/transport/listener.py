@@ -16,6 +16,7 @@ from twisted.logger import Logger
 from twisted.spread import pb
 
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
+from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.broker import LIMITS, LimitedBroker, Limits, Unread
 from twisted_kv.transport.dispatcher import ConnectionRoot, Dispatcher
@@ -23,7 +24,7 @@ from twisted_kv.transport.jelly import PlainOnly
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 if TYPE_CHECKING:
-    from twisted.internet.interfaces import IAddress, IDelayedCall, IListeningPort, IReactorTime
+    from twisted.internet.interfaces import IAddress, IListeningPort, IReactorTime
 
 CHECK_SECONDS: Final = 1.0
 CHECK_AGAIN_SECONDS: Final = 0.05
@@ -89,9 +90,10 @@ class ServerFactory(pb.PBServerFactory):
         self._connections: dict[LimitedBroker, tuple[ConnectionRoot, float]] = {}
         # Connections that were not authenticated at the last check, oldest first.
         self._unauthenticated: dict[LimitedBroker, None] = {}
-        self._next_check: IDelayedCall | None = None
-        self._close_timeout: IDelayedCall | None = None
-        self._waiting_for_close: list[Deferred[None]] | None = None
+        self._next_check = Timer(clock)
+        self._close_timeout = Timer(clock)
+        self._is_stopping = False
+        self._emptied = Occurrence()
 
     @property
     def connections(self) -> int:
@@ -104,7 +106,7 @@ class ServerFactory(pb.PBServerFactory):
         return self._logger.total + self._unauthenticated_logger.total
 
     def buildProtocol(self, addr: IAddress | None) -> LimitedBroker | None:
-        if self._waiting_for_close is not None or not self._make_room():
+        if self._is_stopping or not self._make_room():
             self.refused += 1
             self._unauthenticated_logger.warn("no room for {peer}", event="connection_refused", peer=str(addr))
             return None
@@ -119,20 +121,19 @@ class ServerFactory(pb.PBServerFactory):
         self._connections[broker] = (root, self._clock.seconds())
         if not broker.is_authenticated:
             self._unauthenticated[broker] = None
-        if self._next_check is None:
-            self._next_check = self._clock.callLater(CHECK_SECONDS, self._check)
+        if not self._next_check.is_running:
+            self._next_check.start(CHECK_SECONDS, self._check)
         return broker
 
     def stop(self) -> Deferred[None]:
         """Refuse new connections and close all; fires when the last one is closed."""
-        if self._waiting_for_close is None:
-            self._waiting_for_close = []
+        if not self._is_stopping:
+            self._is_stopping = True
             for broker in tuple(self._connections):
                 broker.close()
             if self._connections:
-                self._close_timeout = self._clock.callLater(self._limits.closing_seconds, self._abort_all)
-        emptied: Deferred[None] = Deferred()
-        self._waiting_for_close.append(emptied)
+                self._close_timeout.start(self._limits.closing_seconds, self._abort_all)
+        emptied = self._emptied.wait()
         self._finish_close()
         return emptied
 
@@ -172,29 +173,21 @@ class ServerFactory(pb.PBServerFactory):
     def _finish_close(self) -> None:
         if self._connections:
             return
-        if self._next_check is not None:
-            self._next_check.cancel()
-            self._next_check = None
-        if self._close_timeout is not None:
-            self._close_timeout.cancel()
-            self._close_timeout = None
-        if self._waiting_for_close is not None:
-            emptied, self._waiting_for_close = self._waiting_for_close, []
-            for waiting in emptied:
-                waiting.callback(None)
+        self._next_check.stop()
+        self._close_timeout.stop()
+        self._emptied.happen()
 
     def _abort_all(self) -> None:
-        self._close_timeout = None
         for broker in tuple(self._connections):
             broker.abort()
 
     def _check(self) -> None:
-        self._next_check = self._clock.callLater(CHECK_SECONDS, self._check)
+        self._next_check.start(CHECK_SECONDS, self._check)
         now, overdue = self._clock.seconds(), 0
         for broker, (root, made_at) in tuple(self._connections.items()):
             root.expire()
             if broker.is_closed:
-                if self._waiting_for_close is None:  # otherwise it has ``closing_seconds``
+                if not self._is_stopping:  # otherwise it has ``closing_seconds``
                     broker.abort()  # it was idle, and the other side does not close its end
             elif not (broker.is_negotiated and broker.is_authenticated):
                 if now - made_at > self._limits.authentication_seconds:
@@ -210,9 +203,9 @@ class ServerFactory(pb.PBServerFactory):
                     broker.cut("it has not completed a message in time")
             elif not broker.calls and now - broker.received_at > self._limits.idle_seconds:
                 broker.close()
-        if overdue == CLOSED_PER_CHECK and self._next_check is not None:
+        if overdue == CLOSED_PER_CHECK and self._next_check.is_running:
             # Many connections are overdue at once. Closing them takes time, so the rest follows soon.
-            self._next_check.reset(CHECK_AGAIN_SECONDS)
+            self._next_check.start(CHECK_AGAIN_SECONDS, self._check)
 
 
 class ListeningPort:

@@ -19,6 +19,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.stats import Histogram
+from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.web.metric_definitions import METRICS
 from twisted_kv.web.metric_values import Sample
 from twisted_kv.web.process_metrics import ProcessMetrics
@@ -55,13 +56,14 @@ class Exposition:
         self._registry = CollectorRegistry(auto_describe=False)
         for collector in (self._collector, ProcessMetrics()):
             self._registry.register(_WithServerLabel(collector, server) if server else collector)
-        self._waiting: list[Deferred[bytes]] = []
+        self._formatted = Occurrence()
+        self._is_formatting = False
 
     def text(self) -> Deferred[bytes]:
         """Return the text of all metrics."""
-        waiting: Deferred[bytes] = Deferred()
-        self._waiting.append(waiting)
-        if len(self._waiting) == 1:
+        waiting = self._formatted.wait()
+        if not self._is_formatting:
+            self._is_formatting = True
             maybeDeferred(self._read_and_format).addBoth(self._on_formatted)
         return waiting
 
@@ -71,9 +73,8 @@ class Exposition:
 
     def _on_formatted(self, text: bytes | Failure) -> None:
         self._collector.samples = []
-        waiting, self._waiting = self._waiting, []
-        for deferred in waiting:
-            deferred.callback(text)  # a Failure, too
+        self._is_formatting = False
+        self._formatted.happen(text)
 
 
 def merge_texts(texts: Iterable[bytes]) -> bytes:

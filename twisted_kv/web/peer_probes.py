@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.interfaces import INetwork
 from twisted_kv.replica.stats import LONG_SECONDS, TURN_SECONDS, Histogram
+from twisted_kv.scheduling.tasks import Periodic, RunningTasks
 from twisted_kv.transport.protocol import WHO, WHO_REQUEST, Who
 
 PROBE_SECONDS: Final = 5.0
@@ -36,16 +36,14 @@ class Probes:
         self._clock = clock
         self._answers: dict[str, bool] = {}
         self._round_trips: dict[str, Histogram] = {}
-        self._in_flight: set[Deferred[None]] = set()
-        self._next: IDelayedCall | None = None
-        self._probe_all()
+        self._in_flight = RunningTasks()
+        self._probes = Periodic(clock, PROBE_SECONDS, self._probe_all)
+        self._probes.start(now=True)
 
     def close(self) -> None:
         """Stop probing."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-        for asked in tuple(self._in_flight):
-            asked.cancel()
+        self._probes.stop()
+        self._in_flight.cancel()
 
     def answers(self, endpoint: str) -> bool | None:
         """Return whether the last probe was answered; None before the first result."""
@@ -56,15 +54,9 @@ class Probes:
         return self._round_trips.get(endpoint) or Histogram(ROUND_TRIP_SECONDS)
 
     def _probe_all(self) -> None:
-        self._next = self._clock.callLater(PROBE_SECONDS, self._probe_all)
         for endpoint in sorted(set(self._endpoints())):
             self._round_trips.setdefault(endpoint, Histogram(ROUND_TRIP_SECONDS))
-            asked: Deferred[None] = Deferred.fromCoroutine(self._probe(endpoint))
-            self._in_flight.add(asked)
-            asked.addBoth(self._on_ended, asked)
-
-    def _on_ended(self, _: object, asked: Deferred[None]) -> None:
-        self._in_flight.discard(asked)
+            self._in_flight.start(self._probe(endpoint))
 
     async def _probe(self, endpoint: str) -> None:
         started = self._clock.seconds()

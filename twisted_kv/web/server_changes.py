@@ -19,6 +19,7 @@ from twisted_kv.admin.group_servers import GroupServers, open_group
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.interfaces import INetwork
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.members import MembersReport, ServerChange
 
 TIMEOUT_SECONDS: Final = 5.0
@@ -37,7 +38,7 @@ class ServerChanges:
         self._controllers = controllers
         self._clock = clock
         self._call_leader = LeaderPool(clock, Random(), network)
-        self._running: dict[Deferred[Any], None] = {}
+        self._running = RunningTasks()
 
     def functions(self, clerk: ControllerClerk) -> Mapping[str, Callable[..., Deferred[Any]]]:
         """Return the functions ``servers`` and ``change_servers`` for the user of a ControllerClerk."""
@@ -48,8 +49,7 @@ class ServerChanges:
 
     def close(self) -> Deferred[None]:
         """Stop all changes where they are."""
-        for running in list(self._running):
-            running.cancel()
+        self._running.cancel()
         return succeed(None)
 
     async def _open(self, clerk: ControllerClerk, gid: int) -> GroupServers:
@@ -66,12 +66,9 @@ class ServerChanges:
         if change.added is None:
             await servers.complete(change)
             return
-        running = ensureDeferred(servers.complete(change))
-        self._running[running] = None
-        running.addBoth(self._on_completed, running, change)
+        self._running.add(ensureDeferred(servers.complete(change))).addBoth(self._on_completed, change)
 
-    def _on_completed(self, result: MembersReport | Failure, running: Deferred[Any], change: ServerChange) -> None:
-        del self._running[running]
+    def _on_completed(self, result: MembersReport | Failure, change: ServerChange) -> None:
         if not isinstance(result, Failure):
             voters = ", ".join(map(str, result.incarnations))
             _log.info(

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from twisted.internet.interfaces import IDelayedCall, IPushProducer, IReactorTime
+from twisted.internet.interfaces import IPushProducer, IReactorTime
 from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 from zope.interface import implementer
 
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.restricted_http import NOT_FOUND, HttpAnswer, PageResource
 
@@ -62,7 +63,7 @@ class BrowserStream:
         self._watch = watch
         self._clock = clock
         self._paused = self._missed = False
-        self._timeout: IDelayedCall | None = None
+        self._timeout = Timer(clock)
 
     def start(self) -> None:
         """Send events until the connection ends."""
@@ -87,12 +88,12 @@ class BrowserStream:
         """The browser does not read fast enough."""
         if not self._paused:
             self._paused = True
-            self._timeout = self._clock.callLater(UNREAD_SECONDS_MAX, self._request.channel.forceAbortClient)
+            self._timeout.start(UNREAD_SECONDS_MAX, self._request.channel.forceAbortClient)
 
     def resumeProducing(self) -> None:
         """The browser reads again."""
         self._paused = False
-        self._cancel_timeout()
+        self._timeout.stop()
         if self._missed:
             self._missed = False
             self.send(self._watch.full_state())
@@ -101,13 +102,8 @@ class BrowserStream:
         """The connection is lost; ``notifyFinish`` reports this, too."""
 
     def _on_disconnected(self, _: Failure | None) -> None:
-        self._cancel_timeout()
+        self._timeout.stop()
         self._watch.remove(self)
-
-    def _cancel_timeout(self) -> None:
-        if self._timeout is not None and self._timeout.active():
-            self._timeout.cancel()
-        self._timeout = None
 
 
 NOT_READY: Final = PageResource(lambda _: HttpAnswer(b"the server has not opened its directories yet\n", 503))

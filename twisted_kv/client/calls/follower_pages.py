@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.codec import Malformed
 from twisted_kv.interfaces import INetwork, LostAnswer, NotSent
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.transport.protocol import ANSWERS, KV_SCAN
 
@@ -29,7 +30,7 @@ class FollowerPages:
         self._clock = clock
         self._turns = 0
         self._retry_at: dict[str, float] = {}
-        self._in_flight: dict[Deferred[bytes], None] = {}
+        self._in_flight = RunningTasks()
         self._is_closed = False
 
     async def read(
@@ -48,10 +49,9 @@ class FollowerPages:
         now = self._clock.seconds()
         seconds = max(0.0, min(ANSWER_SECONDS, until - now))
         request = self._network.call(endpoint, KV_SCAN, body, seconds, max(seconds, deadline - now))
-        self._in_flight[request] = None
         pause = REFUSED_PAUSE_SECONDS
         try:
-            answer: Any = ANSWERS.decode(await request)
+            answer: Any = ANSWERS.decode(await self._in_flight.add(request))
         except (LostAnswer, NotSent):
             answer, pause = None, SILENT_PAUSE_SECONDS
         except Malformed:
@@ -60,8 +60,6 @@ class FollowerPages:
             if not self._is_closed:
                 raise
             return None
-        finally:
-            del self._in_flight[request]
         if isinstance(answer, RangePage):
             return answer
         self._retry_at[endpoint] = self._clock.seconds() + pause
@@ -70,8 +68,7 @@ class FollowerPages:
     def close(self) -> None:
         """End all requests, and send no more."""
         self._is_closed = True
-        for request in list(self._in_flight):
-            request.cancel()
+        self._in_flight.cancel()
 
     def _choose(self, leader: LeaderClient) -> str | None:
         """Return the endpoint of the next follower; None if none can be asked now."""

@@ -12,12 +12,12 @@ from math import ceil, inf
 from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.key_router import KeyRouter
-from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
+from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 
@@ -88,7 +88,7 @@ class Lease:
         self._parts: dict[int, _Part] = {}
         # One for each shard: a group that does not answer delays no keys of others.
         self._granting: defaultdict[int, SharedWork] = defaultdict(lambda: SharedWork(clock))
-        self._next: IDelayedCall | None = None
+        self._timer = Timer(clock)
         self._loss = Occurrence()
         self._revoked: Deferred[None] | None = None
 
@@ -140,7 +140,7 @@ class Lease:
         """Stop renewing the lease: it is lost."""
         if not self._is_ended:
             self._is_lost = self._is_ended = True
-            self._stop()
+            self._timer.stop()
             self._loss.happen()
 
     def give_back(self) -> Deferred[None]:
@@ -171,8 +171,7 @@ class Lease:
             # The answer came too late to rely on it. The other shards must not lose the lease because of that.
             sent_at = await self._request(key, deadline)
         part = self._parts[shard] = _Part(key, sent_at)
-        if not self._is_ended and (self._next is None or self._is_due(part)):
-            self._stop()
+        if not self._is_ended and (not self._timer.is_running or self._is_due(part)):
             self._check()
         self._refuse_if_ended(key)
 
@@ -263,14 +262,12 @@ class Lease:
         """Renew the lease, or find that it is lost."""
         now, ends_at = self._clock.seconds(), self._ends_at()
         if self._is_lost or now >= ends_at:
-            self._next = None
             self.close()
             return
         if self.is_dropped():
-            self._next = None
             self.revoke()
             return
-        self._next = self._clock.callLater(min(self.ttl / RENEWALS, ends_at - now), self._check)
+        self._timer.start(min(self.ttl / RENEWALS, ends_at - now), self._check)
         for part in self._parts.values():
             if not part.is_renewing and self._is_due(part):
                 part.is_renewing = True
@@ -289,7 +286,7 @@ class Lease:
         part.renewed_at = now
 
     async def _revoke(self) -> None:
-        self._stop()
+        self._timer.stop()
         self._is_ended = True
         deleted = self._delete_keys()
         # If a shard does not answer, the keys expire there. Often that is why the lease is lost.
@@ -302,11 +299,6 @@ class Lease:
         timeout = min(self.ttl, CALL_SECONDS_MAX)
         requests = [self._router.change_lease(part.key, change, timeout) for part in parts.values()]
         return DeferredList(requests, consumeErrors=True).addCallback(lambda _: None)
-
-    def _stop(self) -> None:
-        if self._next is not None:
-            self._next.cancel()
-            self._next = None
 
 
 def _pass_on(result: Any, waiting: Deferred[Any]) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 import msgspec
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.batcher import KEY_LOCKED
 from twisted_kv.client.batching.key_router import KeyRouter
@@ -23,6 +23,7 @@ from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageReques
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Unavailable, by_name
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import (
     SCAN_BYTES_MAX,
@@ -314,7 +315,7 @@ class RangeBatcher:
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self._queues: dict[LeaderClient, list[RangeRead]] = {}
-        self._timer: IDelayedCall | None = None
+        self._timer = Timer(clock)
         self._is_closed = False
 
     def read(
@@ -330,8 +331,8 @@ class RangeBatcher:
         """
         if self._is_closed:
             return succeed(None)
-        if self._timer is None:
-            self._timer = self._clock.callLater(0, self._flush)
+        if not self._timer.is_running:
+            self._timer.start(0, self._flush)
         page: Deferred[RangePage | None] = Deferred()
         self._queues.setdefault(leader, []).append(RangeRead(query, until, deadline, page))
         return page
@@ -339,16 +340,13 @@ class RangeBatcher:
     def close(self) -> None:
         """Send no more; the reads that were not sent get None."""
         self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._timer.stop()
         queues, self._queues = self._queues, {}
         for read in [read for reads in queues.values() for read in reads]:
             if not read.page.called:
                 read.page.callback(None)
 
     def _flush(self) -> None:
-        self._timer = None
         queues, self._queues = self._queues, {}
         for leader, reads in queues.items():
             self._send_all(leader, reads)

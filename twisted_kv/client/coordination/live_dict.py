@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
 from twisted_kv.client.coordination.watches import KeyWatch
-from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.errors import BadRequest, Closed
+from twisted_kv.scheduling.tasks import Occurrence
 
 
 class PresentValues(Mapping[str, Any]):

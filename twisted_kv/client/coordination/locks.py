@@ -26,7 +26,6 @@ from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Put, enco
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch, check_wait
-from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
@@ -39,6 +38,7 @@ from twisted_kv.errors import (
     Overloaded,
     Unavailable,
 )
+from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.commands import ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_ranges import end_of_prefix

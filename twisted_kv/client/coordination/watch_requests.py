@@ -17,13 +17,14 @@ from math import isqrt
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.range_index import RangeIndex
@@ -215,7 +216,7 @@ class _Request:
         self._owner = owner
         self._waiting: dict[KeyRange, dict[Waiting, None]] = {}
         self._index: RangeIndex[KeyRange] = RangeIndex()
-        self._timer: IDelayedCall | None = None
+        self._timer = Timer(owner.clock)
         self._answered_all_at = owner.clock.seconds()
         self._asked: Positions = {}
         # While it is under way.
@@ -272,19 +273,16 @@ class _Request:
         page, self._page = self._page, None
         if page is not None:
             page.cancel()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._timer.stop()
 
     def _send_soon(self) -> None:
-        if self._timer is None:
+        if not self._timer.is_running:
             others_end = self._owner.is_ending() and any(
                 other.is_under_way for other in self._owner.requests_with(self)
             )
-            self._timer = self._owner.clock.callLater(JOINING_SECONDS if others_end else 0.0, self._send)
+            self._timer.start(JOINING_SECONDS if others_end else 0.0, self._send)
 
     def _send(self) -> None:
-        self._timer = None
         ranges: Sequence[KeyRange] = merge_ranges(self._waiting)
         bounds = ranges[0][0], ranges[-1][1]
         if sum(len(start) + len(end or "") for start, end in ranges) > RANGES_CHARACTERS_MAX:

@@ -41,6 +41,7 @@ from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, Unavailable, WrongType
+from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
@@ -81,7 +82,7 @@ class KeyWatch:
         self._shard_count = 0
         self._is_started = False
         self._refusal: BaseException | None = None
-        self._observers: list[Deferred[None]] = []
+        self._start_ended = Occurrence()
         self._requests = requests
         self._router = requests.router
         self._clock = requests.clock
@@ -114,9 +115,7 @@ class KeyWatch:
             return succeed(None)
         if self._refusal is not None:
             return fail(self._refusal)
-        observer: Deferred[None] = Deferred(self._observers.remove)
-        self._observers.append(observer)
-        return observer
+        return self._start_ended.wait()
 
     async def wait_until_started(self, seconds: float) -> None:
         """Return when ``started`` fires. Raises Unavailable if that takes longer than so many seconds."""
@@ -300,8 +299,7 @@ class KeyWatch:
 
     def _end_start(self, refusal: BaseException | None) -> None:
         self._is_started, self._refusal = refusal is None, refusal
-        while self._observers:
-            self._observers.pop(0).callback(None if refusal is None else Failure(refusal))
+        self._start_ended.happen(None if refusal is None else Failure(refusal))
 
     # ── changes: one answer of each group at a time, so what the program does not read uses little memory ──
 

@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.errors import KVError
+from twisted_kv.scheduling.tasks import RunningTasks
 
 RETRY_SECONDS: Final = 0.5
 
@@ -40,7 +41,7 @@ class ListenerTasks:
         self.run_in_thread = run_in_thread
         self._make_clerk = make_clerk
         self._clerk: Clerk | None = None
-        self._tasks: dict[Deferred[None], None] = {}
+        self._tasks = RunningTasks()
         self._is_closed = False
 
     def clerk(self) -> Clerk:
@@ -54,9 +55,7 @@ class ListenerTasks:
     def start(self, task: Callable[..., Coroutine[Any, Any, None]], *arguments: Any) -> None:
         """Run a task. After an error of the store, it begins again."""
         if not self._is_closed:
-            running = ensureDeferred(self._repeat(task, arguments))
-            self._tasks[running] = None
-            running.addBoth(self._on_ended, running)
+            self._tasks.add(ensureDeferred(self._repeat(task, arguments))).addErrback(self._on_failed)
 
     async def sleep(self, seconds: float) -> None:
         """Wait for so long."""
@@ -67,8 +66,7 @@ class ListenerTasks:
     def close(self) -> Deferred[None]:
         """End all tasks, and close the Clerk."""
         self._is_closed = True
-        for running in [*self._tasks]:
-            running.cancel()
+        self._tasks.cancel()
         return succeed(None) if self._clerk is None else self._clerk.close()
 
     async def _repeat(self, task: Callable[..., Coroutine[Any, Any, None]], arguments: tuple[Any, ...]) -> None:
@@ -78,7 +76,6 @@ class ListenerTasks:
             except KVError:
                 await self.sleep(RETRY_SECONDS)
 
-    def _on_ended(self, result: Failure | None, running: Deferred[None]) -> None:
-        del self._tasks[running]
-        if result is not None and not self._is_closed:
-            self.log.failure("Bug in a task of the listener for Redis clients", result, event="redis_broke")
+    def _on_failed(self, failure: Failure) -> None:
+        if not self._is_closed:
+            self.log.failure("Bug in a task of the listener for Redis clients", failure, event="redis_broke")

@@ -12,8 +12,10 @@ from collections.abc import Collection, Iterable, KeysView
 from contextlib import suppress
 from typing import Final
 
-from twisted.internet.defer import Deferred, TimeoutError
+from twisted.internet.defer import TimeoutError
 from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.scheduling.tasks import Occurrence
 
 STALL_SECONDS: Final = 0.1
 """A batch has stalled if it makes no progress for so long, and for twice the usual time of a write."""
@@ -27,7 +29,7 @@ class BatchWrite:
     Attributes:
         groups: those of its queue.
         ended_at: infinite while it is under way.
-        waiting: fire when it ends.
+        end: happens when it ends.
     """
 
     def __init__(self, keys: frozenset[str], groups: Collection[object], began_at: float) -> None:
@@ -35,7 +37,7 @@ class BatchWrite:
         self.groups = groups
         self.began_at = began_at
         self.ended_at = math.inf
-        self.waiting: list[Deferred[None]] = []
+        self.end = Occurrence()
 
 
 class RecentWrites:
@@ -62,9 +64,7 @@ class RecentWrites:
         if has_succeeded:  # one that has waited for an election must count little
             seconds = min(now - write.began_at, self.stall_seconds)
             self.stall_seconds += (STALL_SECONDS + 2 * seconds - self.stall_seconds) / 4
-        for waiting in write.waiting:
-            if not waiting.called:
-                waiting.callback(None)
+        write.end.happen()
 
     def rival(self, keys: KeysView[str], since: float) -> BatchWrite | None:
         """Return the latest write of one of these keys that has succeeded since some time, or is under way.
@@ -82,9 +82,8 @@ class RecentWrites:
         """Return whether a rival has written one of these keys since some time; wait for one that is under way."""
         write = self.rival(keys, since)
         if write is not None and write.ended_at == math.inf:
-            write.waiting.append(ended := Deferred[None]())
             seconds = max(0.0, write.began_at + self.stall_seconds - self._clock.seconds())
             with suppress(TimeoutError):
-                await ended.addTimeout(seconds, self._clock)
+                await write.end.wait().addTimeout(seconds, self._clock)
             write = self.rival(keys, since)
         return write is not None

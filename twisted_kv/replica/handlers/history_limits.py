@@ -12,9 +12,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple
 
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.slices import Work
 
@@ -63,7 +64,7 @@ class HistoryTrimmer:
         # A time, and shard → the revision that it had reached by then. The oldest come first.
         self._samples: deque[tuple[float, dict[int, int]]] = deque()
         self._too_old: dict[int, int] = {}
-        self._next: IDelayedCall | None = None
+        self._timer = Timer(clock)
         self._recorded_bytes = self._checked_bytes = 0
         # The size of the largest revision since the last check, and between the last two.
         self._largest = self._largest_before = 0
@@ -81,13 +82,12 @@ class HistoryTrimmer:
 
     def check_soon(self) -> None:
         """To be called when the state has changed."""
-        if self._next is None or not self._next.active():
-            self._next = self._clock.callLater(CHECK_SECONDS, self._run, self._check())
+        if not self._timer.is_running:
+            self._timer.start(CHECK_SECONDS, self._run, self._check())
 
     def stop(self) -> None:
         """Stop checking."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._timer.stop()
 
     def _check(self) -> Work[None]:
         now, histories = self._clock.seconds(), self._histories()

@@ -21,6 +21,7 @@ from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.work_queue import never
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     WATCHES,
@@ -176,7 +177,7 @@ class WatchPolls:
         self._watched_at: dict[int, float] = {}
         self._next_cleaning = clock.seconds() + HISTORY_KEPT_SECONDS / 10
         self._unsent: deque[tuple[_Poll, ChangesPage | None]] = deque()
-        self._sending: IDelayedCall | None = None
+        self._sending = Timer(clock)
 
     def __len__(self) -> int:
         return self._count
@@ -232,10 +233,9 @@ class WatchPolls:
             for poll in list(held.polls):
                 self._forget(poll)
                 self._unsent.append((poll, None))
-        if at_once and self._sending is not None:
-            self._sending.cancel()
-            self._sending = None
-        if self._sending is None:
+        if at_once:
+            self._sending.stop()
+        if not self._sending.is_running:
             self._send(len(self._unsent) if at_once else ANSWERS_PER_TURN)
 
     def _check_shards(self, known: Mapping[int, int]) -> Work[None]:
@@ -271,7 +271,7 @@ class WatchPolls:
             self._forget(poll)
             self._unsent.append((poll, page))
             yield STEP_WORK
-        if self._sending is None:
+        if not self._sending.is_running:
             self._send(ANSWERS_PER_TURN)
 
     def _concerned(self, held: _Held, changed: Container[int]) -> Work[Iterable[_Poll]]:
@@ -290,13 +290,12 @@ class WatchPolls:
         return polls
 
     def _send(self, count_max: int) -> None:
-        self._sending = None
         for _ in range(min(count_max, len(self._unsent))):
             poll, page = self._unsent.popleft()
             if not poll.answer.called:
                 poll.answer.callback(page)
         if self._unsent:
-            self._sending = self._clock.callLater(0, self._send, ANSWERS_PER_TURN)
+            self._sending.start(0, self._send, ANSWERS_PER_TURN)
 
     def _read_new(self, held: _Held, poll: _Poll) -> Work[ChangesPage | None]:
         """Read what no request has got yet. So the history need not reach back to the request."""

@@ -7,7 +7,6 @@ from functools import partial
 from typing import Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -15,6 +14,7 @@ from twisted_kv.consensus.types import DiskFull, Ready, SaveResumed, SaveStalled
 from twisted_kv.constants import ELECTION_TICKS, MIB, TICK_SECONDS
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.tasks import Timer
 
 _log: Final = Logger("twisted_kv.replica.log_writer.LogWriter")
 STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
@@ -57,7 +57,7 @@ class LogWriter:
         self._on_failed = on_failed
         self._begun_at: float | None = None
         self._large_bytes = 0
-        self._retry: IDelayedCall | None = None
+        self._retry = Timer(parts.clock)
         self.problem: DiskFull | SaveStalled | None = None
 
     @property
@@ -89,8 +89,7 @@ class LogWriter:
     def abandon(self) -> None:
         """Report nothing more about the present save."""
         self._begun_at = None
-        if self._retry is not None and self._retry.active():
-            self._retry.cancel()
+        self._retry.stop()
 
     def _attempt(self, ready: Ready) -> None:
         saving = self._disk.run(partial(self._store.save, ready))
@@ -125,4 +124,4 @@ class LogWriter:
 
     def _retry_later(self, _: None, ready: Ready) -> None:
         if self._begun_at is not None:
-            self._retry = self._clock.callLater(SAVE_RETRY_SECONDS, self._attempt, ready)
+            self._retry.start(SAVE_RETRY_SECONDS, self._attempt, ready)

@@ -25,6 +25,7 @@ from twisted_kv.replica.log.fair_queue import SMALL_BYTES, FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.scheduling.callers import Caller
+from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
@@ -91,7 +92,7 @@ class Proposals:
         # The state machine collects the fragments of one command at a time.
         self._large_queue = FairQueue(parts.clock, window_bytes_max=1)
         self._own = Caller()  # the fragments use its share, so that their caller's small commands pass them
-        self._after_hold: list[Deferred[None]] = []
+        self._released = Occurrence()
         self.hold: Hold | None = None
 
     def submit(self, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
@@ -106,14 +107,15 @@ class Proposals:
         if hold is self.hold:
             self.hold = None
             self._machine.hold(frozenset())
-            waiting, self._after_hold = self._after_hold, []
+            # Commands that begin to wait during the next call wait for another hold.
+            released, self._released = self._released, Occurrence()
             self._on_released()
-            _wake(waiting)
+            released.happen()
 
     def stop(self) -> None:
         """Let all waiting commands fail. The shards stay held, since their command may be applied only in part."""
         self.hold = None
-        _wake(self._after_hold)
+        self._released.happen()
 
     def _may_fragment(self, command: bytes) -> bool:
         """A SetMembers stays whole, since recovery looks for it in the entries of a log."""
@@ -153,8 +155,7 @@ class Proposals:
     def _submit(self, logged: bytes, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
         """Log a command, or its last fragment. What waits for a hold takes no room in the queue meanwhile."""
         if self.hold is not None and (hold is not None or self._machine.uses_held(GROUP_COMMANDS.decode(command))):
-            self._after_hold.append(Deferred())
-            return self._after_hold[-1].addCallback(lambda _: self._continue(logged, command, caller, hold))
+            return self._released.wait().addCallback(lambda _: self._continue(logged, command, caller, hold))
         if hold is not None:
             return self._append_held(logged, hold)
         if caller is None:
@@ -196,9 +197,3 @@ class Proposals:
             return reply if isinstance(reply, Failure) else Failure(LeadershipLost())
 
         return self._append(logged, hold).addBoth(on_applied)
-
-
-def _wake(waiting: list[Deferred[None]]) -> None:
-    for each in waiting:
-        if not each.called:  # it may have been cancelled
-            each.callback(None)

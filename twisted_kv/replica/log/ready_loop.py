@@ -47,6 +47,7 @@ from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.scheduling.callers import Caller
 from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import STEP_WORK, Work, returning
@@ -96,7 +97,7 @@ class Replica:
         self._standing = SoftState(Role.FOLLOWER, 0, NOBODY)
         self._applied = applied
         self._next_run: IDelayedCall | None = None
-        self._next_tick: IDelayedCall | None = None
+        self._ticks: Periodic = Periodic(parts.clock, TICK_SECONDS, self._tick)
         self._phase = Phase.RUNNING
         self._queue: WorkQueue = WorkQueue(parts.clock)
         # The one that is being saved, whether entries are in the queue, and who waits for the end of both.
@@ -195,15 +196,15 @@ class Replica:
 
     def start(self) -> None:
         """Start the clock of the core."""
-        self._tick()
+        self._ticks.start(now=True)
 
     def stop(self) -> None:
         """Stop for good: fail all waiting calls and accept no new ones."""
         self._phase = Phase.STOPPED
         self._writer.abandon()
-        for call in (self._next_run, self._next_tick):
-            if call is not None and call.active():
-                call.cancel()
+        self._ticks.stop()
+        if self._next_run is not None and self._next_run.active():
+            self._next_run.cancel()
         self._proposals.stop()
         self._queue.stop()
         self._fail_waiting()
@@ -613,7 +614,6 @@ class Replica:
         self._listener.on_soft_state(standing)
 
     def _tick(self) -> None:
-        self._next_tick = self._clock.callLater(TICK_SECONDS, self._tick)
         self._writer.check()
         if self._writer.is_saving_much:  # the core sends nothing until the save has finished
             self._messenger.repeat_heartbeats()

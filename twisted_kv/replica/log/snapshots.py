@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -24,6 +24,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import IDisk, ISnapshot
 from twisted_kv.replica.log.catch_up import SentChunk
 from twisted_kv.replica.stats import Stats
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
@@ -142,7 +143,7 @@ class Snapshots:
         if opened is None:
             return EXPIRED
         self._open[number] = self._open.pop(number)
-        opened.expiry.reset(self._seconds_max)
+        opened.expiry.start(self._seconds_max, self._close, number)
         snapshot = opened.snapshot
         size = min(request.bytes_max, STREAM_CHUNK_BYTES)
         chunk: Any = await (opened.take(at, size) or self._read(opened, at, size))
@@ -156,7 +157,7 @@ class Snapshots:
         elif number in self._open:
             # Read the next chunk while this one is being sent.
             following = at + len(chunk) if isinstance(at, int) else chunk[-1].key
-            opened.next_read = self._clock.callLater(0, self._read_ahead, opened, following, size)
+            opened.next_read.start(0, self._read_ahead, opened, following, size)
         return Page(number, (snapshot.index, snapshot.term), opened.sender_term, tuple(chunk))
 
     async def _yield_to_clients(self, opened: _OpenSnapshot) -> None:
@@ -188,8 +189,8 @@ class Snapshots:
             raise Overloaded("this replica stops")
         self._count += 1
         number = self._count
-        expiry = self._clock.callLater(self._seconds_max, self._close, number)
-        self._open[number] = _OpenSnapshot(snapshot, expiry, self._term())
+        opened = self._open[number] = _OpenSnapshot(snapshot, self._clock, self._term())
+        opened.expiry.start(self._seconds_max, self._close, number)
         return number
 
     def _close(self, number: int) -> None:
@@ -213,11 +214,11 @@ class _OpenSnapshot:
         read_seconds, pause: how long the last chunk was read, and the wait before it is sent.
     """
 
-    def __init__(self, snapshot: ISnapshot, expiry: IDelayedCall, sender_term: int) -> None:
+    def __init__(self, snapshot: ISnapshot, clock: IReactorTime, sender_term: int) -> None:
         self.snapshot = snapshot
-        self.expiry = expiry
+        self.expiry = Timer(clock)
         self.sender_term = sender_term
-        self.next_read: IDelayedCall | None = None
+        self.next_read = Timer(clock)
         self.next_chunk: tuple[At, int, Deferred[Chunk]] | None = None
         self.read_seconds = 0.0
         self.pause: Deferred[None] = succeed(None)
@@ -233,14 +234,12 @@ class _OpenSnapshot:
 
     def discard(self) -> None:
         """Cancel all timers and discard what was read in advance."""
-        if self.expiry.active():
-            self.expiry.cancel()
+        self.expiry.stop()
         self.pause.cancel()
         self._discard_next()
 
     def _discard_next(self) -> None:
-        if self.next_read is not None and self.next_read.active():
-            self.next_read.cancel()
+        self.next_read.stop()
         if self.next_chunk is not None:
             _, _, chunk = self.next_chunk
             chunk.addErrback(lambda _: None)  # the error comes again when the chunk is requested

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.constants import MIB
 from twisted_kv.memory.heap import return_free_memory
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import memory_need
 
@@ -31,14 +31,13 @@ _FILE_SIZES: Final = 3
 Copy = tuple[int, int]
 
 
-class SpaceReclaimer:
+class SpaceReclaimer(Periodic):
     """Checks the size of one member's data every second."""
 
     def __init__(self, parts: MemberParts, machine: GroupMachine, checkpoints: Checkpoints) -> None:
-        self._clock = parts.clock
+        super().__init__(parts.clock, CHECK_SECONDS, self._check)
         self._machine = machine
         self._checkpoints = checkpoints
-        self._next: IDelayedCall | None = None
         self._has_free_memory = False
         self._peaks = self._sizes()
         self._peak = self._previous = sum(self._peaks.values())
@@ -46,17 +45,7 @@ class SpaceReclaimer:
         if former > self._peak:  # the data were deleted before this start
             self._peak, self._peaks = former, dict.fromkeys(self._peaks, former)
 
-    def start(self) -> None:
-        """Begin to check."""
-        self._next = self._clock.callLater(CHECK_SECONDS, self._check)
-
-    def stop(self) -> None:
-        """Stop checking."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-
     def _check(self) -> None:
-        self.start()
         if self._has_free_memory:  # not before this check, since large tables are freed a part at a time
             self._has_free_memory = False
             return_free_memory()

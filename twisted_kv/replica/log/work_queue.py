@@ -14,12 +14,13 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.large_dict import visit_new_objects
 from twisted_kv.state_machine.slices import Work
@@ -75,7 +76,7 @@ class WorkQueue:
         self._used = 0
         self._is_busy = self._has_begun = False
         self._is_stopped = False
-        self._next: IDelayedCall | None = None
+        self._next_slice = Timer(clock)
 
     @property
     def is_idle(self) -> bool:
@@ -119,8 +120,7 @@ class WorkQueue:
     def stop(self) -> None:
         """Give up all work, also that which has begun: nobody may use the state machine any more."""
         self._is_stopped = True
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._next_slice.stop()
         self._end_long()
         while self._jobs:
             _, done, _ = self._jobs.popleft()
@@ -146,7 +146,7 @@ class WorkQueue:
                 if pause_seconds:
                     visit_new_objects()
                 if jobs:
-                    self._next = self._clock.callLater(pause_seconds, self._run, SLICE_WORK, PAUSE_SECONDS)
+                    self._next_slice.start(pause_seconds, self._run, SLICE_WORK, PAUSE_SECONDS)
                 return
             self._has_begun = False
             if jobs:  # else the job has stopped the queue

@@ -13,7 +13,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -23,6 +23,7 @@ from twisted_kv.replica.member_parts import AskControllers, MemberParts
 from twisted_kv.replica.membership.committed_report import READ_SECONDS
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import PAIR, Members, Membership, formed_members
 from twisted_kv.transport.protocol import CTL_QUERY, Hello
@@ -51,7 +52,7 @@ class Admission:
         self._problems: dict[NodeID, str] = {}
         self._begun_at = parts.clock.seconds()
         self._report_seconds = WAITING_SECONDS
-        self._asking: list[Deferred[None]] = []
+        self._asking = RunningTasks()
         self._found: Deferred[Membership] = Deferred()
         self._has_ended = False
         self._may_found = parts.ask_controllers is None
@@ -72,9 +73,9 @@ class Admission:
                 **parts.log_fields,
             )
         for node, endpoint in self._peers.items():
-            self._asking.append(ensureDeferred(self._keep_asking(node, endpoint)))
+            self._asking.start(self._keep_asking(node, endpoint))
         if parts.ask_controllers is not None and self._founds_with[:1] == (parts.node,):
-            self._asking.append(ensureDeferred(self._wait_until_unclaimed(parts.ask_controllers)))
+            self._asking.start(self._wait_until_unclaimed(parts.ask_controllers))
         self._found_if_all_wait()
         membership = await self._found
         if restored.entries:
@@ -104,8 +105,7 @@ class Admission:
     def stop(self) -> None:
         """Stop asking."""
         self._has_ended = True
-        for asking in self._asking:
-            asking.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+        self._asking.cancel()
 
     async def _keep_asking(self, node: NodeID, endpoint: str) -> None:
         await deferLater(self._parts.clock, 0)

@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred
-from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -29,6 +28,7 @@ from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Moment, StopReason
 from twisted_kv.replica.recent_commits import CAUGHT_UP_SECONDS
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -71,20 +71,19 @@ class MemberChanges:
         self._tells_lost_at = 0.0
         self._led_at = parts.clock.seconds()
         self._silent_since: dict[NodeID, float] = {}
-        self._next: IDelayedCall | None = None
+        self._checks = Periodic(parts.clock, CHECK_SECONDS, self._check)
         self._busy: set[object] = set()
         self._stopped = False
 
     def start(self) -> None:
         """Check regularly, and ask at once whether the group was recovered: a lost majority may come back."""
-        self._next = self._parts.clock.callLater(CHECK_SECONDS, self._check)
+        self._checks.start()
         self._run(self._ask_members)
 
     def stop(self) -> None:
         """Stop checking."""
         self._stopped = True
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._checks.stop()
 
     def on_hello(self, hello: Hello) -> None:
         """Another server has greeted this one, perhaps from a new address or with a later record."""
@@ -110,7 +109,6 @@ class MemberChanges:
 
     def _check(self) -> None:
         replica, now = self._replica, self._parts.clock.seconds()
-        self._next = self._parts.clock.callLater(CHECK_SECONDS, self._check)
         self._run(self._addresses.check_listed)
         if self._lost and now >= self._tells_lost_at and self._may_act():
             self._tells_lost_at = now + LOST_SECONDS

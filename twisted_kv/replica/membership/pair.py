@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -26,6 +25,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.controller_commands import END_EPOCHS, EndEpoch
 from twisted_kv.state_machine.members import PAIR, parse_membership
@@ -53,7 +53,7 @@ class Pair:
         self._record = record
         self._epochs = epochs
         self._replica = epochs.replica
-        self._watching: Deferred[None] = succeed(None)
+        self._watching = RunningTasks()
         self._is_watching = False
         self._stopped = False
         self._problem = ""
@@ -62,8 +62,7 @@ class Pair:
         """Watch the other voter while there are two. Called again when the members have changed."""
         if self._is_voter_of_pair and not self._is_watching and not self._stopped:
             self._is_watching = True
-            self._watching = ensureDeferred(self._watch())
-            self._watching.addErrback(lambda failure: failure.trap(CancelledError)).addErrback(self._on_failed)
+            self._watching.start(self._watch()).addErrback(self._on_failed)
 
     def stop(self) -> None:
         """Stop watching."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -16,6 +16,7 @@ from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.members import REMOVED_FACT, Relation
 from twisted_kv.transport.protocol import Hello
 
@@ -37,15 +38,14 @@ class Removal:
         self._parts = parts
         self._record = record
         self._greetings = greetings
-        self._telling: Deferred[None] = succeed(None)
+        self._telling = RunningTasks()
         self._stopped = False
 
     def run(self) -> Deferred[None]:
         """Fire when the server can stop, or was stopped."""
         if self._parts.directory.log.identity().get(REMOVED_FACT) != KNOWN:
-            self._telling = ensureDeferred(self._tell_remaining())
-            self._telling.addErrback(lambda failure: failure.trap(CancelledError))
-        return self._telling
+            return self._telling.start(self._tell_remaining())
+        return succeed(None)
 
     def answer(self, hello: Hello) -> Hello:
         """Return the answer to a greeting."""

@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 from twisted.internet.defer import Deferred, ensureDeferred
-from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -29,6 +28,7 @@ from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -162,7 +162,7 @@ class ConsistencyCheck(Handlers):
         self._running_replica: Replica | None = None
         self._voters: frozenset[NodeID] = frozenset()
         self._fail = failed
-        self._next: IDelayedCall | None = None
+        self._timer = Timer(self._clock)
         self._running: Deferred[Any] | None = None
         self._was_leader = False
         self._stopped = False
@@ -180,33 +180,29 @@ class ConsistencyCheck(Handlers):
     def set_voters(self, voters: frozenset[NodeID]) -> None:
         """Compare with these voters from now on."""
         self._voters = voters
-        if self._running is None and (self._next is None or not self._next.active()):
+        if self._running is None and not self._timer.is_running:
             self._wait(self._seconds)  # this was the only member before
 
     def stop(self) -> None:
         """Stop comparing."""
         self._stopped = True
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._timer.stop()
         if self._running is not None:
             self._running.cancel()
 
     def on_role_change(self, is_leader: bool) -> None:
         """The role of this member may have changed; that can happen before ``start``."""
         before, self._was_leader = self._was_leader, is_leader
-        if self._was_leader and not before and self._next is not None and self._next.active():
-            left = self._next.getTime() - self._clock.seconds()
-            if left > FIRST_SECONDS:
-                self._wait(FIRST_SECONDS)
+        due = self._timer.due
+        if is_leader and not before and due is not None and due - self._clock.seconds() > FIRST_SECONDS:
+            self._wait(FIRST_SECONDS)
 
     # ── the leader ─────────────────────────────────────────────────────────────────────────────────
 
     def _wait(self, seconds: float) -> None:
         if self._seconds == NEVER or self._stopped or len(self._peers) == 1:
             return
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-        self._next = self._clock.callLater(seconds * (0.75 + 0.5 * self._random.random()), self._begin)
+        self._timer.start(seconds * (0.75 + 0.5 * self._random.random()), self._begin)
 
     def _begin(self) -> None:
         assert self._running_replica is not None

@@ -15,7 +15,7 @@ from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.replica.tasks.step_sender import StepSender
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
@@ -140,24 +141,22 @@ class Coordinator:
         self._ages = ages
         self._doubted_until: dict[int, float] = {}
         self._doubting = 0
-        self._next: IDelayedCall | None = None
+        self._checks = Periodic(clock, CHECK_SECONDS, self._check)
 
     def start(self) -> None:
         """Check regularly, and after each ``poke``."""
-        self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+        self._checks.start()
 
     def stop(self) -> None:
         """End all work."""
-        if self._next is not None:
-            self._next.cancel()
-            self._next = None
+        self._checks.stop()
         self._cancel()
 
     def poke(self) -> None:
         """The state has changed: continue the transactions that were begun or decided."""
         if changed := self._spanning.changed:
             self._spanning.changed = []
-            if self._next is not None and self._is_leader():
+            if self._checks.is_running and self._is_leader():
                 self._continue(changed)
 
     def oldest_lock(self) -> dict[str, Any] | None:
@@ -178,7 +177,6 @@ class Coordinator:
         return None
 
     def _check(self) -> None:
-        self.start()
         if not self._is_leader():
             self._cancel()
             return

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.extents import in_pieces, is_long
@@ -31,31 +32,21 @@ LOGGED_MS_MIN: Final = 1000
 LOGGED_MS_MAX: Final = 60_000
 
 
-class ExpiryClock:
-    """The clock of one member."""
+class ExpiryClock(Periodic):
+    """Checks regularly whether the clock of the group must advance, and logs that while its replica leads."""
 
     def __init__(self, replica: Replica, machine: GroupMachine, clock: IReactorTime) -> None:
+        super().__init__(clock, CHECK_SECONDS, self._check)
         self._replica = replica
         self._machine = machine
         self._clock = clock
         self._time = machine.clock
         self._reached = clock.seconds()
-        self._next: IDelayedCall | None = None
         self._is_logging = False
         self._interval = LOGGED_MS_MIN
         self._next_shard = 0
 
-    def start(self) -> None:
-        """Check regularly."""
-        self._next = self._clock.callLater(CHECK_SECONDS, self._check)
-
-    def stop(self) -> None:
-        """Stop checking."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-
     def _check(self) -> None:
-        self.start()
         if self._machine.clock != self._time:
             self._time, self._reached = self._machine.clock, self._clock.seconds()
         if not self._replica.is_leader:

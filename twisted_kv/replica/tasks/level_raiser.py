@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -19,6 +19,7 @@ from twisted_kv.consensus.types import NodeID, NotLeader
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 
@@ -51,23 +52,20 @@ class LevelRaiser:
         self._level = level
         self._peer_levels = peer_levels
         self._others = others
-        self._clock = clock
         self._log_fields = of
         self._supported = understood
         self._stopped = False
-        self._next: IDelayedCall | None = None
+        self._timer = Timer(clock)
 
     def start(self) -> None:
         """Check regularly until the group has the level of this program."""
-        self._next = None
         if not self._stopped and self._level() < self._supported:
-            self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+            self._timer.start(CHECK_SECONDS, self._check)
 
     def stop(self) -> None:
         """Stop checking, also when a pending command ends."""
         self._stopped = True
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._timer.stop()
 
     def _check(self) -> None:
         understood = min([self._supported, *(self._peer_levels().get(node, 0) for node in self._others())])

@@ -12,7 +12,6 @@ from __future__ import annotations
 from math import ceil
 from typing import Any, Final
 
-from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -22,6 +21,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
 from twisted_kv.state_machine.feature_level import MEMORY_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -50,9 +50,9 @@ class MemoryWatch:
         self._memory = parts.memory
         self._replica = replica
         self._machine = machine
-        self._next: IDelayedCall | None = None
+        self._checks = Periodic(parts.clock, CHECK_SECONDS, self._check)
         self._unchecked_bytes = 0
-        self._is_logging = False
+        self._is_watching = self._is_logging = False
         self._logged_full_at = -LOG_SECONDS
         self._has_logged_full = self._has_logged_refusal = False
         # What arriving copies will need when they are complete, and what those lack that wait for room.
@@ -62,18 +62,17 @@ class MemoryWatch:
     def start(self) -> None:
         """Check now, and then regularly."""
         if self._memory.is_limited:
-            self._next = self._parts.clock.callLater(CHECK_SECONDS, self.start)
-            self._check()
+            self._is_watching = True
+            self._checks.start(now=True)
 
     def stop(self) -> None:
         """Stop checking."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-        self._next = None
+        self._is_watching = False
+        self._checks.stop()
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
         """Check if the data may have grown much; in a full group, so that the write after a deletion succeeds."""
-        if self._next is None:
+        if not self._is_watching:
             return
         for entry in entries:
             self._unchecked_bytes += sum(map(len, entry.commands))

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -20,6 +20,7 @@ from twisted_kv.consensus.types import Entry, NotLeader
 from twisted_kv.errors import KVError
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, Pull
 
 _log: Final = Logger("twisted_kv.replica.reconciler.Reconciler")
@@ -61,18 +62,17 @@ class Reconciler:
         self._paused_until: dict[Any, float] = {}
         self._logged: set[Any] = set()
         self._last_tasks: Sequence[Any] = ()
-        self._round: IDelayedCall | None = None
+        self._rounds = Periodic(clock, ROUND_SECONDS, self._next_round)
         self._stopped = False
 
     def start(self) -> None:
         """Check for tasks every ROUND_SECONDS, and after each ``poke``."""
-        self._round = self._clock.callLater(ROUND_SECONDS, self._next_round)
+        self._rounds.start()
 
     def stop(self) -> None:
         """Cancel all tasks."""
         self._stopped = True
-        if self._round is not None and self._round.active():
-            self._round.cancel()
+        self._rounds.stop()
         self._cancel(list(self._running))
 
     def poke(self) -> None:
@@ -98,7 +98,6 @@ class Reconciler:
         return self._paused_until.get(key, 0.0) if isinstance(task, Pull | AskDrop) else 0.0
 
     def _next_round(self) -> None:
-        self._round = self._clock.callLater(ROUND_SECONDS, self._next_round)
         now, present = self._clock.seconds(), {task_key(task) for task in self._tasks()}
         self._paused_until = {key: until for key, until in self._paused_until.items() if until > now or key in present}
         self.poke()

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
@@ -15,6 +14,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import AskControllers
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.claims import voters_of
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer
@@ -46,15 +46,15 @@ class Reporter:
         self._fetch_newest = fetch_newest
         self._clock = clock
         self._next_report = 0.0
-        self._watching: Deferred[None] = succeed(None)
+        self._watching = RunningTasks()
 
     def start(self) -> None:
         """Watch the other members while this one leads."""
-        self._watching = ensureDeferred(self._watch())
+        self._watching.start(self._watch())
 
     def stop(self) -> None:
         """Stop watching."""
-        self._watching.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+        self._watching.cancel()
 
     async def report(self, answer: ConfigurationAnswer, at_once: bool = False) -> None:
         """Report what the controllers lack by this answer: the voters, and sometimes a committed entry."""

@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import NotLeader
@@ -19,6 +18,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, EvictSessions
 from twisted_kv.state_machine.feature_level import EVICTION_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -34,30 +34,19 @@ COMMAND_OBJECTS_MAX: Final = 2000
 """About so many sessions and stored results are deleted by one command."""
 
 
-class SessionEviction:
-    """The task of one member."""
+class SessionEviction(Periodic):
+    """Looks for unused sessions regularly, and evicts them while its replica leads."""
 
     def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
-        self._clock = parts.clock
+        super().__init__(parts.clock, CHECK_SECONDS, self._check)
         self._memory = parts.memory
         self._replica = replica
         self._machine = machine
         # Shard → uses of its sessions, at each of the last checks.
         self._marks: deque[dict[int, int]] = deque(maxlen=MARKS_MAX)
-        self._next: IDelayedCall | None = None
         self._is_logging = False
 
-    def start(self) -> None:
-        """Check regularly."""
-        self._next = self._clock.callLater(CHECK_SECONDS, self._check)
-
-    def stop(self) -> None:
-        """Stop checking."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-
     def _check(self) -> None:
-        self.start()
         if self._replica.is_leader and self._machine.level >= EVICTION_LEVEL:
             self._marks.append(self._machine.session_uses())
             self._evict()

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_HELD_SECONDS
@@ -19,6 +19,7 @@ from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
 from twisted_kv.replica.tasks.old_owners import newest_member
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.commands import Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, CommitStep, CommitSteps, Decide, Forget, LockPart
 from twisted_kv.state_machine.configuration import Configuration
@@ -72,7 +73,7 @@ class StepSender:
         # Shard → the group that another one has named, and the configuration that was known then.
         self._hints: dict[int, tuple[int, int]] = {}
         self._batches: dict[tuple[int, type, bool], tuple[_Batch, IDelayedCall]] = {}
-        self._requests: dict[Deferred[None], None] = {}
+        self._requests = RunningTasks()
         self.silent: set[int] = set()
 
     def seconds_for(self, size: int) -> float:
@@ -97,7 +98,7 @@ class StepSender:
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
         if seconds:
-            self._start(self._request(gid, [(step, outcome)], seconds))
+            self._requests.start(self._request(gid, [(step, outcome)], seconds))
         elif (gid, kind, is_probe) in self._batches:
             self._batches[gid, kind, is_probe][0].append((step, outcome))
         else:
@@ -110,8 +111,7 @@ class StepSender:
         for _, timer in self._batches.values():
             timer.cancel()
         self._batches.clear()
-        for request in [*self._requests]:
-            request.cancel()
+        self._requests.cancel()
 
     @property
     def _configuration(self) -> Configuration:
@@ -124,17 +124,11 @@ class StepSender:
         for step, outcome in self._batches.pop((gid, kind, is_probe))[0]:
             more = len(step.part) if type(step) is LockPart else len(step.result) if type(step) is Decide else 0
             if batch and (size + more > ENTRY_BYTES_MAX or len(batch) == REQUEST_STEPS_MAX):
-                self._start(self._request(gid, batch, is_probe=is_probe))
+                self._requests.start(self._request(gid, batch, is_probe=is_probe))
                 batch, size = [], 0
             batch.append((step, outcome))
             size += more
-        self._start(self._request(gid, batch, is_probe=is_probe))
-
-    def _start(self, work: Any) -> None:
-        request: Deferred[None] = ensureDeferred(work)
-        self._requests[request] = None
-        request.addErrback(lambda failure: failure.trap(CancelledError) and None)
-        request.addBoth(lambda result: self._requests.pop(request) or result)
+        self._requests.start(self._request(gid, batch, is_probe=is_probe))
 
     async def _request(self, gid: int, batch: _Batch, seconds: float = 0.0, is_probe: bool = False) -> None:
         steps = tuple([step for step, _ in batch])
@@ -175,7 +169,7 @@ class StepSender:
     def _refresh(self) -> None:
         if self._clock.seconds() >= self._fetched_at + REFRESH_SECONDS:
             self._fetched_at = float("inf")
-            self._start(self._fetch())
+            self._requests.start(self._fetch())
 
     async def _fetch(self) -> None:
         try:

@@ -6,8 +6,7 @@ once. The cluster is used through the protocol ``TargetCluster``.
 
 from __future__ import annotations
 
-from typing import Any
-
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.simulation.nemesis.crash_points import CrashPoints
 from twisted_kv.simulation.nemesis.crashes import Crashes
 from twisted_kv.simulation.nemesis.fault_base import TargetCluster
@@ -27,7 +26,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         # Each run leaves out some faults, so that others come more often (swarm testing).
         chosen = {name: weight for name, weight in plan.faults.items() if self._random.random() < 0.7}
         self._faults = chosen or plan.faults
-        self._next: Any = None
+        self._next = Timer(self._world.clock)
         self._waits_for_same_leader = self._random.random() < 0.3
         self._gid_without_source: int | None = None
         self.faults = 0
@@ -42,8 +41,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
     def calm(self) -> None:
         """Stop injecting faults and undo all of them: restore links, resume and restart members, repair disks, and
         deliver withheld messages."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._next.stop()
         self._network_fault += 1
         self._is_calm = True
         self._handlers.clear()
@@ -136,7 +134,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
 
     def _schedule_next(self, at_least: float = 0.0) -> None:
         pause = between(self._random, *self._plan.every_seconds) * self._pause_factor
-        self._next = self._world.clock.callLater(max(pause, at_least), self._inject_fault)
+        self._next.start(max(pause, at_least), self._inject_fault)
 
     def _inject_fault(self) -> None:
         name = weighted(self._random, self._faults)

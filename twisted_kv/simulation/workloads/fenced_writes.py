@@ -89,7 +89,7 @@ class FencedWriter:
             nonlocal frozen, newest
             await write(tx)
             if frozen:
-                lease._stop()
+                lease._timer.stop()
                 seconds, frozen = frozen, 0.0
                 await deferLater(self._clock, seconds)
             if is_killed:

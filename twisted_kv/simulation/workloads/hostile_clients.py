@@ -14,13 +14,13 @@ from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import clientFromString
-from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.protocol import Factory, Protocol
 from twisted.python.failure import Failure
 from twisted.spread import pb
 from twisted.spread.banana import encode
 
 from twisted_kv.constants import KIB, WIRE_PART_BYTES
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.simulation.world.tcp_reactor import HostReactor
 from twisted_kv.simulation.world.world import between, one_of, shuffled
 from twisted_kv.transport.banana import Decoder
@@ -52,18 +52,17 @@ class HostileClient:
         self._random = random
         self._servers = servers
         self.refusals = 0
-        self._next: IDelayedCall | None = None
+        self._next = Timer(self._reactor)
         self._connections: list[Protocol] = []
         self.violations: list[str] = []
 
     def start(self) -> None:
         """Start to connect now and then."""
-        self._next = self._reactor.callLater(between(self._random, *PAUSE_SECONDS), self._connect)
+        self._next.start(between(self._random, *PAUSE_SECONDS), self._connect)
 
     def stop(self) -> None:
         """Close all connections, and open no more."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._next.stop()
         for protocol in list(self._connections):
             self._disconnect(protocol)
 

@@ -40,7 +40,7 @@ class VirtualClock:
         self.jumped_seconds = 0.0
         self._last_order = 0
         self._calls_this_instant = 0
-        self._queue: list[tuple[float, int, Timer]] = []
+        self._queue: list[tuple[float, int, VirtualCall]] = []
         self._world_calls = _CallOwner("world")
         self._running_owner = self._world_calls
         self.running = ""
@@ -121,9 +121,9 @@ class VirtualClock:
 
     def _schedule(
         self, owner: _CallOwner, delay: float, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Timer:
+    ) -> VirtualCall:
         assert delay >= 0, f"a call {-delay} s ago"
-        timer = Timer(self, owner, work, args, kwargs)
+        timer = VirtualCall(self, owner, work, args, kwargs)
         owner.timers[timer] = None
         # As in a reactor, what arrives during the work of a turn is handled before the calls that the turn requests.
         due = (math.nextafter(owner.busy_until, math.inf) if owner.busy_until > self._now else self._now) + delay
@@ -131,7 +131,7 @@ class VirtualClock:
         self._enqueue(timer, math.nextafter(due, math.inf) if delay and due == self._now else due)
         return timer
 
-    def _enqueue(self, timer: Timer, due: float) -> None:
+    def _enqueue(self, timer: VirtualCall, due: float) -> None:
         self._last_order = order = self._last_order + 1
         timer.due, timer.order = due, order
         heapq.heappush(self._queue, (due, order, timer))
@@ -154,7 +154,7 @@ class HostClock:
         self._owner = _CallOwner(name)
         self._rate = rate
         self._local_time = self._updated_at = clock.seconds()
-        self._frozen: list[tuple[float, int, Timer]] | None = None
+        self._frozen: list[tuple[float, int, VirtualCall]] | None = None
         self.stopped = False
 
     def seconds(self) -> float:
@@ -236,7 +236,7 @@ class HostClock:
 
 
 @implementer(IDelayedCall)
-class Timer:
+class VirtualCall:
     """One delayed call. ``order`` orders calls of equal due time; it is ``INACTIVE`` once the call has run or was
     cancelled."""
 
@@ -318,5 +318,5 @@ class _CallOwner:
         self.name = name
         self.work_per_second = math.inf
         self.busy_until = 0.0
-        self.timers: dict[Timer, None] = {}
-        self.paused_calls: list[tuple[int, Timer]] | None = None
+        self.timers: dict[VirtualCall, None] = {}
+        self.paused_calls: list[tuple[int, VirtualCall]] | None = None
