@@ -1,4 +1,4 @@
-"""Runs all commands of docs/controllers-and-groups/certificates.md and docs/operate/security.md, with one kv-node."""
+"""Runs the commands of docs/controllers-and-groups/certificates.md and docs/operate/security.md, with one kv-node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import pytest
 from manual_pages import page_text
 from page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGE = page_text("certificates") + page_text("security")
+PAGE = page_text("certificates") + page_text("security").partition("## Prefixes for rights")[0]
+"""The later sections run in test_start_documents.py and hosts/test_host_revocation.py."""
 # On the page, the first server runs in the foreground at the default port, and the cluster on other hosts.
 REPLACEMENTS = {
     "twistd -n kv-node": "mkdir run; twistd --pidfile run/node.pid kv-node --listen tcp:7000:interface=127.0.0.1",
@@ -38,7 +39,7 @@ END
 @pytest.mark.process
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_users_and_certificates_of_the_page_work(tmp_path: Path) -> None:
-    node, administrator, cluster, users, user, _shop = [block for block, _ in shell_blocks(PAGE)]
+    node, administrator, cluster, users, user = [block for block, _ in shell_blocks(PAGE)]
     [example] = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
     certificates = cluster.partition("twistd")[0]
     environment = "export TWISTED_KV_CONTROLLERS=tls:127.0.0.1:7000\n"

@@ -178,6 +178,10 @@ class Clerk(KeyCalls):
 
         Fires with the result of the function when its writes are committed. If the function raises an exception,
         nothing is written. Fails with Conflict if no attempt succeeded in time. The limits are those of ``transact``.
+
+        The function is not interrupted at the timeout, but every later call of its Tx fails with Unavailable. An
+        attempt that will be repeated can see values that never existed together; if these keep it in a loop, a read
+        raises Conflict. The keys of a scan do not count towards the limit of conditions.
         """
         return ensureDeferred(self._transaction(function, timeout))
 
@@ -360,7 +364,11 @@ class Clerk(KeyCalls):
                 changes from now on.
 
         Each change of a key is returned once and in order, also after a change of leader or a move of its shard. If the
-        servers no longer have all changes, the present state is returned (``Change.resync``).
+        servers no longer have all changes, the present state is returned (``Change.resync``). Changes that are made
+        meanwhile follow after it, except those of a key that was both created and deleted in that time.
+
+        If the servers refuse the watch, ``started`` and the wait for the next change fail; with threads, only the
+        latter. A watch that the program drops without closing it ends within two minutes.
         """
         if key is not None:
             if (refused := check_key(key)) is not None:
