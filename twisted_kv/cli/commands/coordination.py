@@ -99,7 +99,7 @@ def lock(options: ConnectionOptions, name: str, command: tuple[str, ...], ttl: f
     twisted-kv lock backup --wait 1 -- pg_dump -f all.sql
     """
     find_program(command)
-    limits = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
+    limits: dict[str, Any] = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
     return run_with_clients(options, lambda clients: run_under_lock(clients.clerk.lock(name, **limits), command))
 
 
@@ -141,7 +141,7 @@ def once(
     twisted-kv once nightly --for 12h -- ./backup.sh
     """
     find_program(command)
-    limits = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
+    limits: dict[str, Any] = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
 
     async def work(clients: CommandClients) -> int:
         job = clients.clerk.once(name, within, platform.node(), **limits)
@@ -184,7 +184,7 @@ def elect(
     if not command:
         raise click.UsageError("Missing argument 'COMMAND...': what to run while leading.")
     find_program(command)
-    limits = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
+    limits: dict[str, Any] = {"ttl": ttl, "wait": wait, "timeout": options.timeout_seconds}
     return run_with_clients(
         options, lambda clients: run_under_lock(clients.clerk.election(name, value, **limits), command)
     )

@@ -212,7 +212,7 @@ def scan(
     twisted-kv scan --keys --reverse --limit 10
     """
 
-    bounds = {"start": start, "end": end, "timeout": options.timeout_seconds}
+    bounds: dict[str, Any] = {"start": start, "end": end, "timeout": options.timeout_seconds}
 
     async def print_count(clients: CommandClients) -> int:
         found = await clients.clerk.count(prefix, **bounds)
@@ -223,7 +223,7 @@ def scan(
         return ExitStatus.DONE
 
     async def work(clients: CommandClients) -> int:
-        scanned = clients.clerk.keys if keys else clients.clerk.items
+        scanned: Any = clients.clerk.keys if keys else clients.clerk.items
         async for found in scanned(prefix, reverse=reverse, limit=limit, **bounds):
             key, *value = [found] if keys else found
             if options.as_json:

@@ -18,7 +18,7 @@ from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange,
 from twisted_kv.cli.run_under_lock import TOKEN_VARIABLE, find_program, run_guarded
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.coordination.job_queue import Job
-from twisted_kv.client.coordination.stored_jobs import JOB_STATES, count_queues
+from twisted_kv.client.coordination.stored_jobs import JOB_STATES, JobState, count_queues
 from twisted_kv.errors import LeaseLost
 
 
@@ -67,7 +67,7 @@ async def list_queues(options: ConnectionOptions, clients: CommandClients, name:
 @click.option("--limit", type=IntegerRange(0), help="Print so many at most.")
 @pass_clients
 async def jobs(
-    options: ConnectionOptions, clients: CommandClients, name: str, state: str | None, limit: int | None
+    options: ConnectionOptions, clients: CommandClients, name: str, state: JobState | None, limit: int | None
 ) -> int:
     """Print the jobs of the queue NAME.
 

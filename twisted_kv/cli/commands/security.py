@@ -192,17 +192,18 @@ def set_user(
     verifier = None if secret is None else _verifier(secret)
 
     async def work(clients: CommandClients) -> int:
+        endpoints = clients.endpoints
         if out is not None:
-            clients.endpoints = await _endpoints_for_clients(
+            endpoints = await _endpoints_for_clients(
                 HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
             )
         keep = secret is None and not no_secret
-        rights = {"reads": reads, "writes": writes, "admin": everything}
+        rights: dict[str, Any] = {"reads": reads, "writes": writes, "admin": everything}
         await clients.admin.set_user(
             name, **rights, verifier=verifier, keep_secret=keep, timeout=options.timeout_seconds
         )
         if out is not None:
-            _write_credentials(out, options.credentials, clients.endpoints, name, secret or "")
+            _write_credentials(out, options.credentials, endpoints, name, secret or "")
         if options.as_json:
             render.write_json({"user": name, "secret": None if out else generated})
         elif out is not None or generated is not None:
