@@ -149,6 +149,15 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.fixture
+def real_servers(tmp_path: Path) -> Iterator[Any]:
+    """Return RealServers in the test's directory."""
+    from real_processes import RealServers
+
+    with RealServers(tmp_path) as servers:
+        yield servers
+
+
+@pytest.fixture
 def free_memory(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a function that sets how many bytes are free for requests and answers."""
     from twisted_kv.memory.request_memory import request_memory

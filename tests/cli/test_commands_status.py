@@ -3,15 +3,13 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from fake_command_line import CommandLine
+from real_processes import COMMAND, RealServers, run_kv
 
-from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import NotAuthorized, Unavailable
@@ -184,28 +182,15 @@ def test_shard_explain_without_a_quorum(command_line: CommandLine, report: dict[
     assert command_line.run("shard", "explain", "0")[0] == 1
 
 
-@pytest.fixture
-def node(tmp_path: Path) -> Iterator[str]:
-    """Return the endpoint of a running kv-node."""
-    endpoint = f"tcp:127.0.0.1:{(port := free_ports(1)[0])}"
-    arguments = ["--nodaemon", "--pidfile=", "kv-node", "--data", "d", "--listen", f"tcp:{port}:interface=127.0.0.1"]
-    process = subprocess.Popen([*twistd(), *arguments], cwd=tmp_path, stdout=subprocess.DEVNULL)
-    try:
-        yield endpoint
-    finally:
-        process.terminate()
-        process.wait(timeout=120)
-
-
 @pytest.mark.long
 @pytest.mark.process
-def test_top_on_a_running_node(node: str) -> None:
+def test_top_on_a_running_node(real_servers: RealServers) -> None:
     """Frames have rates; Ctrl-C ends it with status 0."""
-    kv = [sys.executable, "-m", "twisted_kv.cli", "-c", node]
+    kv = ["-c", real_servers.start_node()]
     for verb in (["put", "{a}1", "v"], ["get", "{a}1"]):
-        subprocess.run([*kv, *verb], check=True, capture_output=True, timeout=120)
+        run_kv(*kv, *verb, status=0)
     top = subprocess.Popen(
-        [*kv, "top", "--json", "--interval", "0.1"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        [*COMMAND, *kv, "top", "--json", "--interval", "0.1"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
     assert top.stdout is not None
     frames = [json.loads(top.stdout.readline()) for _ in range(3)]
@@ -217,7 +202,5 @@ def test_top_on_a_running_node(node: str) -> None:
     assert (controller["group"], controller["leader"]) == ("controller", 1)
     assert (group["group"], group["keys"], group["lag"], group["pending"]) == (1, 1, 0, 0)
     assert group["operations_per_second"] is not None
-    explained = subprocess.run(
-        [*kv, "shard", "explain", "{a}1"], check=True, capture_output=True, timeout=120, text=True
-    )
-    assert explained.stdout.splitlines()[-2:] == ["group 1 serves it", "nothing is pending"]
+    explained = run_kv(*kv, "shard", "explain", "{a}1", status=0)
+    assert explained.output.splitlines()[-2:] == ["group 1 serves it", "nothing is pending"]

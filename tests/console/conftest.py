@@ -23,12 +23,9 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture(scope="session")
 def cluster(browser: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedCluster]:
-    made = ServedCluster(tmp_path_factory.mktemp("cluster"))
-    try:
+    with ServedCluster(tmp_path_factory.mktemp("cluster")) as made:
         made.begin()
         yield made
-    finally:
-        made.end()
 
 
 @pytest.fixture

@@ -3,39 +3,33 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
-import subprocess
-import sys
-import time
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+from real_processes import RealServers, run_kv, wait_until
 
 from twisted_kv.admin.certs import HOSTS, Authority
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.transport.tls import Identity
 
-TIMEOUT_SECONDS = 30.0
 GIDS = (100, 200)
 
 
-class Server:
-    """One process, and its arguments."""
+class Server(NamedTuple):
+    """The arguments and the ports of a server."""
 
-    def __init__(self, arguments: Sequence[str], endpoint: str, web: int) -> None:
-        self.arguments = arguments
-        self.endpoint = endpoint
-        self.web = web
-        self.process: subprocess.Popen[bytes] | None = None
+    arguments: Sequence[str]
+    endpoint: str
+    web: int
 
 
-class ServedCluster:
+class ServedCluster(RealServers):
     """Servers by name: "controller", "100-1" …"""
 
     def __init__(self, directory: Path, shards: int = 24) -> None:
-        self.directory = directory
+        super().__init__(directory)
         self.servers: dict[str, Server] = {}
         self.listed: dict[int, list[str]] = {}
         at, web = free_ports(2)
@@ -62,10 +56,7 @@ class ServedCluster:
 
     def start(self, name: str) -> None:
         """Start a server, also after ``kill``."""
-        server = self.servers[name]
-        with open(self.directory / f"{name}.log", "ab") as log:
-            command = [*twistd(), "-n", "--pidfile=", *server.arguments]
-            server.process = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+        self.spawn(name, *self.servers[name].arguments)
 
     def start_joining(self, gid: int, node: int, option: str = "--join") -> str:
         """Start a server that waits to be added to a group; return its endpoint."""
@@ -75,29 +66,15 @@ class ServedCluster:
         self.start(f"{gid}-{node}")
         return self.servers[f"{gid}-{node}"].endpoint
 
-    def kill(self, name: str) -> None:
-        """Kill a server."""
-        process = self.servers[name].process
-        assert process is not None
-        os.kill(process.pid, signal.SIGKILL)
-        process.wait()
-
-    def end(self) -> None:
-        """Kill all servers."""
-        for name, server in self.servers.items():
-            if server.process is not None and server.process.poll() is None:
-                self.kill(name)
-
     def page(self, name: str = "controller") -> str:
         """Return the address of a server's console, once it answers."""
         address = f"http://127.0.0.1:{self.servers[name].web}/console/"
-        wait_until(lambda: answers(f"{address}events"))
+        wait_until(lambda: answers(f"{address}events"), "the console answers")
         return address
 
     def kv(self, *arguments: str, feed: str | None = None) -> str:
         """Run ``twisted-kv``; return its output."""
-        command = [sys.executable, "-m", "twisted_kv.cli", "-c", self.controller, *arguments]
-        return subprocess.run(command, input=feed, capture_output=True, text=True, timeout=60, check=True).stdout
+        return run_kv("-c", self.controller, *arguments, input=feed, status=0).output
 
     def load(self, count: int, size: int) -> None:
         """Write this number of values of this size."""
@@ -121,56 +98,33 @@ class ServedCluster:
         self.servers[name] = Server([*options, *own], f"tcp:127.0.0.1:{at}", web)
 
 
-class TlsNode:
+class TlsNode(RealServers):
     """A kv-node with TLS, an administrator with a certificate (alice) and one with a secret (root)."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory = directory
+        super().__init__(directory)
         authority = Authority(directory, "prod", 1)
         for kind, name in (("node", "1"), ("admin", "alice")):
             authority.issue(Identity("prod", kind, name), HOSTS)
-        self._at, web = free_ports(2)
-        self.address = f"https://127.0.0.1:{web}/console/"
-        own = [
-            "--data",
-            "d",
-            "--listen",
-            f"tcp:{self._at}:interface=127.0.0.1",
-            "--web",
-            f"tcp:{web}:interface=127.0.0.1",
-        ]
-        files = ["--tls-ca", "ca.pem", "--tls-cert", "node-1.pem", "--tls-key", "node-1.key"]
-        self._command = [*twistd(), "-n", "--pidfile=", "kv-node", *own, *files]
-        self._process: subprocess.Popen[bytes] | None = None
+        self._at, self._web = free_ports(2)
+        self.address = f"https://127.0.0.1:{self._web}/console/"
         self.secret = ""
 
     def begin(self) -> None:
         """Start it, and create the user."""
-        with open(self.directory / "log", "ab") as log:
-            self._process = subprocess.Popen(self._command, cwd=self.directory, stdout=log, stderr=log)
+        files = ["--tls-ca", "ca.pem", "--tls-cert", "node-1.pem", "--tls-key", "node-1.key"]
+        self.start_node("--web", f"tcp:{self._web}:interface=127.0.0.1", *files, port=self._at)
         self.secret = self.kv("user", "set", "root", "--admin", "--new-secret", "--timeout", "30").split()[-1]
-
-    def end(self) -> None:
-        """Kill it."""
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
 
     def kv(self, *arguments: str) -> str:
         """Run ``twisted-kv`` as alice."""
         files = ["--tls-ca", "ca.pem", "--tls-cert", "admin-alice.pem", "--tls-key", "admin-alice.key"]
-        command = [sys.executable, "-m", "twisted_kv.cli", *arguments, "-c", f"tls:127.0.0.1:{self._at}", *files]
-        ended = subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=60, check=True)
-        return ended.stdout
+        return run_kv(*arguments, "-c", f"tls:127.0.0.1:{self._at}", *files, cwd=self.path, status=0).output
 
     def certificate(self) -> dict[str, str]:
         """Return the certificate of alice for playwright."""
-        stem = str(self.directory / "admin-alice")
+        stem = str(self.path / "admin-alice")
         return {"origin": self.address.removesuffix("/console/"), "certPath": f"{stem}.pem", "keyPath": f"{stem}.key"}
-
-    def log(self) -> str:
-        """Return its log."""
-        return (self.directory / "log").read_text()
 
 
 def answers(address: str) -> bool:
@@ -180,11 +134,3 @@ def answers(address: str) -> bool:
             return True
     except OSError:
         return False
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    """Wait for a condition."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)

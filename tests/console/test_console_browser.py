@@ -330,12 +330,9 @@ def test_queues_are_shown_with_their_counts(cluster: ServedCluster, console: Any
 
 @pytest.fixture(scope="session")
 def tls_node(browser: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsNode]:
-    node = TlsNode(tmp_path_factory.mktemp("tls"))
-    try:
+    with TlsNode(tmp_path_factory.mktemp("tls")) as node:
         node.begin()
         yield node
-    finally:
-        node.end()
 
 
 @pytest.mark.may_log("403")
@@ -395,7 +392,7 @@ def test_a_server_with_tls_needs_a_login(tls_node: TlsNode, console: Any) -> Non
     page.wait_for_selector('#g1 .why:has-text("has left")')
     [*_, record] = json.loads(tls_node.kv("audit", "--json"))["records"]
     assert record["caller"] == "user:root" and "leave" in record["change"]
-    assert tls_node.secret not in tls_node.log()
+    assert tls_node.secret not in tls_node.log("node")
 
 
 def test_a_certificate_of_an_administrator_needs_no_login(tls_node: TlsNode, console: Any) -> None:
@@ -404,8 +401,7 @@ def test_a_certificate_of_an_administrator_needs_no_login(tls_node: TlsNode, con
 
 
 def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path) -> None:
-    cluster = ServedCluster(tmp_path)
-    try:
+    with ServedCluster(tmp_path) as cluster:
         cluster.begin()
         cluster.kv("member", "set", "100", "--replicas", "2")
         cluster.kv("member", "remove", "100", "3")
@@ -417,8 +413,6 @@ def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path
         page.wait_for_selector('#troubles:has-text("group 100 is degraded")')
         assert page.locator("#g100 tbody tr").count() == 3
         page.close()  # else it logs the end of its server
-    finally:
-        cluster.end()
 
 
 @pytest.fixture

@@ -13,11 +13,11 @@ import time
 import urllib.error
 import urllib.request
 from base64 import b64encode
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from real_processes import RealServers
 
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
@@ -44,12 +44,11 @@ def b64(text: str | bytes) -> str:
 class Node:
     """A kv-node with --etcd."""
 
-    def __init__(self, directory: Path, start: str, port: int, etcd: int) -> None:
+    def __init__(self, servers: RealServers, start: str, port: int, etcd: int) -> None:
         self.etcd = etcd
         words = start.replace("2379", str(etcd)).replace("./kv", f"kv-{etcd}").split()
         command = [*twistd(), "--pidfile=", *words[1:], "--listen", f"tcp:{port}:interface=127.0.0.1"]
-        with open(directory / f"{etcd}.log", "wb") as log:
-            self.process = subprocess.Popen(command, cwd=directory, stdout=log)
+        self.process = servers.spawn_command(etcd, command)
 
     def ask(self, path: str, **fields: Any) -> Any:
         """Make a call; repeat it until the server listens."""
@@ -65,13 +64,9 @@ class Node:
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[list[Node]]:
+def nodes(real_servers: RealServers) -> list[Node]:
     ports = free_ports(4)
-    made = [Node(tmp_path, BLOCKS[0], *pair) for pair in (ports[:2], ports[2:])]
-    yield made
-    for node in made:
-        node.process.kill()
-        node.process.wait()
+    return [Node(real_servers, BLOCKS[0], *pair) for pair in (ports[:2], ports[2:])]
 
 
 def test_move_from_etcd(tmp_path: Path, nodes: list[Node]) -> None:

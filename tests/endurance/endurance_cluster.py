@@ -53,11 +53,7 @@ class Cluster:
 
     def start(self, rate: float, fills: int) -> None:
         hosts = self.hosts
-        hosts.start(1, *self._options(1), servers=2)
-        token = hosts.kv("host", "init").splitlines()[-1]
-        for number in HOSTS[1:]:
-            hosts.start(number, "--join", token, *self._options(number), servers=2)
-        hosts.settle(*HOSTS)
+        hosts.found_with(self._options, count=len(HOSTS), servers=2)
         password = hosts.kv("user", "set", "site", "--reads", "", "--writes", "", "--new-secret").split()[-1]
         shutil.copy(hosts.data(1) / "tls" / "ca.pem", ".")
         manual = next((HERE.parents[1] / "docs").rglob("redis-failover.md")).read_text()

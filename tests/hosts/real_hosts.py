@@ -7,34 +7,27 @@ import os
 import secrets
 import shutil
 import signal
-import subprocess
 import sys
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from twisted_kv import KVError
-from twisted_kv.admin.local_cluster import twistd
 from twisted_kv.blocking import Clerk
 from twisted_kv.settings.client_environment import read_credentials_file
 from twisted_kv.storage.read_only import process_with_lock
 
-LIMIT_SECONDS = 300.0
-"""Only a bug takes so long, even on a slow machine."""
-POLL_SECONDS = 1.0
+sys.path.append(str(Path(__file__).resolve().parent.parent))  # for the scripts, which run without pytest
+import real_processes
+from real_processes import LIMIT_SECONDS, RealServers, run_kv, server_command
+
+wait_until = partial(real_processes.wait_until, poll_seconds=1.0)
 """Most conditions start a command, which takes processor time from the servers."""
 
 
-def wait_until(is_done, what):
-    deadline = time.monotonic() + LIMIT_SECONDS
-    while not (result := is_done()):
-        assert time.monotonic() < deadline, f"after {LIMIT_SECONDS} s, still not: {what}"
-        time.sleep(POLL_SECONDS)
-    return result
-
-
-class RealHosts:
+class RealHosts(RealServers):
     """Hosts with numbers. By default each has a random address of loopback, so that tests need no free ports.
 
     Args:
@@ -42,19 +35,10 @@ class RealHosts:
     """
 
     def __init__(self, path, subnet=None, on_host=lambda number, command: command):
-        self.path = Path(path)
+        super().__init__(path)
         self.subnet = subnet or f"127.{1 + secrets.randbelow(250)}.{secrets.randbelow(250)}"
-        self.processes = {}
         self.admin = 1
         self._on_host = on_host
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, kind, *_):
-        self.kill(*self.processes)
-        for log in sorted(self.path.glob("*.log")) if kind else ():
-            sys.stdout.write(f"== {log.name}\n{log.read_text()[-6000:]}\n")
 
     def address(self, number):
         return f"{self.subnet}.{number}"
@@ -62,14 +46,11 @@ class RealHosts:
     def data(self, number):
         return self.path / f"host-{number}"
 
-    def log(self, number):
-        return (self.path / f"host-{number}.log").read_text()
+    def log_file(self, name):
+        return self.path / f"host-{name}.log"
 
     def spawn(self, name, *arguments):
-        """Start twistd."""
-        with open(self.path / f"host-{name}.log", "ab") as log:
-            command = self._on_host(name, [*twistd(), "-n", "--pidfile=", *map(str, arguments)])
-            self.processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        return self.spawn_command(name, self._on_host(name, server_command(*arguments)))
 
     def start(self, number, *options, servers=1):
         """Start a host for the first time, or with an empty disk."""
@@ -85,12 +66,8 @@ class RealHosts:
 
     def kill(self, *numbers, signum=signal.SIGKILL):
         """End hosts, and wait until their servers have ended too."""
-        ended = {number: self.processes.pop(number) for number in numbers}
-        for process in ended.values():
-            process.send_signal(signum)
-        for number, process in ended.items():
-            process.wait(LIMIT_SECONDS)
-            wait_until(lambda number=number: not self.server_pids(number), "the servers have ended")
+        super().kill(*numbers, signum=signum)
+        real_processes.wait_until(lambda: not any(map(self.server_pids, numbers)), "the servers have ended")
 
     def wipe(self, number):
         shutil.rmtree(self.data(number))
@@ -102,10 +79,8 @@ class RealHosts:
 
     def run(self, *arguments, status=0, **options):
         """Run twisted-kv with only these arguments. Return standard output, or standard error after a failure."""
-        command = [sys.executable, "-m", "twisted_kv.cli", *map(str, arguments)]
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_SECONDS, check=False, **options)
-        assert status is None or ended.returncode == status, (arguments, ended.stdout, ended.stderr)
-        return ended.stderr if ended.returncode and not ended.stdout else ended.stdout
+        ended = run_kv(*arguments, status=status, **options)
+        return ended.errors if ended.status and not ended.output else ended.output
 
     def kv(self, *arguments, **options):
         """Run twisted-kv as an administrator on the host ``admin``."""
@@ -113,11 +88,20 @@ class RealHosts:
         return self.run("--data", self.data(self.admin), "--timeout", seconds, *arguments, **options)
 
     def found(self, *options, count=1, servers=1, host_options=()):
-        """Start so many hosts as a cluster, and return the token."""
-        self.start(1, *host_options, servers=servers)
-        token = self.kv("host", "init", "--replace-after", 10, *options).splitlines()[-1]
+        """Start so many hosts as a cluster that replaces a lost host soon, and return the token."""
+        return self.found_with(lambda _: host_options, "--replace-after", 10, *options, count=count, servers=servers)
+
+    def found_with(self, options_of, *options, count, servers=1):
+        """Start so many hosts as a cluster, and return the token.
+
+        Args:
+            options_of: returns the options of the host with a number.
+            options: of ``host init``.
+        """
+        self.start(1, *options_of(1), servers=servers)
+        token = self.kv("host", "init", *options).splitlines()[-1]
         for number in range(2, count + 1):
-            self.start(number, "--join", token, *host_options, servers=servers)
+            self.start(number, "--join", token, *options_of(number), servers=servers)
         self.settle(*range(1, count + 1))
         return token
 

@@ -183,11 +183,7 @@ class Trial:
         self._meter = MemoryMeter(hosts)
         self._numbers = count()
         self._acknowledged = []
-        hosts.start(1, *self._options(1))
-        token = hosts.kv("host", "init", "--replace-after", -1).splitlines()[-1]
-        for number in HOSTS[1:]:
-            hosts.start(number, "--join", token, *self._options(number))
-        hosts.settle(*HOSTS)
+        hosts.found_with(self._options, "--replace-after", -1, count=len(HOSTS))
         self._password = json.loads(hosts.kv("user", "set", "trial", "--admin", "--new-secret", "--json"))["secret"]
 
     def _options(self, number):

@@ -6,16 +6,15 @@ import functools
 import json
 import os
 import signal
-import subprocess
-import sys
 
 import pytest_twisted
+from real_processes import run_kv
 from twisted.internet.defer import CancelledError, ensureDeferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
 from twisted_kv import Clerk, ControllerClerk, KVError, OutcomeUnknown
-from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports, twistd
+from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports
 
 TEST_SECONDS = 600.0
 TIMEOUT_SECONDS = 120.0
@@ -115,7 +114,7 @@ class ProcessHarness:
 
         async def a_member_leads():
             for child in self.cluster.groups[gid]:
-                status = await self.ask(child, "status")
+                status = await self.try_status(child)
                 if status is not None and status["role"] == "leader":
                     found.append(child)
                     return True
@@ -129,11 +128,15 @@ class ProcessHarness:
         statuses = []
 
         async def answers():
-            statuses.append(await self.ask(child, "status"))
+            statuses.append(await self.try_status(child))
             return statuses[-1] is not None
 
         await self.wait_until(answers)
         return statuses[-1]
+
+    async def try_status(self, child):
+        """Return the status of a server; None without a quick answer."""
+        return await self.ask(child, "status")
 
     async def ask(self, child, name, *args):
         """Make one call like a plain Perspective Broker script; return None without a quick answer."""
@@ -269,18 +272,6 @@ def acknowledged(writers):
     return sum(len(writer.acknowledged) for writer in writers)
 
 
-def start_error(directory, *arguments):
-    """Run a server that must fail to start; return its only line of error output."""
-    command = [*twistd(), "--nodaemon", "--pidfile=", *arguments]
-    result = subprocess.run(
-        command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
-    )
-    assert result.returncode == 1, (arguments, result.returncode, result.stderr)
-    assert "Traceback" not in result.stdout + result.stderr
-    [line] = result.stderr.splitlines()
-    return line
-
-
 def use_sitecustomize(monkeypatch, directory, source):
     """Run this code first in every Python process started from now on."""
     (directory / "sitecustomize.py").write_text(source)
@@ -291,14 +282,12 @@ def use_sitecustomize(monkeypatch, directory, source):
 async def run_command(harness, *arguments, error=None):
     """Run ``twisted-kv`` in another process; return its output. It must fail if the text of an error is given."""
     controllers = [word for endpoint in harness.cluster.controller_endpoints for word in ("-c", endpoint)]
-    common = [*controllers, "--timeout", str(TIMEOUT_SECONDS)]
-    command = [sys.executable, "-m", "twisted_kv.cli", *common, *arguments, "--json"]
-    result = await harness.in_thread(lambda: subprocess.run(command, capture_output=True, text=True, check=False))
+    ended = await harness.in_thread(run_kv, *controllers, "--timeout", TIMEOUT_SECONDS, *arguments, "--json")
     if error is not None:
-        assert (result.returncode, result.stdout) == (1, "") and error in result.stderr, result
+        assert (ended.status, ended.output) == (1, "") and error in ended.errors, ended
         return None
-    assert result.returncode == 0, result.stderr
-    return json.loads(result.stdout)
+    assert ended.status == 0, ended.errors
+    return json.loads(ended.output)
 
 
 def joining_server(harness, consensus, gid, node):

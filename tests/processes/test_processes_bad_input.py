@@ -18,9 +18,9 @@ from process_harness import (
     NodeHarness,
     Writer,
     process_test,
-    start_error,
     use_sitecustomize,
 )
+from real_processes import start_error
 from twisted.internet.defer import ensureDeferred
 from twisted.spread import banana, pb
 

@@ -1,14 +1,13 @@
 """The memory of a real server follows its data, as the system counts it."""
 
 import platform
-import subprocess
 import time
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
 from twisted_kv.constants import KIB, MIB
 
@@ -22,21 +21,18 @@ DATA_BYTES = len(KEYS) * len(VALUE)
 
 
 @contextmanager
-def serving(directory, port):
+def serving(servers, port):
     """Run a kv-node; yield a Clerk, and a function that returns a field of the node's memory."""
-    options = [f"--data={directory}", f"--listen=tcp:{port}:interface=127.0.0.1", f"--log-bytes-max={2 * MIB}"]
-    process = subprocess.Popen([*twistd(), "-n", "--pidfile=", "kv-node", *options], stdout=subprocess.DEVNULL)
+    endpoint = servers.start_node(f"--log-bytes-max={2 * MIB}", name="kv", port=port)
+    process = servers.processes["kv"]
 
     def memory(field="VmRSS"):
         return KIB * int(Path(f"/proc/{process.pid}/status").read_text().partition(f"{field}:")[2].split()[0])
 
-    try:
-        with Clerk(f"tcp:127.0.0.1:{port}", timeout=120) as clerk:
-            clerk.put("ready", "")
-            yield clerk, memory
-    finally:
-        process.kill()
-        process.wait()
+    with Clerk(endpoint, timeout=120) as clerk:
+        clerk.put("ready", "")
+        yield clerk, memory
+    servers.kill("kv")
 
 
 def put_all(clerk):
@@ -44,13 +40,13 @@ def put_all(clerk):
         clerk.put_many(dict.fromkeys(KEYS[first : first + 16], VALUE))
 
 
-def test_loaded_values_make_room_for_new_ones_and_deleted_ones_go_back_to_the_system(tmp_path):
+def test_loaded_values_make_room_for_new_ones_and_deleted_ones_go_back_to_the_system(tmp_path, real_servers):
     """Every hundredth key stays, so the end of the heap is never free."""
     [port] = free_ports(1)
-    with serving(tmp_path / "kv", port) as (clerk, memory):
+    with serving(real_servers, port) as (clerk, memory):
         empty = memory()
         put_all(clerk)
-    with serving(tmp_path / "kv", port) as (clerk, memory):
+    with serving(real_servers, port) as (clerk, memory):
         put_all(clerk)
         assert memory("VmHWM") < empty + 1.7 * DATA_BYTES
         clerk.delete_many([key for number, key in enumerate(KEYS) if number % 100])

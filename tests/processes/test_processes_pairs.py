@@ -20,7 +20,6 @@ from process_harness import (
 from tls_harness import TlsHarness
 
 from twisted_kv import Clerk
-from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY
@@ -93,16 +92,9 @@ async def test_a_group_of_two_with_certificates_loses_each_server(tmp_path):
                 await wait_for_pair(harness)
                 await lose(harness, [writer], lost)
                 harness.restart(lost)
-                await harness.wait_until(answers_with_tls, harness, lost)
+                await harness.status(lost)
     finally:
         await harness.close()
-
-
-async def answers_with_tls(harness, child):
-    try:
-        return await harness.status(child)
-    except NotSent:
-        return False
 
 
 @both_cores

@@ -2,13 +2,11 @@
 
 import re
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
-from twisted.internet.threads import deferToThread
+from real_processes import run_kv
 
 from twisted_kv import Unavailable
 
@@ -21,9 +19,8 @@ KEYS = [f"key {number}" for number in range(20)]
 
 async def command(harness, *arguments):
     """Run ``twisted-kv``; return its exit status and output."""
-    line = [sys.executable, "-m", "twisted_kv.cli", "-c", harness.cluster.controller_endpoints[0], *arguments]
-    done = await deferToThread(subprocess.run, line, capture_output=True, text=True, check=False)
-    return done.returncode, done.stdout + done.stderr
+    ended = await harness.in_thread(run_kv, "-c", harness.cluster.controller_endpoints[0], *arguments)
+    return ended.status, ended.output + ended.errors
 
 
 def documented_command(name):

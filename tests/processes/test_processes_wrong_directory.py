@@ -9,11 +9,11 @@ from process_harness import (
     NodeHarness,
     ProcessHarness,
     process_test,
-    start_error,
     start_writers,
     stop_writers,
     use_sitecustomize,
 )
+from real_processes import start_error
 
 from twisted_kv import KVError
 

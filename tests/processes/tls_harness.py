@@ -16,9 +16,9 @@ from twisted.spread import banana
 from twisted_kv import Clerk, ControllerClerk, Credentials, NotAuthorized
 from twisted_kv.admin import certs
 from twisted_kv.admin.certs import HOSTS, Authority
-from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports
+from twisted_kv.admin.local_cluster import LocalCluster
 from twisted_kv.credentials import load_security, make_login
-from twisted_kv.interfaces import CallNotAuthorized
+from twisted_kv.interfaces import CallNotAuthorized, NotSent
 from twisted_kv.transport import scram
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity
@@ -45,22 +45,13 @@ class TlsCluster(LocalCluster):
         super().__init__(reactor, directory)
         self._folder = folder
 
-    def _children(self, name, service, count, extra):
-        ports = free_ports(count)
-        endpoints = [f"tls:127.0.0.1:{port}" for port in ports]
-        peers = [word for node, each in enumerate(endpoints, 1) for word in ("--peer", f"{node}={each}")]
-        children = []
-        for node, (port, endpoint) in enumerate(zip(ports, endpoints, strict=True), 1):
-            own = f"{name}-{node}"
-            files = ("--tls-ca", "ca.pem"), ("--tls-cert", f"{own}.pem"), ("--tls-key", f"{own}.key")
-            arguments = [service, "--node", str(node), "--data", str(self.directory / own), *extra, *peers]
-            arguments += ["--listen", f"tcp:{port}:interface=127.0.0.1"]
-            for option, file in files:
-                arguments += [option, str(self._folder / file)]
-            children.append(Child(own, endpoint, arguments))
-        for child in children:
-            self.spawn(child)
-        return children
+    def spawn(self, child):
+        if child.endpoint.startswith("tcp:"):
+            child.endpoint = child.endpoint.replace("tcp:", "tls:")
+            files = {"--tls-ca": "ca.pem", "--tls-cert": f"{child.name}.pem", "--tls-key": f"{child.name}.key"}
+            child.arguments = [word.replace("=tcp:", "=tls:") for word in child.arguments]
+            child.arguments += [word for option, file in files.items() for word in (option, str(self._folder / file))]
+        super().spawn(child)
 
 
 class TlsHarness(ProcessHarness):
@@ -200,23 +191,12 @@ class TlsHarness(ProcessHarness):
                 await running
             await writer.check()
 
-    async def status(self, child):
-        """Return the status for administrators."""
+    async def try_status(self, child):
+        """Return the status for administrators; None if the server does not listen."""
         async with self.network_with(self.by_certificate("admin-alice")) as network:
-            return await network.ask(child.endpoint, "status", timeout=TIMEOUT_SECONDS)
-
-    async def leader(self):
-        """Return the leader of the group."""
-        found = []
-
-        async def a_member_leads():
-            for child in self.cluster.groups[GID]:
-                if (await self.status(child))["role"] == "leader":
-                    found.append(child)
-            return bool(found)
-
-        await self.wait_until(a_member_leads)
-        return found[0]
+            with suppress(NotSent):
+                return await network.ask(child.endpoint, "status", timeout=TIMEOUT_SECONDS)
+        return None
 
     def memory(self, child):
         """Return the highest resident memory of a server in bytes."""

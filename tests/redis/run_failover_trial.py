@@ -61,10 +61,7 @@ class Cluster:
 
     def __init__(self, hosts: RealHosts) -> None:
         self.hosts = hosts
-        hosts.start(1, *self._options(1), servers=2)
-        token = hosts.kv("host", "init").splitlines()[-1]
-        for number in HOSTS[1:]:
-            hosts.start(number, "--join", token, *self._options(number), servers=2)
+        hosts.found_with(self._options, count=len(HOSTS), servers=2)
         report(f"the hosts run {hosts.settle(*HOSTS)}")
         rights = [word for prefix in ("redis:", "{redis:channels}") for word in ("--reads", prefix, "--writes", prefix)]
         self.password = hosts.kv("user", "set", "site", *rights, "--new-secret").split()[-1]

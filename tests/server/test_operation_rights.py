@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import pytest
 from certificates import Certificates
+from real_processes import RealServers
 from twisted.internet.defer import Deferred
 
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk, ControllerClerk
 from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.simulation.checkers import independent_rules
@@ -40,12 +40,9 @@ def clerks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clerks]:
     own = certificates.of("node/1")
     port = free_ports(1)[0]
     files = [f"--tls-ca={certificates.ca}", f"--tls-cert={own.certificate}", f"--tls-key={own.key}"]
-    address = f"--listen=tcp:{port}:interface=127.0.0.1"
-    command = [*twistd(), "-n", "--pidfile=", "kv-node", f"--data={path / 'd'}", address, *files]
     endpoints = [f"tls:127.0.0.1:{port}"]
-    with (path / "log").open("w") as log:
-        server = subprocess.Popen(command, cwd=path, stdout=log, stderr=log)
-    try:
+    with RealServers(path) as servers:
+        servers.start_node(*files, port=port)
         with (
             ControllerClerk(endpoints, credentials=certificates.of("admin/alice")) as controllers,
             Clerk(endpoints, credentials=certificates.of("admin/alice")) as admin,
@@ -58,9 +55,6 @@ def clerks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clerks]:
             while isinstance(outcome_of(lambda: reader.get("k", timeout=SECONDS)), NotAuthorized):
                 pass  # The group has not got the table with both users yet.
             yield Clerks(admin, reader, writer)
-    finally:
-        server.kill()
-        server.wait()
 
 
 def outcome_of(call: Any) -> Any:

@@ -14,12 +14,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from real_processes import Ended, run_kv, server_command, start_error
 
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 pytestmark = pytest.mark.process
 
 TIMEOUT_SECONDS = 120.0
+
+
+def kv(endpoint: str, *arguments: str, input: str | None = None) -> Ended:
+    return run_kv("-c", endpoint, "--timeout", 60, *arguments, input=input)
 
 
 class Env:
@@ -31,7 +36,7 @@ class Env:
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            [*twistd(), "-n", "--pidfile=", *arguments],
+            server_command(*arguments),
             cwd=self.directory,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -40,29 +45,13 @@ class Env:
         self.processes.append(process)
         return process
 
-    def refused(self, *arguments: str) -> str:
-        """Return the single line of a start that fails."""
-        process = self.start(*arguments)
-        _, output = process.communicate(timeout=TIMEOUT_SECONDS)
-        assert process.returncode == 1
-        assert output.count("\n") == 1, output
-        return output.strip()
-
     def node(self, *arguments: str) -> tuple[subprocess.Popen[str], str]:
         """Start a kv-node on a free port; return it with its endpoint, once it answers."""
         port = free_ports(1)[0]
         process = self.start("kv-node", "--data", "d", "--listen", f"tcp:{port}:interface=127.0.0.1", *arguments)
         endpoint = f"tcp:127.0.0.1:{port}"
-        assert self.kv(endpoint, "query", "--timeout", "60")[0] == 0
+        assert kv(endpoint, "query", "--timeout", "60")[0] == 0
         return process, endpoint
-
-    def kv(self, endpoint: str, *arguments: str, feed: str | None = None) -> tuple[int, str, str]:
-        """Run twisted-kv; return exit status, output and errors."""
-        command = [sys.executable, "-m", "twisted_kv.cli", "-c", endpoint, "--timeout", "60", *arguments]
-        ended = subprocess.run(
-            command, input=feed, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
-        )
-        return ended.returncode, ended.stdout, ended.stderr
 
     def close(self) -> None:
         for process in self.processes:
@@ -96,7 +85,7 @@ LOOPBACK = ("--listen", "tcp:0:interface=127.0.0.1")
     ids=["beyond loopback", "consensus", "endpoint", "config", "directory", "missing"],
 )
 def test_a_bad_start_is_one_line_and_status_1(env: Env, arguments: tuple[str, ...], line: str) -> None:
-    output = env.refused(*arguments)
+    output = start_error(env.directory, *arguments)
     assert output.startswith(f"{arguments[0]}: ")
     assert line in output
 
@@ -106,7 +95,7 @@ def test_a_port_in_use_is_one_line(env: Env) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         listen = f"tcp:{taken.getsockname()[1]}:interface=127.0.0.1"
-        assert "cannot listen on" in env.refused("kv-node", "--data", "d", "--listen", listen)
+        assert "cannot listen on" in start_error(env.directory, "kv-node", "--data", "d", "--listen", listen)
     assert not (env.directory / "d").exists()
 
 
@@ -114,7 +103,7 @@ def test_a_port_in_use_is_one_line(env: Env) -> None:
 def test_a_server_stops_when_its_directory_is_deleted(env: Env) -> None:
     """A restart would not find what it acknowledges from then on."""
     process, endpoint = env.node()
-    assert env.kv(endpoint, "put", "k", "v") == (0, "", "")
+    assert kv(endpoint, "put", "k", "v") == (0, "", "")
     shutil.rmtree(env.directory / "d")
     _, output = process.communicate(timeout=TIMEOUT_SECONDS)
     assert process.returncode == 1
@@ -143,15 +132,15 @@ def test_a_daemon_reports_a_failed_start_to_the_shell(env: Env) -> None:
 def test_a_node_is_killed_restarted_and_stopped(env: Env) -> None:
     """SIGKILL loses nothing, and a new port is put into the configuration."""
     process, endpoint = env.node()
-    assert env.kv(endpoint, "put", "k", "v") == (0, "", "")
-    second = env.refused("kv-node", "--data", "d", *LOOPBACK)
+    assert kv(endpoint, "put", "k", "v") == (0, "", "")
+    second = start_error(env.directory, "kv-node", "--data", "d", *LOOPBACK)
     assert "in use" in second
     process.kill()
     process.communicate()
 
     process, endpoint = env.node()
-    assert env.kv(endpoint, "get", "k", "--timeout", "60") == (0, "v", "")
-    status, output, _ = env.kv(endpoint, "query", "--json")
+    assert kv(endpoint, "get", "k", "--timeout", "60") == (0, "v", "")
+    status, output, _ = kv(endpoint, "query", "--json")
     configuration = json.loads(output)
     assert (status, configuration["num"], configuration["groups"]) == (0, 2, {"1": [endpoint]})
 
@@ -216,10 +205,9 @@ task.react(lambda reactor: __import__("twisted.internet.defer").internet.defer.e
 def test_the_command_line_against_a_node(env: Env) -> None:
     """Exit statuses and output."""
     _, endpoint = env.node("--value-bytes-max", "1000")
-    kv = env.kv
     assert kv(endpoint, "get", "k") == (0, "\n", "")
     assert kv(endpoint, "get", "k", "--exists")[:2] == (1, "")
-    assert kv(endpoint, "put", "k", "-", feed=" text \n") == (0, "", "")
+    assert kv(endpoint, "put", "k", "-", input=" text \n") == (0, "", "")
     assert kv(endpoint, "get", "k") == (0, " text \n", "")
     assert kv(endpoint, "get", "k", "--json")[1] == '{"key": "k", "exists": true, "value": " text \\n"}\n'
     assert kv(endpoint, "puthash", "k", "x") == (0, " text \n", "")
@@ -242,25 +230,25 @@ def test_load_dump_and_bench(env: Env) -> None:
     _, endpoint = env.node()
     lines = "".join(json.dumps({"key": f"k{number}", "value": "é" * number}) + "\n" for number in range(500))
     lines += '{"key": "raw", "value_base64": "/wA="}\n'
-    assert env.kv(endpoint, "load", "-", feed=lines) == (0, "501 keys loaded\n", "")
-    status, out, _ = env.kv(endpoint, "dump")
+    assert kv(endpoint, "load", "-", input=lines) == (0, "501 keys loaded\n", "")
+    status, out, _ = kv(endpoint, "dump")
     assert status == 0
     assert sorted(map(_fields, out.splitlines())) == sorted(map(_fields, lines.splitlines()))
-    status, out, _ = env.kv(
+    status, out, _ = kv(
         endpoint, "bench", "--seconds", "0.5", "--clients", "4", "--mix", "90/10", "--connections", "2", "--json"
     )
     found = json.loads(out)
     assert status == 0
     assert found["operations"] > 0
     assert found.keys() >= {"ops_per_second", "p50_ms", "p99_ms"}
-    assert env.kv(endpoint, "dump")[1].count("\n") == 501
+    assert kv(endpoint, "dump")[1].count("\n") == 501
 
 
 @pytest.mark.long
 def test_inspect_reads_the_files_of_a_running_node(env: Env) -> None:
     process, endpoint = env.node()
-    assert env.kv(endpoint, "put", "k", "v")[0] == 0
-    status, out, _ = env.kv(endpoint, "inspect", str(env.directory / "d"), "--json")
+    assert kv(endpoint, "put", "k", "v")[0] == 0
+    status, out, _ = kv(endpoint, "inspect", str(env.directory / "d"), "--json")
     controller, group = map(json.loads, out.splitlines())
     assert status == 0
     assert controller["identity"]["kind"] == "controller"

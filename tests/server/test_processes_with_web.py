@@ -7,17 +7,16 @@ import os
 import signal
 import ssl
 import subprocess
-import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from real_processes import RealServers, run_kv, wait_until
 
 from twisted_kv.admin.certs import HOSTS, Authority
 from twisted_kv.admin.local_cluster import free_ports, twistd
@@ -28,32 +27,9 @@ pytestmark = pytest.mark.process
 TIMEOUT_SECONDS = 120.0
 
 
-class Servers:
-    """Servers in a temporary directory, each with --web."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.processes: list[subprocess.Popen[bytes]] = []
-
-    def start(self, web: int, *arguments: str) -> subprocess.Popen[bytes]:
-        options = [*arguments, "--web", f"tcp:{web}:interface=127.0.0.1"]
-        process = subprocess.Popen(
-            [*twistd(), "-n", "--pidfile=", *options], cwd=self.directory, stdout=subprocess.DEVNULL
-        )
-        self.processes.append(process)
-        return process
-
-    def close(self) -> None:
-        for process in self.processes:
-            process.kill()
-            process.wait()
-
-
-@pytest.fixture
-def servers(tmp_path: Path) -> Iterator[Servers]:
-    made = Servers(tmp_path)
-    yield made
-    made.close()
+def start(servers: RealServers, web: int, *arguments: str) -> None:
+    """Start a server with --web. The port is also its name."""
+    servers.spawn(web, *arguments, "--web", f"tcp:{web}:interface=127.0.0.1")
 
 
 def get(port: int, path: str) -> tuple[int, str]:
@@ -86,10 +62,7 @@ def are_all_applied(status: int, text: str) -> bool:
 
 
 def kv(port: int, *arguments: str, feed: str | None = None) -> str:
-    connection = ["-c", f"tcp:127.0.0.1:{port}", "--timeout", "60"]
-    command = [sys.executable, "-m", "twisted_kv.cli", *connection, *arguments]
-    ended = subprocess.run(command, input=feed, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=True)
-    return ended.stdout
+    return run_kv("-c", f"tcp:127.0.0.1:{port}", "--timeout", 60, *arguments, input=feed, status=0).output
 
 
 def until(port: int, path: str, is_wanted: Callable[[int, str], bool]) -> str:
@@ -104,9 +77,9 @@ def until(port: int, path: str, is_wanted: Callable[[int, str], bool]) -> str:
 
 
 @pytest.mark.long
-def test_metrics_of_a_node(servers: Servers) -> None:
+def test_metrics_of_a_node(real_servers: RealServers) -> None:
     port, web = free_ports(2)
-    servers.start(web, "kv-node", "--data", "d", "--listen", f"tcp:{port}:interface=127.0.0.1")
+    start(real_servers, web, "kv-node", "--data", "d", "--listen", f"tcp:{port}:interface=127.0.0.1")
     assert until(web, "/readyz", lambda status, _: status == 200) == "ready\n"
     assert get(web, "/livez") == (200, "alive\n")
     before = metrics(web)
@@ -135,9 +108,9 @@ def test_metrics_of_a_node(servers: Servers) -> None:
 
 
 @pytest.mark.long
-def test_the_console_of_a_group_with_tls_shows_keys(servers: Servers) -> None:
+def test_the_console_of_a_group_with_tls_shows_keys(real_servers: RealServers) -> None:
     """Its server reads them for the user of the certificate; that of a controller cannot."""
-    authority = Authority(servers.directory, "prod", 1)
+    authority = Authority(real_servers.path, "prod", 1)
     for kind, name in (("controller", "1"), ("group", "100/1"), ("admin", "alice"), ("client", "bob")):
         authority.issue(Identity("prod", kind, name), HOSTS)
 
@@ -145,13 +118,11 @@ def test_the_console_of_a_group_with_tls_shows_keys(servers: Servers) -> None:
         return ["--tls-ca", "ca.pem", "--tls-cert", f"{stem}.pem", "--tls-key", f"{stem}.key"]
 
     def run_as_alice(*arguments: str) -> None:
-        command = [sys.executable, "-m", "twisted_kv.cli", *arguments, "-c", controllers, "--timeout", "60"]
-        command += files("admin-alice")
-        subprocess.run(command, cwd=servers.directory, capture_output=True, timeout=TIMEOUT_SECONDS, check=True)
+        run_kv(*arguments, "-c", controllers, "--timeout", 60, *files("admin-alice"), cwd=real_servers.path, status=0)
 
     def read_keys(web: int) -> Any:
-        context = ssl.create_default_context(cafile=servers.directory / "ca.pem")
-        context.load_cert_chain(servers.directory / "client-bob.pem", servers.directory / "client-bob.key")
+        context = ssl.create_default_context(cafile=real_servers.path / "ca.pem")
+        context.load_cert_chain(real_servers.path / "client-bob.pem", real_servers.path / "client-bob.key")
         address = f"https://127.0.0.1:{web}"
         headers = {"Origin": address, "X-Twisted-KV": quote("{}")}
         request = urllib.request.Request(f"{address}/console/keys", headers=headers, method="POST")
@@ -163,7 +134,7 @@ def test_the_console_of_a_group_with_tls_shows_keys(servers: Servers) -> None:
 
     ports, webs = free_ports(2), free_ports(2)
     controllers, members = (f"tls:127.0.0.1:{port}" for port in ports)
-    servers.start(webs[0], *controller(1, ports[0]), "--peer", f"1={controllers}", *files("controller-1"))
+    start(real_servers, webs[0], *controller(1, ports[0]), "--peer", f"1={controllers}", *files("controller-1"))
     group = [
         "kv-group",
         "--node",
@@ -176,35 +147,29 @@ def test_the_console_of_a_group_with_tls_shows_keys(servers: Servers) -> None:
         f"tcp:{ports[1]}:interface=127.0.0.1",
     ]
     group += ["--peer", f"1={members}", "--controller", controllers]
-    servers.start(webs[1], *group, *files("group-100-1"))
+    start(real_servers, webs[1], *group, *files("group-100-1"))
     run_as_alice("join", f"100={members}")
     run_as_alice("user", "set", "bob", "--reads", "bob/")
     for key in ("bob/1", "other"):
         run_as_alice("put", key, "x")
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while read_keys(webs[1]) != ["bob/1"]:  # the group does not know the user yet
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: read_keys(webs[1]) == ["bob/1"], "the group knows the user")
     assert read_keys(webs[0]) == 403
 
 
 @pytest.mark.long
-def test_the_log_of_a_daemon_as_json(servers: Servers) -> None:
+def test_the_log_of_a_daemon_as_json(real_servers: RealServers) -> None:
     """Every line of --logfile is an object."""
     [port] = free_ports(1)
     options = ["--data", "d", "--listen", f"tcp:{port}:interface=127.0.0.1", "--log-format", "json"]
     command = [*twistd(), "--pidfile=d.pid", "--logfile=d.log", "kv-node", *options]
-    subprocess.run(command, cwd=servers.directory, check=True, timeout=TIMEOUT_SECONDS)
-    pid = int((servers.directory / "d.pid").read_text())
+    subprocess.run(command, cwd=real_servers.path, check=True, timeout=TIMEOUT_SECONDS)
+    pid = int((real_servers.path / "d.pid").read_text())
     try:
         kv(port, "put", "canary key", "canary value", "--timeout", "60")
     finally:
         os.kill(pid, signal.SIGTERM)
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while (servers.directory / "d.pid").exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    text = (servers.directory / "d.log").read_text()
+    wait_until(lambda: not (real_servers.path / "d.pid").exists(), "the daemon has ended")
+    text = (real_servers.path / "d.log").read_text()
     events = [json.loads(line)["event"] for line in text.splitlines()]
     assert {"server_started", "group_formed", "role_changed", "configuration_made", "configuration_adopted"} <= {
         *events
@@ -214,20 +179,18 @@ def test_the_log_of_a_daemon_as_json(servers: Servers) -> None:
 
 
 @pytest.mark.long
-def test_a_controller_without_a_quorum_is_not_ready(servers: Servers) -> None:
+def test_a_controller_without_a_quorum_is_not_ready(real_servers: RealServers) -> None:
     """Two of three controllers are killed; the third one reports why it is not ready."""
     ports, webs = free_ports(3), free_ports(3)
     peers = [word for node in (1, 2, 3) for word in ("--peer", f"{node}=tcp:127.0.0.1:{ports[node - 1]}")]
-    first = servers.start(webs[0], *controller(1, ports[0]), *peers)
+    start(real_servers, webs[0], *controller(1, ports[0]), *peers)
     text = until(webs[0], "/readyz", lambda status, _: status == 503)
     assert "the group has not formed" in text or "not open yet" in text
-    second = servers.start(webs[1], *controller(2, ports[1]), *peers)
-    servers.start(webs[2], *controller(3, ports[2]), *peers)
+    start(real_servers, webs[1], *controller(2, ports[1]), *peers)
+    start(real_servers, webs[2], *controller(3, ports[2]), *peers)
     for web in webs:
         until(web, "/readyz", lambda status, _: status == 200)
-    for process in (first, second):
-        process.kill()
-        process.wait()
+    real_servers.kill(*webs[:2])
     text = until(webs[2], "/readyz?verbose", lambda status, _: status == 503)
     assert "not controller node 3: leader: no leader is known" in text
     assert "ok  controller node 3: formed" in text

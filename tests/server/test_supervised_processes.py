@@ -13,8 +13,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from real_processes import Ended, run_kv, server_command
 
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports
 
 pytestmark = pytest.mark.process
 
@@ -81,14 +82,12 @@ def supervisor() -> Iterator[Supervisor]:
 def node_with_socket(bound: socket.socket, listen: str) -> list[str]:
     """Return the command of a kv-node that inherits this socket."""
     bound.set_inheritable(True)
-    node = [*twistd(), "-n", "--pidfile=", "kv-node", "--data", "d", "--listen", listen]
+    node = server_command("kv-node", "--data", "d", "--listen", listen)
     return [sys.executable, "-c", PASS_SOCKET, str(bound.fileno()), *node]
 
 
-def kv(endpoint: str, *arguments: str) -> tuple[int, str, str]:
-    command = [sys.executable, "-m", "twisted_kv.cli", "-c", endpoint, "--timeout", "60", *arguments]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
-    return ended.returncode, ended.stdout, ended.stderr
+def kv(endpoint: str, *arguments: str) -> Ended:
+    return run_kv("-c", endpoint, "--timeout", 60, *arguments)
 
 
 @pytest.mark.long
@@ -117,16 +116,14 @@ def test_systemd_passes_the_socket(supervisor: Supervisor) -> None:
     assert ACTIVATE is not None
     port = free_ports(1)[0]
     activate = [ACTIVATE, f"--listen=127.0.0.1:{port}", "--fdname=kv", "--setenv=NOTIFY_SOCKET"]
-    node = [*twistd(), "-n", "--pidfile=", "kv-node", "--data", "d", "--listen", "systemd:domain=INET:index=0"]
+    node = server_command("kv-node", "--data", "d", "--listen", "systemd:domain=INET:index=0")
     supervisor.start([*activate, *node])
     assert kv(f"tcp:127.0.0.1:{port}", "put", "k", "v") == (0, "", "")
     assert supervisor.wait_for(lambda line: line == "READY=1")
 
 
 def test_a_missing_socket_is_reported_in_one_line(supervisor: Supervisor) -> None:
-    process = supervisor.start(
-        [*twistd(), "-n", "--pidfile=", "kv-node", "--data", "d", "--listen", "systemd:domain=INET:name=kv"]
-    )
+    process = supervisor.start(server_command("kv-node", "--data", "d", "--listen", "systemd:domain=INET:name=kv"))
     _, output = process.communicate(timeout=TIMEOUT_SECONDS)
     assert process.returncode == 1
     assert output.startswith("kv-node: --listen: bad endpoint 'systemd:domain=INET:name=kv'")

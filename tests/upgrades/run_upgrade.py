@@ -33,6 +33,7 @@ from twisted_kv.transport.tls import HOST_ATTRIBUTE
 
 sys.path.append(str(Path(__file__).resolve().parent.parent / "hosts"))
 from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
+from real_processes import run_kv
 
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
 LEVELS = {release.commit: release.level for release in reversed(RELEASES) if release.has_hosts}
@@ -97,11 +98,8 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
 
     begun = time.monotonic()
     use("old")
-    hosts.start(1, *listener(1), servers=2)
-    token = hosts.kv("host", "init").splitlines()[-1]
-    for number in HOSTS[1:]:
-        hosts.start(number, "--join", token, *listener(number), servers=2)
-    hosts.settle(*HOSTS)  # otherwise the host in reserve may get a controller
+    # The host in reserve joins when these have settled, since it might get a controller otherwise.
+    token = hosts.found_with(listener, count=len(HOSTS), servers=2)
     hosts.start(RESERVE, "--join", token, *listener(RESERVE), servers=0)
     placed = hosts.settle(*HOSTS, RESERVE)
     assert placed[RESERVE] == []
@@ -195,8 +193,7 @@ def change_stream_with_group(file: Path, new: str, old: str) -> int:
 
 
 def is_serving(hosts: RealHosts) -> bool:
-    command = [sys.executable, "-m", "twisted_kv.cli", "--data", hosts.data(hosts.admin), "probe", "--serving"]
-    return subprocess.run(command, capture_output=True, timeout=LIMIT_SECONDS, check=False).returncode == 0
+    return run_kv("--data", hosts.data(hosts.admin), "probe", "--serving").status == 0
 
 
 def check_data(clerk: Clerk, file: Path, addresses: list[str], applications: list[Application]) -> dict[str, int]:

@@ -11,15 +11,14 @@ import base64
 import json
 import re
 import sqlite3
-import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from real_hosts import RealHosts
+from real_processes import RealServers, run_kv
 from redis import Redis
 from write_old_directory import (
     APPENDED,
@@ -41,7 +40,7 @@ from write_old_directory import (
 )
 
 from twisted_kv._version import __version__
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
 
 ARCHIVES = sorted(
@@ -91,20 +90,6 @@ def test_archives_contain_all_kinds_of_data(store: Path) -> None:
     assert {"key", "session"} <= spaces
 
 
-@contextmanager
-def serve(store: Path, *options: str) -> Iterator[str]:
-    """Run a kv-node of the present version; yield its endpoint."""
-    port = free_ports(1)[0]
-    listen = f"tcp:{port}:interface=127.0.0.1"
-    command = [*twistd(), "-n", "--pidfile=", "kv-node", "--data", str(store), "--listen", listen, *options]
-    process = subprocess.Popen(command, cwd=store.parent, stdout=subprocess.DEVNULL)
-    try:
-        yield f"tcp:127.0.0.1:{port}"
-    finally:
-        process.terminate()
-        process.wait(timeout=120)
-
-
 def check_kinds(clerk: Clerk, redis: Redis, phase: str) -> None:
     assert 0 < clerk.entry(f"{phase}/expiring").ttl <= DAY_SECONDS and clerk.entry(f"{phase}/leased").lease
     assert clerk.count(f"{phase}/atomic/") == 8
@@ -119,11 +104,10 @@ def check_kinds(clerk: Clerk, redis: Redis, phase: str) -> None:
 
 def check_data(endpoint: str, redis_port: int, revision: str, leased: str = "4") -> None:
     """All keys are read, and an append continues the old value. ``leased`` is a pattern for a number of keys."""
-    command = [sys.executable, "-m", "twisted_kv.cli", "-c", endpoint, "--timeout", "60", "dump"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    result = run_kv("-c", endpoint, "--timeout", 60, "dump", status=0)
     notes = "" if revision in BEFORE_0_2 else f"twisted-kv: {leased} keys with a lease were left out: .*\n"
-    assert result.returncode == 0 and re.fullmatch(notes, result.stderr), result.stderr
-    dump = [json.loads(line) for line in result.stdout.splitlines()]
+    assert re.fullmatch(notes, result.errors), result.errors
+    dump = [json.loads(line) for line in result.output.splitlines()]
     with Clerk([endpoint], timeout=120) as clerk, Redis("127.0.0.1", redis_port, decode_responses=True) as redis:
         for phase in () if revision in BEFORE_0_2 else PHASES:
             check_kinds(clerk, redis, phase)
@@ -142,7 +126,8 @@ def check_data(endpoint: str, redis_port: int, revision: str, leased: str = "4")
 @pytest.mark.parametrize("revision", [*ARCHIVES, PRESENT])
 def test_an_old_directory_is_served_and_written(store: Path, revision: str) -> None:
     [redis_port] = free_ports(1)
-    with serve(store, "--redis", f"tcp:{redis_port}:interface=127.0.0.1") as endpoint:
+    with RealServers(store.parent) as servers:
+        endpoint = servers.start_node("--redis", f"tcp:{redis_port}:interface=127.0.0.1", name=store.name)
         check_data(endpoint, redis_port, revision)
 
 
