@@ -9,7 +9,7 @@ from etcd_server import EtcdTestServer, b64, keys_of
 from grpc_client import GrpcClient
 
 from twisted_kv.entry import Entry
-from twisted_kv.etcd import messages, operations, result_decoding, watch
+from twisted_kv.etcd import messages, operations, store, watch
 from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.group import client_requests
@@ -36,7 +36,7 @@ def turns(server: EtcdTestServer, client: GrpcClient, monkeypatch: pytest.Monkey
         counts.append(0)
         return defer(clock, 0.01)
 
-    monkeypatch.setattr(result_decoding, "DECODED_AT_ONCE", 100)
+    monkeypatch.setattr(store, "DECODED_AT_ONCE", 100)
     monkeypatch.setattr(messages, "PART_BYTES", 2000)
     monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", 100)
     monkeypatch.setattr(slices, "SORTED_AT_ONCE", 7)
@@ -93,5 +93,5 @@ def test_the_events_of_a_large_revision_are_one_message(
 def test_a_large_result_is_decoded_in_slices() -> None:
     entries = [Entry(f"k{number}", "v", 2, 2, 1) for number in range(30_000)]
     encoded = TRANSACTION_RESULTS.encode(TransactionResult(True, ([len(entries), entries], b"v" * 300_000), 2))
-    assert len([*result_decoding.decode_result(encoded)]) > len(entries)
-    assert TRANSACTION_RESULTS.encode(slices.finish(result_decoding.decode_result(encoded))) == encoded
+    assert len([*store.decode_result(encoded)]) > len(entries)
+    assert TRANSACTION_RESULTS.encode(slices.finish(store.decode_result(encoded))) == encoded
