@@ -6,7 +6,8 @@ import sys
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
+from scripted_network import ScriptedNetwork
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
@@ -17,29 +18,13 @@ from twisted_kv.interfaces import NotSent
 NOBODY = NotSent("tcp:a:1 cannot be reached: refused")
 
 
-class Network:
-    """Servers of which each answers in one way."""
-
-    def __init__(self, answers: dict[str, Any]) -> None:
-        self.answers = answers
-        self.is_closed = False
-
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[Any]:
-        answer = self.answers[endpoint]
-        return fail(answer) if isinstance(answer, Exception) else succeed(answer)
-
-    def close(self) -> Deferred[None]:
-        self.is_closed = True
-        return succeed(None)
-
-
 class Work:
     """A command that waits for a server, in vain unless ``waiting`` fires."""
 
     def __init__(self, **answers: Any) -> None:
         self.waiting: Deferred[int] = Deferred()
         self.clock = Clock()
-        self.network = Network(answers)
+        self.network = ScriptedNetwork(answers)
         self.results: list[Any] = []
 
         async def command() -> int:

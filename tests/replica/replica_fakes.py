@@ -1,4 +1,4 @@
-"""Fakes around ``Replica``: consensus core, state machine, disk, network, log store and listener."""
+"""Fakes around ``Replica``: consensus core, state machine, disk, log store and listener."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import CoreStatus, NotLeader, Ready, Role, SoftState, Ticket
-from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.slices import returning
 
 LEADING = Ready(standing=SoftState(Role.LEADER, 1, 1))
@@ -128,21 +127,6 @@ class InlineDisk:
             return succeed(work())
         except Exception:
             return fail()
-
-
-class RecordingNetwork:
-    """Records sent messages. Calls are passed to ``handlers`` by endpoint, and fail if it has none."""
-
-    def __init__(self):
-        self.sent = []
-        self.handlers = {}
-
-    def send(self, endpoint, verb, body):
-        self.sent.append((endpoint, verb, body))
-
-    def call(self, endpoint, verb, body, timeout, *limit):
-        handlers = self.handlers.get(endpoint)
-        return fail(NotSent("no listener")) if handlers is None else handlers[verb](body)
 
 
 class RecordingMessenger:

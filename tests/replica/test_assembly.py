@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import pytest
 from fake_parts import some_parts
 from msgspec.structs import replace
+from scripted_network import ScriptedNetwork
 from task_fakes import FakeLeader, configuration
-from twisted.internet.defer import ensureDeferred, succeed
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
@@ -27,19 +28,12 @@ FOREIGN = [WrongCluster(1, "D", "C"), ConfigurationAnswer("D", configuration(2),
 """The answers of present controllers, and of those of the first release."""
 
 
-class Network:
-    def __init__(self, answers):
-        self.answers = answers
-
-    def call(self, endpoint, verb, body, timeout, *limit):
-        return succeed(ANSWERS.encode(self.answers[endpoint]))
-
-
 def run(task, **answers):
     """Run a task of a group of cluster C; return the commands that it logs, its errors, and why the server stops."""
     machine, leader, errors, stops = GroupMachine(7), FakeLeader(), [], []
     machine.apply(1, GROUP_COMMANDS.encode(Configure("C", replace(empty_configuration(), num=1), False)))
-    network, clock = Network(answers), Clock()
+    network = ScriptedNetwork({endpoint: ANSWERS.encode(answer) for endpoint, answer in answers.items()})
+    clock = Clock()
     pool = partial(LeaderPool, clock, Random(1), network)
     log = SimpleNamespace(identity=dict, bind=lambda facts: None)
     parts = some_parts(log, peers={}, machine=machine, network=network, clock=clock, random=Random(1))

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 from fake_parts import some_parts
-from replica_fakes import RecordingNetwork
+from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
@@ -30,7 +30,7 @@ ENDPOINTS = {1: "e1", 2: "e2", 3: "e3", 4: "e4"}
 
 
 def make_messenger(me, incarnation=None, gid=7):
-    network = RecordingNetwork()
+    network = ScriptedNetwork()
     parts = some_parts(gid=gid, peers=ENDPOINTS, codec=CODEC, network=network)
     return PeerMessenger(parts, me, incarnation or f"i{abs(me)}", DIRECTORIES), network
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from fake_access import fake_access
+from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
@@ -14,10 +15,6 @@ from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.commands import ShardPosition
-
-
-class Network:
-    security = None
 
 
 class FakeServer:
@@ -45,7 +42,7 @@ def connected(path: Path, server: FakeServer, kind: Any = "group", security: Any
     settings = Settings(kind, path, "tcp:0", etcd="tcp:0")
     setup = EtcdSetup(settings, Clock(), security, fake_access(Clock(), has_tls=False))
     setup.server = server  # type: ignore[assignment]
-    setup.connect(ServerClients(Clock(), Network(), lambda: ("tcp:c:1",)), None)  # type: ignore[arg-type]
+    setup.connect(ServerClients(Clock(), ScriptedNetwork(), lambda: ("tcp:c:1",)), None)  # type: ignore[arg-type]
     return setup
 
 

@@ -5,32 +5,18 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred, fail, succeed
+from scripted_network import ScriptedNetwork
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.server import factory
 from twisted_kv.server.factory import CORES, fresh_random, make_controller, make_group_member
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport import protocol
-
-
-class EmptyNetwork:
-    """A network without other servers."""
-
-    def send(self, endpoint: str, verb: str, body: bytes) -> None: ...
-
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
-        return fail(NotSent())
-
-    def watch(self, endpoint: str, lost: object) -> None: ...
-
-    def close(self) -> Deferred[None]:
-        return succeed(None)
 
 
 class Disk(DirectDisk):
@@ -62,7 +48,7 @@ def test_a_single_member_forms_and_leads(kind: str, tmp_path: Path) -> None:
     """A group may have a single member."""
     clock = Clock()
     failures: list[Failure] = []
-    member = ASSEMBLE[kind](settings(kind, tmp_path / "d"), clock, EmptyNetwork(), failures.append)
+    member = ASSEMBLE[kind](settings(kind, tmp_path / "d"), clock, ScriptedNetwork(), failures.append)
     started = member.start()
     clock.pump([0.05] * 60)
     assert started.called
@@ -89,8 +75,10 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
         protocol.FIND_LEADER,
         protocol.RELAY,
     }
-    controller = make_controller(settings("controller", tmp_path / "c"), Clock(), EmptyNetwork(), lambda failure: None)
-    group = make_group_member(settings("group", tmp_path / "g"), Clock(), EmptyNetwork(), lambda failure: None)
+    controller = make_controller(
+        settings("controller", tmp_path / "c"), Clock(), ScriptedNetwork(), lambda failure: None
+    )
+    group = make_group_member(settings("group", tmp_path / "g"), Clock(), ScriptedNetwork(), lambda failure: None)
     try:
         client_verbs = {
             protocol.CTL_ENROLL,
@@ -145,17 +133,17 @@ def test_the_directory_of_another_replica_is_refused(
 ) -> None:
     """The error is one line, and its owner can open the directory afterwards."""
     owner = settings("group", tmp_path / "d")
-    make_group_member(owner, Clock(), EmptyNetwork(), lambda failure: None).stop()
+    make_group_member(owner, Clock(), ScriptedNetwork(), lambda failure: None).stop()
     with pytest.raises(StartRefused, match=line):
-        ASSEMBLE[kind](settings(kind, tmp_path / "d", **changes), Clock(), EmptyNetwork(), lambda failure: None)
-    make_group_member(owner, Clock(), EmptyNetwork(), lambda failure: None).stop()
+        ASSEMBLE[kind](settings(kind, tmp_path / "d", **changes), Clock(), ScriptedNetwork(), lambda failure: None)
+    make_group_member(owner, Clock(), ScriptedNetwork(), lambda failure: None).stop()
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
-    member = make_group_member(settings("group", tmp_path / "d"), Clock(), EmptyNetwork(), lambda failure: None)
+    member = make_group_member(settings("group", tmp_path / "d"), Clock(), ScriptedNetwork(), lambda failure: None)
     try:
         with pytest.raises(StartRefused, match="in use"):
-            make_group_member(settings("group", tmp_path / "d"), Clock(), EmptyNetwork(), lambda failure: None)
+            make_group_member(settings("group", tmp_path / "d"), Clock(), ScriptedNetwork(), lambda failure: None)
     finally:
         member.stop()
 

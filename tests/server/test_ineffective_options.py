@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred, succeed
+from scripted_network import ScriptedNetwork
 from twisted.internet.task import Clock
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
 
@@ -70,24 +70,13 @@ def test_nothing_is_logged_if_the_server_stops_before(tmp_path: Path, warned: li
     assert warned == [] and clock.getDelayedCalls() == []
 
 
-class EmptyNetwork:
-    """A network without other servers."""
-
-    def send(self, endpoint: str, verb: str, body: bytes) -> None: ...
-
-    def watch(self, endpoint: str, lost: object) -> None: ...
-
-    def close(self) -> Deferred[None]:
-        return succeed(None)
-
-
 @pytest.mark.parametrize("log_bytes_max", ["-1", "1"], ids=["in the log", "in a checkpoint"])
 def test_a_restart_with_another_number_of_shards_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, warned: list[str], log_bytes_max: str
 ) -> None:
     """Whether the creation is in the log or in a checkpoint. An option that is not given is not compared."""
     monkeypatch.setattr(factory, "choose_disks", lambda path, reactor, count: tuple(DirectDisk() for _ in range(count)))
-    network: Any = EmptyNetwork()
+    network: Any = ScriptedNetwork()
     for options, lines in (
         ({"shards": "16"}, []),
         ({}, []),

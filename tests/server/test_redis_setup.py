@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import pytest_twisted
 from fake_access import fake_access
+from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.protocol import Protocol
@@ -15,10 +16,6 @@ from twisted.internet.task import Clock
 from twisted_kv.errors import StartRefused
 from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.settings.server_settings import Settings
-
-
-class Network:
-    security = None
 
 
 class Asker(Protocol):
@@ -37,7 +34,7 @@ def make_setup(path: Path, port: int) -> RedisSetup:
     from twisted.internet import reactor
 
     settings = Settings("group", path, "tcp:0", redis=f"tcp:{port}:interface=127.0.0.1")
-    return RedisSetup(settings, reactor, Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
+    return RedisSetup(settings, reactor, ScriptedNetwork(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
 
 
 @pytest_twisted.ensureDeferred

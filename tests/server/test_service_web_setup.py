@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from fake_access import fake_access
+from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
@@ -41,10 +42,6 @@ class FakeWebServer:
         return succeed(None)
 
 
-class Network:
-    security = None
-
-
 class Member:
     replica = None
 
@@ -72,7 +69,7 @@ def test_without_the_option_nothing_happens() -> None:
 
 
 def test_the_web_server_gets_the_members(tmp_path: Path) -> None:
-    setup, web = WebSetup(None, Clock(), Network(), OPEN), FakeWebServer()  # type: ignore[arg-type]
+    setup, web = WebSetup(None, Clock(), ScriptedNetwork(), OPEN), FakeWebServer()  # type: ignore[arg-type]
     setup._web_server = web  # type: ignore[assignment]
     group = Settings("group", tmp_path, LISTEN, 1, PEERS, ("tcp:k:1",), 100)
     controller = Settings("controller", tmp_path, LISTEN, 2, PEERS)
@@ -85,7 +82,7 @@ def test_the_web_server_gets_the_members(tmp_path: Path) -> None:
 
 def test_a_controller_that_joins_follows_the_members(tmp_path: Path) -> None:
     """It knows none until it is added; changes in the console are refused meanwhile."""
-    setup, web = WebSetup(None, Clock(), Network(), OPEN), FakeWebServer()  # type: ignore[arg-type]
+    setup, web = WebSetup(None, Clock(), ScriptedNetwork(), OPEN), FakeWebServer()  # type: ignore[arg-type]
     setup._web_server = web  # type: ignore[assignment]
     member = Member(ControllerMachine(), {})
     setup.set_members(None, (Settings("controller", tmp_path, LISTEN, 4, joins=True), member))  # type: ignore[arg-type]
@@ -121,7 +118,7 @@ def test_who_may_log_in_to_the_console(
     shows_keys: bool,
 ) -> None:
     """Without TLS, all users of this machine. With TLS, controllers make changes, and groups show keys."""
-    setup, web = WebSetup(None, Clock(), Network(), OPEN), FakeWebServer()  # type: ignore[arg-type]
+    setup, web = WebSetup(None, Clock(), ScriptedNetwork(), OPEN), FakeWebServer()  # type: ignore[arg-type]
     setup._web_server, setup._endpoint = web, listen  # type: ignore[assignment]
     setup._access = fake_access(Clock(), has_tls=has_tls)
     machine = GroupMachine(100) if kind == "group" else ControllerMachine()
@@ -167,4 +164,4 @@ def test_without_the_library_the_start_is_refused(monkeypatch: pytest.MonkeyPatc
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setattr(builtins, "__import__", without)
     with pytest.raises(StartRefused, match=r"pip install 'twisted-kv\[metrics\]'"):
-        WebSetup(LISTEN, Clock(), Network(), OPEN)  # type: ignore[arg-type]
+        WebSetup(LISTEN, Clock(), ScriptedNetwork(), OPEN)  # type: ignore[arg-type]

@@ -6,6 +6,7 @@ Each function in ``SEEDED_ERRORS`` returns the violations.
 from random import Random
 
 from core_harness import observed
+from scripted_network import ScriptedNetwork
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 
@@ -185,23 +186,12 @@ class Rows:
         pass
 
 
-class SilentNetwork:
-    """A network on which every call fails."""
-
-    def __init__(self, error):
-        self.error = error
-        self.send = self.close = self.watch = None
-
-    def call(self, endpoint, verb, body, timeout, *limit):
-        return fail(self.error)
-
-
 def forwarded(error, answer):
     """Return the violations and lost calls when a forwarded change fails with ``error`` and the controller gives
     ``answer``."""
     found, lost = [], []
     forwards = ForwardingChecker(
-        SilentNetwork(error), lambda *what: found.append(Violation(*what)), lambda: lost.append(1), "ctl-1"
+        ScriptedNetwork(others=error), lambda *what: found.append(Violation(*what)), lambda: lost.append(1), "ctl-1"
     )
 
     def change(body):

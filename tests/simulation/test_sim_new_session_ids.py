@@ -1,8 +1,6 @@
 """After its session was forgotten, a Clerk must use a new id; everything else is allowed."""
 
-from collections import deque
-
-from twisted.internet.defer import succeed
+from scripted_network import ScriptedNetwork
 
 from twisted_kv.simulation.checkers.checkers import NEW_SESSION_ID
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
@@ -15,28 +13,16 @@ SHARD = shard_of_key("k", SHARDS)
 NONCE, OTHER = bytes(16), bytes([1]) * 16
 
 
-class ScriptedNetwork:
-    """A network that returns given answers, one after another."""
-
-    def __init__(self, *answers):
-        self.answers = deque(ANSWERS.encode(answer) for answer in answers)
-        self.asked = []
-        self.send = self.close = self.watch = None
-
-    def call(self, endpoint, verb, body, timeout, *limit):
-        self.asked.append((endpoint, verb, body, timeout))
-        return succeed(self.answers.popleft())
-
-
 def violations_in(*exchange):
     """Return the violations in an exchange of requests and answers, which must pass unchanged."""
-    found, wire = [], ScriptedNetwork(*(answer for _, answer in exchange))
+    scripted = (ANSWERS.encode(answer) for _, answer in exchange)
+    found, wire = [], ScriptedNetwork(others=lambda _: next(scripted))
     network = SessionIdChecker(wire, lambda checker, text: found.append(checker), "client-1", SHARDS)
     for (verb, body), answer in exchange:
         answers = []
         network.call("e", verb, body, 1.0).addCallback(answers.append)
         assert ANSWERS.decode(answers[0]) == answer
-    assert wire.asked == [("e", verb, body, 1.0) for (verb, body), _ in exchange]
+    assert wire.calls == [("e", verb, body, 1.0) for (verb, body), _ in exchange]
     return found
 
 

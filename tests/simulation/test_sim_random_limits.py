@@ -1,6 +1,6 @@
 """Randomized settings reach the production classes, and only for one run."""
 
-from twisted.internet.defer import succeed
+from scripted_network import ScriptedNetwork
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
@@ -12,16 +12,6 @@ from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.storage import run_table
 from twisted_kv.transport.protocol import PEER_ROWS, ROWS_REQUEST, SHARD_PULL, RowsRequest
-
-
-class RecordingNetwork:
-    def __init__(self):
-        self.sent = []
-        self.send = self.close = self.watch = None
-
-    def call(self, endpoint, verb, body, timeout, *limit):
-        self.sent.append((verb, body))
-        return succeed(b"")
 
 
 def opened(shard, count):
@@ -56,12 +46,12 @@ def test_small_merges_are_patched_for_one_run():
 
 
 def test_rows_are_requested_in_small_chunks():
-    wire = RecordingNetwork()
+    wire = ScriptedNetwork(others=b"")
     network = Knobs(chunk_bytes=250).wrap_network(wire)
     network.call("e", SHARD_PULL, PULLS.encode(PullRows(1, 2, BEGINNING, ROWS_CHUNK_BYTES, False)), 1.0)
     network.call("e", PEER_ROWS, ROWS_REQUEST.encode(RowsRequest(1, 2, None, ROWS_CHUNK_BYTES)), 1.0)
     network.call("e", "other", b"as it is", 1.0)
-    pull, rows, other = wire.sent
+    pull, rows, other = [(call.verb, call.body) for call in wire.calls]
     assert PULLS.decode(pull[1]) == PullRows(1, 2, BEGINNING, 250, False)
     assert ROWS_REQUEST.decode(rows[1]) == RowsRequest(1, 2, None, 250)
     assert other == ("other", b"as it is")
