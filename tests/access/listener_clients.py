@@ -254,7 +254,7 @@ class RedisClient(Client):
         before = self.server.setup.access.clock.seconds()
         if (answer := await self._ask("PING")) is not Answer.DONE:
             return answer
-        clients = self.server.setup.redis.listener.clients.values()
+        clients = self.server.setup.web.redis.clients.values()
         self.server.callers += [each.caller for each in clients if each.peer == self.transport.getHost()]
         return answer if self.server.setup.access.clock.seconds() == before else Answer.TOO_MANY
 
