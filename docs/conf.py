@@ -1,5 +1,6 @@
 """How the documents are built: ``tox -e docs``."""
 
+import gc
 import re
 import sys
 from pathlib import Path
@@ -17,3 +18,8 @@ python_use_unqualified_type_names = True
 html_theme = "furo"
 exclude_patterns = ["_build"]
 myst_heading_anchors = 3
+
+
+def setup(app: object) -> None:
+    """Collect no garbage: the trees of the pages stay until the end, and searching them takes a third of the time."""
+    gc.disable()
