@@ -14,6 +14,7 @@ from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_from_one_node_into_another(tmp_path: Path, real_servers: RealServers) -> None:
     one, two = real_servers.start_node("--shards", 8, name="one"), real_servers.start_node("--shards", 5, name="two")

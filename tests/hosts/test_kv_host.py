@@ -36,6 +36,7 @@ def files_in(path):
     return sorted(each.name for each in path.iterdir())
 
 
+@pytest.mark.long
 def test_one_host_serves_an_application_and_restarts_with_only_its_directory(hosts):
     hosts.start(1, "--redis", f"tcp:6379:interface={hosts.address(1)}")
     assert hosts.kv("host", "init").splitlines()[-1].startswith("kv1-")

@@ -152,6 +152,7 @@ def test_a_maintenance_delays_the_replacement_of_no_other_host():
     assert any(f"because {C} is silent" in step.text for step in cluster.steps()[1])
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(st.integers(0, 2**32))
 def test_handovers_come_to_an_end_whatever_is_slow_or_wished(seed):

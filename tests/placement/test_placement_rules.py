@@ -378,6 +378,7 @@ def disturb(cluster, random, zones, places):
             cluster.bring_back(name)
 
 
+@pytest.mark.long
 @settings(max_examples=120)
 @given(st.integers(0, 2**32))
 def test_from_any_state_the_steps_end_with_all_rules_met(seed):

@@ -9,6 +9,7 @@ from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, start
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.long
 @process_test
 async def test_killed_members_at_random_instants(tmp_path):
     """Hazard 30, scenario 2: one server after the other."""

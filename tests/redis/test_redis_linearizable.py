@@ -107,6 +107,7 @@ async def call_randomly(cluster: SimulatedCluster, client: Connection, key: str,
     return calls
 
 
+@pytest.mark.long
 def test_random_commands_on_keys_that_expire(new_seed: int) -> None:
     random, shard = Random(new_seed), shard_of("{redis:1}", SHARDS)
     with SimulatedCluster(new_seed, controllers=1, shards=SHARDS) as cluster:

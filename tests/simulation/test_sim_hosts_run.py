@@ -9,6 +9,7 @@ from twisted_kv.simulation.runner.lasting_host_faults import LASTING_FAULTS
 from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
 
 
+@pytest.mark.long
 def test_a_cluster_of_hosts_arranges_itself_and_does_so_again_in_the_same_way():
     first, second = (run_seed(3, plan_of("hosts", 3)) for _ in range(2))
     assert first.violations == () and first.figures["steps"] > 10 and first.digest == second.digest

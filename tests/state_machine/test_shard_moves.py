@@ -187,7 +187,7 @@ class Moves(RuleBasedStateMachine):
             group.restart()
 
 
-TestMoves = Moves.TestCase
+TestMoves = pytest.mark.long(Moves.TestCase)
 TestMoves.settings = settings(max_examples=75, stateful_step_count=60)
 
 
