@@ -5,7 +5,7 @@ import inspect
 import pytest
 
 from twisted_kv import errors
-from twisted_kv.errors import KVError, Overloaded, by_name
+from twisted_kv.errors import KVError, OutcomeUnknown, Overloaded, Reason, Unavailable, by_name, reason_of
 
 EVERY = sorted(
     (kind for _, kind in inspect.getmembers(errors, inspect.isclass) if issubclass(kind, KVError)),
@@ -52,3 +52,25 @@ def test_overloaded_has_a_retry_after() -> None:
 
 def test_an_error_without_text() -> None:
     assert KVError().text == ""
+
+
+def test_the_words_of_the_reasons_are_those_of_earlier_releases() -> None:
+    assert {reason.name: reason.value for reason in Reason} == {
+        "OLD_SERVERS": (
+            "not every server of the group has a version that knows this call; it works when all are upgraded"
+        ),
+        "UNKNOWN_NAME": "there is no remote name",
+        "ADDRESS_IN_USE": "is the address of another member",
+        "NUMBER_IN_USE": "there is a lease with this number already",
+        "ANOTHER_OWNER": "this lease belongs to another user",
+        "RESULTS_TOO_LARGE": "the results have more than 16777216 bytes",
+        "UNREACHABLE": "cannot be reached",
+        "DATA_DIFFERS": "differs from the majority of its group",
+    }
+
+
+def test_only_a_request_that_was_not_executed_has_a_reason() -> None:
+    text = f"node 1 rejected it: {Reason.OLD_SERVERS.value}"
+    assert reason_of(Unavailable(text)) is Reason.OLD_SERVERS
+    assert reason_of(OutcomeUnknown(text)) is None
+    assert reason_of(Unavailable("node 1 was busy")) is None

@@ -99,6 +99,3 @@ assert ROWS_CHUNK_BYTES <= ENTRY_BYTES_MAX
 assert 2 * HEARTBEAT_TICKS < ELECTION_TICKS
 assert SESSION_RESULT_BYTES_MAX >= VALUE_BYTES_CEILING
 assert 2 * WIRE_BODY_BYTES_MAX > OUTBOX_BYTES_MAX > WIRE_BODY_BYTES_MAX
-
-UNKNOWN_NAME: Final = "there is no remote name"
-"""Beginning of the error text for an unknown name, which also a server of another kind returns."""

@@ -6,8 +6,10 @@ Class names are part of the protocol: a server sends the name, and ``by_name`` r
 from __future__ import annotations
 
 import re
+from enum import Enum
 from typing import ClassVar, Final
 
+from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 
 __all__ = [
@@ -31,6 +33,38 @@ __all__ = [
     "WrongType",
     "by_name",
 ]
+
+
+class Reason(Enum):
+    """Why a request or a server has failed, where this package must tell errors of one class apart.
+
+    Errors cross the network as a class name and a text, so each reason has words that its text contains. Senders take
+    them from here, and only ``reason_in`` looks for them. They must never change: other versions send them, look for
+    them, and have stored them in sessions.
+    """
+
+    OLD_SERVERS = "not every server of the group has a version that knows this call; it works when all are upgraded"
+    UNKNOWN_NAME = "there is no remote name"  # also from a server of another kind
+    ADDRESS_IN_USE = "is the address of another member"
+    NUMBER_IN_USE = "there is a lease with this number already"
+    ANOTHER_OWNER = "this lease belongs to another user"
+    RESULTS_TOO_LARGE = f"the results have more than {VALUE_BYTES_CEILING} bytes"
+    UNREACHABLE = "cannot be reached"
+    DATA_DIFFERS = "differs from the majority of its group"  # in the last words of a server, which its host reads
+
+
+def reason_in(text: str) -> Reason | None:
+    """Return the reason in the text of an error, which may quote that of another one; None if it has none.
+
+    >>> reason_in("node 2 rejected it: there is no remote name ctl_query").name
+    'UNKNOWN_NAME'
+    """
+    return next((reason for reason in Reason if reason.value in text), None)
+
+
+def reason_of(error: BaseException) -> Reason | None:
+    """Return why a request was not executed; None if the error has no reason, or the outcome is unknown."""
+    return None if isinstance(error, OutcomeUnknown) else reason_in(str(error))
 
 
 class KVError(Exception):
@@ -173,6 +207,10 @@ class StartRefused(KVError):
     """A server cannot start with this directory or these options; it changed nothing. Clients never get this error."""
 
 
+LEAVE_OUT_ADVICE: Final = "leave it out"
+"""Follows the description of a directory that a recovery cannot use."""
+MOVE_AWAY_ADVICE: Final = "move the whole directory away"
+"""Follows the description of a damaged directory. A host and ``recover`` replace it with their own advice."""
 REPLACE_DIRECTORY_ADVICE: Final = (
     "if the other members are a majority, start the server with an empty directory, and it receives the data from "
     "them. Otherwise recover the group, or restore a backup"
@@ -203,3 +241,15 @@ def by_name(name: str, text: str) -> KVError:
 
 class CommandRefused(Exception):
     """A command was refused, with a one-line reason; nothing was changed."""
+
+
+class UnusableDirectory(CommandRefused):
+    """A recovery cannot use one of the directories of a group, but it may succeed with the others.
+
+    Attributes:
+        problem: what is wrong with it, without the advice.
+    """
+
+    def __init__(self, problem: str, advice: str) -> None:
+        super().__init__(f"{problem}: {advice}; nothing was changed")
+        self.problem = problem

@@ -12,10 +12,10 @@ from twisted.internet.task import Clock
 from twisted_kv.admin.group_servers import open_group
 from twisted_kv.admin.member_admin import RETRY_SECONDS
 from twisted_kv.client.controller_clerk import Owner
-from twisted_kv.errors import BadRequest, KVError, NoSuchGroup
+from twisted_kv.errors import BadRequest, KVError, NoSuchGroup, Reason
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.members import ADDRESS_IN_USE, ServerChange, encode_report, formed_members, report_of
+from twisted_kv.state_machine.members import ServerChange, encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, KV_CONTROLLERS, PresentControllers
 
 MEMBERS = formed_members({1: "a", 2: "b", 3: "c"}, {1: "e1", 2: "e2", 3: "e3"})
@@ -78,7 +78,7 @@ def test_impossible_changes_do_not_begin(change: ServerChange, error: type[KVErr
 
 
 SILENT = Refused("Unavailable", "e2 does not answer")
-IN_USE = Refused("BadRequest", f"e2 {ADDRESS_IN_USE}")
+IN_USE = Refused("BadRequest", f"e2 {Reason.ADDRESS_IN_USE.value}")
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,8 @@ from twisted.python.failure import Failure
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.cluster_vote import NO_CLUSTER
-from twisted_kv.constants import UNKNOWN_NAME, VALUE_BYTES_DEFAULT
+from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.errors import Reason
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.checkers.independent_rules import execute
 from twisted_kv.state_machine.commands import (
@@ -333,7 +334,7 @@ class FakeNetwork:
         if verb == CTL_QUERY and CONFIGURATION_QUERIES.decode(body).cluster == NO_CLUSTER:
             return self._vote(endpoint, body)
         if verb == FIND_LEADER:  # as from servers of 0.2.0; tests/simulation/test_sim_broken_link has present ones
-            return fail(NotSent(f"{UNKNOWN_NAME} {verb}", is_connected=endpoint not in self.cut))
+            return fail(NotSent(f"{Reason.UNKNOWN_NAME.value} {verb}", is_connected=endpoint not in self.cut))
         self.calls.append((endpoint, verb))
         self.timeouts.append(timeout)
         clock, faults = self.cluster.clock, self.cluster.faults

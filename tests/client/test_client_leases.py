@@ -12,8 +12,9 @@ from twisted.internet.task import Clock
 from twisted_kv import BadRequest, Delete, LeaseLost, OutcomeUnknown, Put, Unavailable, WrongType
 from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease
+from twisted_kv.errors import Reason
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.keys.leases import NUMBER_IN_USE, LeaseChange
+from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -161,7 +162,7 @@ def test_a_lease_whose_first_answer_was_lost_can_be_used() -> None:
 
 
 def test_a_lease_that_expires_between_its_second_grant_and_its_renewal_is_granted_again() -> None:
-    routes, results = ScriptedRoutes(BadRequest(NUMBER_IN_USE), None, 5000), list[Any]()
+    routes, results = ScriptedRoutes(BadRequest(Reason.NUMBER_IN_USE.value), None, 5000), list[Any]()
     ensureDeferred(Lease(routes, Clock(), 1, 5.0).include("k", 10.0)).addBoth(results.append)
     assert results == [None] and routes.actions == ["grant", "renew", "grant"]
 

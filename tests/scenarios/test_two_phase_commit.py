@@ -14,8 +14,16 @@ from twisted.internet.defer import DeferredList, fail, gatherResults
 from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put, testing
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
-from twisted_kv.constants import UNKNOWN_NAME
-from twisted_kv.errors import BadRequest, Conflict, KVError, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
+from twisted_kv.errors import (
+    BadRequest,
+    Conflict,
+    KVError,
+    OutcomeUnknown,
+    Reason,
+    Unavailable,
+    ValueTooLarge,
+    WrongType,
+)
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.handlers import backup_pauses
 from twisted_kv.replica.tasks.step_sender import StepSender
@@ -382,7 +390,7 @@ def test_a_server_that_is_starting_is_not_taken_for_one_without_locks(bank, tmp_
         if (endpoint, verb) != (starting, ADM_PAUSE) or len(refused) == refusals:
             return network.call(endpoint, verb, *arguments)
         refused.append(verb)
-        return fail(BadRequest(f"{UNKNOWN_NAME} {verb}"))
+        return fail(BadRequest(f"{Reason.UNKNOWN_NAME.value} {verb}"))
 
     bank.withheld |= {SHARD_FINISH, SHARD_ASK}
     bank.cluster.run(bank.transfer(bank.ann, bank.bob))

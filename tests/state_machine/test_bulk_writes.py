@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from twisted_kv.errors import Reason
 from twisted_kv.state_machine.bulk_writes import BULK_KEYS_MAX, BULK_WRITES, BulkWrite, check_bulk_write
 from twisted_kv.state_machine.commands import LOCKED, Done, Operation, Refused
 from twisted_kv.state_machine.commit_commands import LockedPart
@@ -14,7 +15,7 @@ from twisted_kv.state_machine.group.client_requests import _doubtful
 from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACTIONS, Step, Transaction, keys_written
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction, keys_written
 from twisted_kv.state_machine.users import User, Users
 
 LIMIT = 100
@@ -90,5 +91,5 @@ def test_an_invalid_one_is_not_logged(operation: Operation, error: str) -> None:
 
 
 def test_it_waits_for_its_feature_level() -> None:
-    assert check_request(bulk({"a": ""}), LIMIT, 16, 2) == Refused("Unavailable", OLD_SERVERS)
+    assert check_request(bulk({"a": ""}), LIMIT, 16, 2) == Refused("Unavailable", Reason.OLD_SERVERS.value)
     assert check_request(bulk({"a": ""}), LIMIT, 16, 3) is None

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from twisted_kv.errors import Reason
 from twisted_kv.simulation.checkers.model_keys import ModelKeys, ModelLock
 from twisted_kv.state_machine.commands import LOCKED, Operation, Refused, SetFull
 from twisted_kv.state_machine.commit_commands import LockedPart
@@ -16,7 +17,7 @@ from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, JOB_RESULTS, Finishe
 from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACTIONS, Step, Transaction, keys_read, keys_written
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction, keys_read, keys_written
 
 QUEUE = "queue/{q}/"
 LIMIT = 100
@@ -142,5 +143,5 @@ def test_an_invalid_change_is_not_logged(key: str, value: Any) -> None:
 def test_the_operation_needs_level_2_and_all_rights_on_the_queue() -> None:
     operation = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), 1, 1, 1)
     assert check_request(operation, LIMIT, 4, 2) is None
-    assert check_request(operation, LIMIT, 4, 1) == Refused("Unavailable", OLD_SERVERS)
+    assert check_request(operation, LIMIT, 4, 1) == Refused("Unavailable", Reason.OLD_SERVERS.value)
     assert [*keys_read(operation)] == [*keys_written(operation)] == [QUEUE]

@@ -6,8 +6,8 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.task import Clock, deferLater
 
-from twisted_kv.constants import UNKNOWN_NAME, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
-from twisted_kv.errors import BadRequest, OutcomeUnknown, Overloaded
+from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.errors import BadRequest, OutcomeUnknown, Overloaded, Reason
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_network import TcpHub
@@ -111,7 +111,7 @@ def test_an_older_server_without_room_refuses_a_request():
     _, got = fired(upload_parts(root.window, 5, b"x" * 9 * PART, PART))
     root.waiting[0].errback(Overloaded("no room"))
     assert root.called[-1] == (chunks.TURN, 5, 9 * PART)
-    root.waiting[-1].errback(BadRequest(f"{UNKNOWN_NAME} {chunks.TURN}"))
+    root.waiting[-1].errback(BadRequest(f"{Reason.UNKNOWN_NAME.value} {chunks.TURN}"))
     assert type(got[0].value) is NotSent and got[0].value.is_connected and "no room" in str(got[0].value)
 
 

@@ -14,8 +14,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.codec import Malformed
-from twisted_kv.constants import UNKNOWN_NAME
-from twisted_kv.errors import KVError, NotAuthorized
+from twisted_kv.errors import KVError, NotAuthorized, Reason, reason_of
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import Done
@@ -151,7 +150,7 @@ class GroupSnapshots:
         try:
             return (await ask_server(self._network, group.endpoints[0], ADM_PAUSE, body, REQUEST_SECONDS, Done)).value
         except GroupUnreadable as failed:
-            if UNKNOWN_NAME in str(failed):
+            if reason_of(failed) is Reason.UNKNOWN_NAME:
                 return None
             raise _Interrupted(group.member, str(failed)) from None
 

@@ -15,10 +15,10 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.controller_clerk import ControllerClerk, Owner
-from twisted_kv.errors import BadRequest, KVError, NoSuchGroup, Unavailable
+from twisted_kv.errors import BadRequest, KVError, NoSuchGroup, Reason, Unavailable, reason_of
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.scheduling.waiting import gather
-from twisted_kv.state_machine.members import ADDRESS_IN_USE, Members, MembersReport, ServerChange
+from twisted_kv.state_machine.members import Members, MembersReport, ServerChange
 from twisted_kv.transport.protocol import KV_CONTROLLERS, WHO_REQUEST, Who
 
 PROBE_SECONDS: Final = 2.0
@@ -130,7 +130,7 @@ class GroupServers:
         try:
             await self.admin.add_learner(node, endpoint)
         except BadRequest as error:
-            if ADDRESS_IN_USE not in error.text:
+            if reason_of(error) is not Reason.ADDRESS_IN_USE:
                 raise
         await self.admin.remove(removed)
         return True

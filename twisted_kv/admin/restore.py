@@ -33,8 +33,8 @@ from twisted_kv.client.calls.bulk import read_many
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES, REDIS_REGISTER, UNKNOWN_NAME
-from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Unavailable
+from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES, REDIS_REGISTER
+from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
 from twisted_kv.interfaces import INetwork
 from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
 from twisted_kv.state_machine.configuration import Configuration
@@ -43,7 +43,6 @@ from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.state_machine.users import User
 from twisted_kv.transport.protocol import ADM_REVISIONS
 
@@ -409,7 +408,7 @@ async def raise_revisions(
             except NotAuthorized:
                 raise NotAuthorized("only an administrator may restore this backup; nothing was written") from None
             except Unavailable as error:
-                if UNKNOWN_NAME in error.text:
+                if reason_of(error) is Reason.UNKNOWN_NAME:
                     warn(f"group {member.gid} runs an older version, in which the tokens of locks can go back")
                     raised.update(shard for shard, gid in enumerate(configuration.shards) if gid == member.gid)
                     continue
@@ -431,7 +430,7 @@ async def record_restore(
             await admin._record_restore(origin, timeout)
             return
         except KVError as error:
-            if error.text != OLD_SERVERS or clock.seconds() >= deadline:
+            if reason_of(error) is not Reason.OLD_SERVERS or clock.seconds() >= deadline:
                 reason = "they run an older version" if isinstance(error, BadRequest) else error.text
                 warn(
                     f"the keys are restored, but the controllers have not stored where they came from ({reason}): "

@@ -16,7 +16,7 @@ from twisted_kv.cli.command_runner import write_error
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options
 from twisted_kv.cluster_status import query
 from twisted_kv.constants import NODE_ENDPOINT, TLS_NODE_ENDPOINT
-from twisted_kv.errors import NotAuthorized, Unavailable
+from twisted_kv.errors import NotAuthorized, Reason, Unavailable, reason_of
 from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.transport.network import PBNetwork
@@ -124,7 +124,7 @@ async def run_checked(
     try:
         return await work
     except Unavailable as error:
-        if advice and "cannot be reached" in error.text:
+        if advice and reason_of(error) is Reason.UNREACHABLE:
             raise type(error)(f"{error.text}; {advice}") from None
         raise
     finally:

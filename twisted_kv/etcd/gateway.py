@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded, Unavailable, WrongType
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded, Reason, Unavailable, WrongType, reason_of
 from twisted_kv.etcd import large_results, operations
 from twisted_kv.etcd.errors import (
     COMPACTED,
@@ -48,7 +48,7 @@ from twisted_kv.etcd.watch import WatchStream, serve_watch
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import ReadAt
-from twisted_kv.state_machine.keys.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
     READ_LEASE,
@@ -237,7 +237,7 @@ class Gateway:
         try:
             await self._store.change_lease(asked.caller, LeaseChange("grant", lease, 1000 * ttl))
         except (BadRequest, NotAuthorized) as error:
-            if error.text in (NUMBER_IN_USE, ANOTHER_OWNER):
+            if reason_of(error) in (Reason.NUMBER_IN_USE, Reason.ANOTHER_OWNER):
                 raise EtcdError(*LEASE_EXISTS) from None
             raise
         return {"header": await self._known_header()} | message(ID=lease, TTL=ttl)

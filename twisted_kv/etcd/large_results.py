@@ -13,13 +13,12 @@ from typing import Any, Final
 
 from msgspec.structs import astuple, replace
 
-from twisted_kv.errors import KVError, ValueTooLarge
+from twisted_kv.errors import KVError, Reason, ValueTooLarge, reason_of
 from twisted_kv.etcd.errors import UNKNOWN, EtcdError
 from twisted_kv.etcd.operations import ALL_KEYS, DELETE, PUT, EtcdOperation
 from twisted_kv.etcd.ranges import read_pages
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt
-from twisted_kv.state_machine.keys.transaction_execution import RESULTS_TOO_LARGE
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction, TransactionResult
 
 _KEY: Final = attrgetter("key")
@@ -30,7 +29,7 @@ async def execute(store: EtcdStore, caller: str, operation: EtcdOperation) -> Tr
     try:
         return await store.execute(caller, operation)
     except ValueTooLarge as error:
-        if error.text != RESULTS_TOO_LARGE:
+        if reason_of(error) is not Reason.RESULTS_TOO_LARGE:
             raise
     done = await store.execute(caller, operation._replace(step=_without_entries(operation.step)))
     executed = _executed(operation.transaction, astuple(done))

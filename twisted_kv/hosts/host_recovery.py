@@ -17,7 +17,7 @@ from twisted_kv.admin import group_changes
 from twisted_kv.admin.recover import Report
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.consensus.quorum import is_quorum
-from twisted_kv.errors import CommandRefused, Unavailable
+from twisted_kv.errors import CommandRefused, Unavailable, UnusableDirectory
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.processes import STOP_SECONDS
 from twisted_kv.state_machine.hosts import ServerRow
@@ -78,11 +78,8 @@ class HostRecovery:
                     await self._wait_until_stopped(server)
                     try:
                         reports.append(await recover_directory(self._directory.path / server.name))
-                    except CommandRefused as refused:
-                        reason, is_unusable, _ = str(refused).partition(": leave ")
-                        if not is_unusable:
-                            raise
-                        unusable.append(reason)
+                    except UnusableDirectory as refused:
+                        unusable.append(refused.problem)
                         continue
                 if not reports[-1]["recovered"]:
                     return reports

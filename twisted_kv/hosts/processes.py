@@ -27,6 +27,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger, LogLevel, globalLogPublisher
 from twisted.python.failure import Failure
 
+from twisted_kv.errors import MOVE_AWAY_ADVICE, Reason, reason_in
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.machine import SyncTimer
 from twisted_kv.hosts.memory_shares import divide, memory_for_groups
@@ -54,9 +55,7 @@ ERROR_CHARACTERS_MAX: Final = 500
 FAILURES_MAX: Final = 3
 FAILURES_KEPT_SECONDS: Final = 86400
 """A server is failing if it has ended so often by itself, each time after it ran for less than this time."""
-_DIFFERS: Final = "differs from the majority of its group"
-"""In the last words of a member with other data (replica/tasks/consistency_check)."""
-_MANUAL_ADVICE: Final = re.compile(r"(: move the whole directory away|\. Start the server again\. If it stops).*")
+_MANUAL_ADVICE: Final = re.compile(rf"(: {MOVE_AWAY_ADVICE}|\. Start the server again\. If it stops).*")
 _OF_SYSTEMD: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES")
 
 ServerOptions = Callable[[ServerRow, ServerAddresses], Mapping[str, Any] | None]
@@ -292,7 +291,7 @@ class _ServerProcess(ProcessProtocol):
         is_killed = signum in (signal.SIGKILL, signal.SIGTERM) and self._silent_checks < HANG_CHECKS
         if self.state.is_listening and not (self._is_ending or is_killed or isinstance(reason.value, ProcessDone)):
             # A restart repairs damaged memory, so the second difference is one on the disk.
-            differs = _DIFFERS in self._last_words
+            differs = reason_in(self._last_words) is Reason.DATA_DIFFERS
             self._failures, self._failed_at = self._recent_failures() + 1 + differs, self._reactor.seconds()
             if differs:
                 self._on_differed(self._server)

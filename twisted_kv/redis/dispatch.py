@@ -70,7 +70,7 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
             if (sets := _merge_sets(client, requests)) is not None:
                 (reply,) = await store.execute([sets], is_shared)
                 # After a refusal nothing was written, and it may concern only one of them.
-                if type(reply) is not RedisError or str(reply).startswith("TRYAGAIN"):
+                if type(reply) is not RedisError or reply.code == "TRYAGAIN":
                     for _ in sets.keys:
                         requests.popleft()
                     return [reply] * len(sets.keys)

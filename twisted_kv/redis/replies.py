@@ -26,6 +26,11 @@ NO_SUCH_KEY: Final = "ERR no such key"
 class RedisError(Exception):
     """The error of a command. Its text begins with a code, such as ERR."""
 
+    @property
+    def code(self) -> str:
+        """The first word, by which the clients of Redis tell errors apart."""
+        return str(self).partition(" ")[0]
+
 
 class Text:
     """A reply for people, which is a verbatim string in RESP3."""

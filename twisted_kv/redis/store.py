@@ -25,15 +25,13 @@ from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
+from twisted_kv.redis.older_servers import DIVIDED_SECONDS, OLD_MSET_BYTES_MAX, cross_shard_error
 from twisted_kv.redis.replies import OK, RedisError, Reply
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, OLD_SERVERS
 
 CONTENDED_SECONDS: Final = 5.0
 SHARED_BYTES_MAX: Final = 64 * KIB
 """Larger commands of a client get a batch of their own, so that those of other clients do not wait for them."""
-OLD_SERVERS_SECONDS: Final = 10.0
-"""For so long after a refusal by older servers, commands are divided as these need it."""
 MSET_BYTES_MAX: Final = 14 * MIB
 """A larger MSET is divided, since it would not fit into a transaction."""
 
@@ -177,13 +175,13 @@ class RedisStore:
         """Until all servers are upgraded, large commands are divided, or each shard has its own queue."""
         now, queued = self._clock.seconds(), [*jobs]
         if is_large:
-            self._small_until = now + OLD_SERVERS_SECONDS
+            self._small_until = now + DIVIDED_SECONDS
             if not self._must_divide(queued[0][0], False):
                 return False
         elif isinstance(queue.name, int):
             return False
         else:
-            self._by_shard_until = now + OLD_SERVERS_SECONDS
+            self._by_shard_until = now + DIVIDED_SECONDS
         queues: dict[Replies, CommandQueue] = {}
         for job, replies, place in queued:
             if is_large and replies.whole not in queues:
@@ -225,7 +223,7 @@ class RedisStore:
         elif len(shards := {*shards_of(job.keys, self._shards)}) == 1:
             self.queue_of(shards.pop()).add(job, replies, place)
         else:
-            replies.set(place, RedisError(f"CROSSSLOT Keys in request don't hash to the same slot, and {OLD_SERVERS}"))
+            replies.set(place, cross_shard_error())
 
     def _must_divide(self, job: QueuedCommand, is_by_shard: bool) -> bool:
         is_mset = job.run is string_commands.mset
@@ -234,7 +232,7 @@ class RedisStore:
         is_small = is_by_shard or self._clock.seconds() < self._small_until
         if len(job.keys) > (BATCH_KEYS if is_small else KEYS_MAX):
             return True
-        bytes_max = LEVEL_1_SPANNING_BYTES_MAX - MIB if is_small else MSET_BYTES_MAX
+        bytes_max = OLD_MSET_BYTES_MAX if is_small else MSET_BYTES_MAX
         if is_by_shard or (is_mset and sum(map(len, job.arguments)) > bytes_max):
             return len(job.keys) > BATCH_KEYS or len({*shards_of(job.keys, self._shards)}) > 1
         return False

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from twisted_kv.codec import Malformed
+from twisted_kv.errors import Reason
 
 T = TypeVar("T")
 
@@ -30,7 +31,6 @@ CONTROLLERS: Final = 0
 """Number of the controllers, in place of a gid."""
 PAIR: Final = 2
 """``Members.replicas`` of a group whose servers may go on alone (replica/membership/pair)."""
-ADDRESS_IN_USE: Final = "is the address of another member"
 RECOVERY_EPOCHS: Final = 1_000_000
 """A recovery begins the next epoch that is a multiple of this."""
 
@@ -175,7 +175,7 @@ class Members(msgspec.Struct, frozen=True):
         """
         self.check_number(learner.node)
         if learner.endpoint in self.endpoints.values():
-            raise ValueError(f"{learner.endpoint} {ADDRESS_IN_USE}")
+            raise ValueError(f"{learner.endpoint} {Reason.ADDRESS_IN_USE.value}")
         return msgspec.structs.replace(
             self, num=self.num + 1, learners=(*self.learners, learner), last_node=learner.node, promoted=0
         )
@@ -211,7 +211,7 @@ class Members(msgspec.Struct, frozen=True):
     def with_successor(self, learner: GroupMember) -> Members:
         """Return the members after a learner at another address has got the number of a server. Raises ValueError."""
         if learner.endpoint in self.endpoints.values():
-            raise ValueError(f"{learner.endpoint} {ADDRESS_IN_USE}")
+            raise ValueError(f"{learner.endpoint} {Reason.ADDRESS_IN_USE.value}")
         fields = {"incarnation": learner.incarnation, "endpoint": learner.endpoint, "returns": False}
         return self._with_learners({learner.node: fields})
 

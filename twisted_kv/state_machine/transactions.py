@@ -45,7 +45,6 @@ LEVEL_1_SPANNING_BYTES_MAX: Final = 4 * MIB
 PARTS_MAX: Final = 4 * STEPS_MAX
 """Of all conditions and steps together, with those of inner transactions."""
 DEPTH_MAX: Final = 8
-OLD_SERVERS: Final = "not every server of the group has a version that knows this call; it works when all are upgraded"
 
 _TELLING_VERBS: Final = frozenset(
     [READ_STEP, CHANGE_JOB, *[verb for verb, rules in RULES.items() if rules.reveals in ("value", "computed")]]

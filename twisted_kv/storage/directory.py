@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from twisted_kv.consensus.types import Position
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
+from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
@@ -301,7 +301,7 @@ def _create_files(path: str, durable: bool) -> None:
     if not os.path.lexists(log) and not os.path.lexists(data):
         for file, kind in ((log, LOG), (data, DATA)):
             if os.path.lexists(f"{file}-wal"):
-                raise StartRefused(f"{file} is missing, although its -wal file exists: move the whole directory away")
+                raise StartRefused(f"{file} is missing, although its -wal file exists: {MOVE_AWAY_ADVICE}")
             _write(file + UNFINISHED, empty_file(kind), durable)
         _sync(path, durable)
     unfinished = [file for file in (data, log) if not os.path.lexists(file) and os.path.lexists(file + UNFINISHED)]
@@ -311,7 +311,7 @@ def _create_files(path: str, durable: bool) -> None:
         _sync(path, durable)
     for file in (log, data):
         if not os.path.isfile(file) or os.path.islink(file):
-            raise StartRefused(f"{file} is missing: move the whole directory away; {REPLACE_DIRECTORY_ADVICE}")
+            raise StartRefused(f"{file} is missing: {MOVE_AWAY_ADVICE}; {REPLACE_DIRECTORY_ADVICE}")
     for name in os.listdir(path):
         if name in _UNFINISHED_FILES:
             os.unlink(os.path.join(path, name))
@@ -348,7 +348,7 @@ def _check_consistency(path: str, log: LogStore, data: DataStore) -> None:
     complaint = disagreement(index, term, log.boundary(), log.hard_state().term)
     if complaint:
         raise StartRefused(
-            f"{path}: {LOG.file} and {DATA.file} do not belong together ({complaint}): move the whole directory away; "
+            f"{path}: {LOG.file} and {DATA.file} do not belong together ({complaint}): {MOVE_AWAY_ADVICE}; "
             f"{REPLACE_DIRECTORY_ADVICE}"
         )
     if not log.holds(Position(index, term)):

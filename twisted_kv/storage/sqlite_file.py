@@ -21,7 +21,7 @@ from typing import Any, Final, Literal
 from urllib.parse import quote
 
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
+from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.storage import wal
 from twisted_kv.storage.disk_executor import sync_data
@@ -372,7 +372,7 @@ def check_pages(connection: sqlite3.Connection, path: str) -> None:
 
 def damaged(path: str, complaint: str) -> Damaged:
     """Return the error for a file whose content was changed."""
-    return Damaged(f"{path} is damaged ({complaint}): move the whole directory away; {REPLACE_DIRECTORY_ADVICE}")
+    return Damaged(f"{path} is damaged ({complaint}): {MOVE_AWAY_ADVICE}; {REPLACE_DIRECTORY_ADVICE}")
 
 
 @contextmanager

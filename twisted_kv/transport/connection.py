@@ -31,7 +31,7 @@ from twisted_kv.constants import (
     OUTBOX_BYTES_MAX,
     WIRE_BODY_BYTES_MAX,
 )
-from twisted_kv.errors import NotAuthorized
+from twisted_kv.errors import NotAuthorized, Reason
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import Occurrence, Timer
@@ -374,7 +374,7 @@ class Connection:
         if reason == self._last_refusal:
             # Further attempts would only use up the logins that the server allows.
             return CallNotAuthorized(f"{self._name}: {reason}")
-        return NotSent(f"{self._name} cannot be reached: {reason}")
+        return NotSent(f"{self._name} {Reason.UNREACHABLE.value}: {reason}")
 
     def build_protocol(self) -> LimitedBroker:
         """Return the protocol for a new TCP connection."""

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from twisted.internet.defer import Deferred
 from twisted.spread import pb
 
-from twisted_kv.constants import UNKNOWN_NAME
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized, OutcomeUnknown, WrongType
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, OutcomeUnknown, Reason, WrongType
 from twisted_kv.interfaces import Handler
 from twisted_kv.scheduling.callers import Caller
 from twisted_kv.transport import chunks
@@ -163,7 +162,7 @@ class ConnectionRoot(pb.Referenceable):
             if not permissions.is_authenticated and name != chunks.PING:
                 raise NotAuthorized(f"{name} needs a certificate or a login")
             return self._transfer(name, args)
-        raise BadRequest(f"{UNKNOWN_NAME} {short_name(name)}")
+        raise BadRequest(f"{Reason.UNKNOWN_NAME.value} {short_name(name)}")
 
     def expire(self) -> None:
         """Discard transfers that have not progressed for long."""
@@ -199,7 +198,7 @@ class ConnectionRoot(pb.Referenceable):
         try:
             handler = self.permissions.handler(verb)
             if handler is None:
-                raise BadRequest(f"{UNKNOWN_NAME} {short_name(verb)}")
+                raise BadRequest(f"{Reason.UNKNOWN_NAME.value} {short_name(verb)}")
         except KVError:
             self._uploads.cancel(upload)
             raise

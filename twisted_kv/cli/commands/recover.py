@@ -20,7 +20,14 @@ from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
 from twisted_kv.cli.commands.members import SERVERS
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options
-from twisted_kv.errors import CommandRefused, KVError, StartRefused
+from twisted_kv.errors import (
+    LEAVE_OUT_ADVICE,
+    MOVE_AWAY_ADVICE,
+    CommandRefused,
+    KVError,
+    StartRefused,
+    UnusableDirectory,
+)
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.host_recovery import HostRecovery
 from twisted_kv.interfaces import SaveRefused
@@ -138,13 +145,20 @@ async def recover_group(
             if is_confirmed:
                 group.recover()
         except StartRefused as refused:
-            # A damaged directory can only be replaced by a copy while the others are a majority.
-            reason, damaged, _ = str(refused).partition(": move the whole directory away")
-            advice = ": leave this directory out, or restore a backup" if damaged else ""
-            raise CommandRefused(f"{reason}{advice}; nothing was changed") from None
+            raise _refusal_of(refused) from None
         except SaveRefused as refused:
             raise CommandRefused(f"{refused}: make room on the disk, then repeat the command") from None
     return {**report, "recovered": is_confirmed}
+
+
+def _refusal_of(refused: StartRefused) -> CommandRefused:
+    """Return the error of the command for a directory that could not be read or recovered."""
+    problem, is_damaged, _ = refused.text.partition(f": {MOVE_AWAY_ADVICE}")
+    if is_damaged:  # it can only be replaced by a copy while the others are a majority
+        return UnusableDirectory(problem, "leave this directory out, or restore a backup")
+    if problem.endswith(f": {LEAVE_OUT_ADVICE}"):
+        return UnusableDirectory(problem.removesuffix(f": {LEAVE_OUT_ADVICE}"), LEAVE_OUT_ADVICE)
+    return CommandRefused(f"{problem}; nothing was changed")
 
 
 async def refuse_if_running(options: ConnectionOptions, reactor: Any, group: LostGroup) -> None:

@@ -25,12 +25,11 @@ from twisted_kv.client.batching.pending_calls import Call, Session
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KIB
-from twisted_kv.errors import by_name
+from twisted_kv.errors import Reason, by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
 
 BATCH_CALLS_MAX: Final = 128
@@ -343,7 +342,7 @@ class Batcher(ABC):
             self._retry(calls, failure_text(answer))
         elif not calls[0].settled and calls[0].verb not in _REPLACEABLE_VERBS and is_too_new(calls[0].verb, answer):
             # A group that has just formed, or whose servers are being upgraded, soon knows the call.
-            calls[0].in_flight, calls[0].last_failure = False, OLD_SERVERS
+            calls[0].in_flight, calls[0].last_failure = False, Reason.OLD_SERVERS.value
             self._router.retry_later(calls[0])
         elif not calls[0].settled:
             maybe_executed = calls[0].sequence and calls[0].maybe_executed

@@ -7,9 +7,8 @@ from typing import Any, ClassVar
 
 from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, Request, count_answers
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, Call
-from twisted_kv.errors import Unavailable
+from twisted_kv.errors import Reason, Unavailable
 from twisted_kv.state_machine.commands import READS, Done, Outcome, Read, Refused, WrongGroup
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import KV_READ
 
 
@@ -60,4 +59,4 @@ class ReadBatcher(Batcher):
         elif is_entry:
             call.succeed(found)
         else:
-            call.fail(Unavailable(OLD_SERVERS))
+            call.fail(Unavailable(Reason.OLD_SERVERS.value))

@@ -23,7 +23,7 @@ from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, by_name
+from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Reason, by_name, reason_of
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
@@ -32,7 +32,6 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.operations import check_key, check_write
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 ROUND_KEYS = 16_000
@@ -139,7 +138,7 @@ class BulkWriter:
         try:
             deleted = await self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
         except KVError as error:
-            if isinstance(error, BadRequest | NotAuthorized | GroupFull) or error.text == OLD_SERVERS:
+            if isinstance(error, BadRequest | NotAuthorized | GroupFull) or reason_of(error) is Reason.OLD_SERVERS:
                 return False
             self._fail(piece, error)
         else:

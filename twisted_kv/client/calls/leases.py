@@ -16,10 +16,10 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.shared_work import SharedWork
-from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
+from twisted_kv.errors import BadRequest, KVError, LeaseLost, Reason, WrongType, reason_of
 from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.keys.leases import NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
 
 T = TypeVar("T")
 
@@ -244,7 +244,7 @@ class Lease:
         except BadRequest as error:
             # An earlier call may have granted it, and its answer was lost. That lease may expire at any moment.
             if await self._router.change_lease(key, LeaseChange("renew", self.number), timeout) is None:
-                if NUMBER_IN_USE not in str(error):
+                if reason_of(error) is not Reason.NUMBER_IN_USE:
                     raise
                 return await self._request(key, deadline)
         return sent_at

@@ -27,7 +27,7 @@ from twisted_kv.client.calls.transactions import (
     encode_transaction,
 )
 from twisted_kv.client.calls.turns import HotKeys, Turn
-from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, by_name
+from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Reason, Unavailable, by_name, reason_of
 from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Usage
 from twisted_kv.state_machine.commit_commands import TakeTurn
 from twisted_kv.state_machine.key_shards import shards_of
@@ -44,7 +44,6 @@ from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limi
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import (
-    OLD_SERVERS,
     TRANSACT,
     TRANSACT_SPANNING,
     TRANSACTION_RESULTS,
@@ -199,7 +198,7 @@ class Router(KeyRouter):
             return JOB_RESULTS.decode(await self.begin(CHANGE_JOB, prefix, JOB_CHANGES.encode(change), None, None))
         except (BadRequest, Unavailable) as error:
             # For an older server it is a bad request, and a newer one waits for the feature level.
-            if isinstance(error, Unavailable) and error.text != OLD_SERVERS:
+            if isinstance(error, Unavailable) and reason_of(error) is not Reason.OLD_SERVERS:
                 raise
         self._has_old_group_until = self.clock.seconds() + OLD_GROUP_SECONDS
         return None

@@ -36,8 +36,8 @@ from twisted_kv.client.routing.failed_attempts import (
 from twisted_kv.client.routing.relay_search import RelaySearch, is_silence
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import MIB, UNKNOWN_NAME
-from twisted_kv.errors import KVError, by_name
+from twisted_kv.constants import MIB
+from twisted_kv.errors import KVError, Reason, by_name, reason_in
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent, Random
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -333,7 +333,7 @@ class LeaderClient:
             if is_timeout and not was_short and index == self._current:
                 self._timeouts[index] = self._timeouts.get(index, 0) + 1
             self._try_next(index)
-            if UNKNOWN_NAME in answer.text and verb.startswith("ctl_"):
+            if verb.startswith("ctl_") and reason_in(answer.text) is Reason.UNKNOWN_NAME:
                 return self._check_controllers(answer)
         elif kind is Busy:
             self._on_busy(index, answer)

@@ -16,7 +16,7 @@ from twisted_kv.consensus.paxos.slots import Slots
 from twisted_kv.consensus.paxos.state import State
 from twisted_kv.consensus.settings import DEFAULTS, CoreSettings
 from twisted_kv.consensus.types import Entry, HardState, NodeID, Position, Ready, Restored
-from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
+from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartRefused
 
 __all__ = ["PaxosNode"]
 
@@ -54,8 +54,7 @@ class PaxosNode(Core[State]):
         for index in range(restored.boundary.index + 1, min(state.applied, state.slots.last) + 1):
             if state.slots.get(index) is None:
                 raise StartRefused(
-                    f"the log has no entry {index}, which was applied: "
-                    f"move the whole directory away; {REPLACE_DIRECTORY_ADVICE}"
+                    f"the log has no entry {index}, which was applied: {MOVE_AWAY_ADVICE}; {REPLACE_DIRECTORY_ADVICE}"
                 )
         super().__init__(state, restored.hard_state, SEND_AFTER_SAVE)
 

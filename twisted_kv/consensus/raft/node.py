@@ -17,7 +17,7 @@ from twisted_kv.consensus.raft.roles import Candidate, Leader
 from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.settings import DEFAULTS, CoreSettings
 from twisted_kv.consensus.types import Entry, HardState, NodeID, Ready, Restored
-from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
+from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartRefused
 
 __all__ = ["RaftNode"]
 
@@ -53,8 +53,7 @@ class RaftNode(Core[State]):
         for place, entry in enumerate(restored.entries, restored.boundary.index + 1):
             if entry.index != place:
                 raise StartRefused(
-                    f"the log has no entry {place}, but later ones: "
-                    f"move the whole directory away; {REPLACE_DIRECTORY_ADVICE}"
+                    f"the log has no entry {place}, but later ones: {MOVE_AWAY_ADVICE}; {REPLACE_DIRECTORY_ADVICE}"
                 )
         state = State(node, voters, restored, random, applied or 0, settings)
         super().__init__(state, restored.hard_state, SEND_AFTER_SAVE)

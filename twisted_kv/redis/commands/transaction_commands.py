@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from twisted_kv.errors import Reason, reason_of
 from twisted_kv.redis.commands.key_commands import delete
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, try_all, without_waiting
 from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
@@ -16,7 +17,6 @@ from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
 from twisted_kv.redis.state import Multi, RedisClient
 from twisted_kv.redis.store import SHARED_BYTES_MAX
 from twisted_kv.redis_values.tree import NotRead
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 
 
 def multi(client: RedisClient) -> Reply:
@@ -50,7 +50,7 @@ async def exec_(client: RedisClient) -> Reply:
             queued.size <= SHARED_BYTES_MAX,
         )
         # Divided, as one DEL of too many keys is: django-redis deletes all keys of a pattern so.
-        is_refused = type(reply) is RedisError and (str(reply).startswith("ERR") or OLD_SERVERS in str(reply))
+        is_refused = type(reply) is RedisError and (reply.code == "ERR" or reason_of(reply) is Reason.OLD_SERVERS)
         if is_refused and len(keys) > BATCH_KEYS and not watched and all(job.run is delete for job in queued.jobs):
             replies = await store.execute(queued.jobs)
             return next((reply for reply in replies if isinstance(reply, Exception)), replies)

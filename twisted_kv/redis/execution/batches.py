@@ -27,10 +27,11 @@ from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, Outdated, View
+from twisted_kv.redis.older_servers import WITHDRAW_SECONDS, may_refuse_edits, withdraw_if_too_new
 from twisted_kv.redis.replies import Reply
 from twisted_kv.state_machine.feature_level import EDITS_LEVEL
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.transactions import OLD_SERVERS, Condition, Step
+from twisted_kv.state_machine.transactions import Condition, Step
 
 CONFLICTS_BEFORE_TURN: Final = 4
 """A turn costs further requests, and delays the listener that is winning."""
@@ -41,7 +42,6 @@ LONG_KEYS: Final = 300
 """So does a single client that has used more keys, as RQ's scheduler does."""
 ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
 """A batch has so many attempts however long they take."""
-OLD_SERVERS_SECONDS: Final = 1.0
 SHARED_HELD_SECONDS: Final = 0.1
 """A leader holds the write of several clients for so long at a time, so that it can be withdrawn and divided."""
 
@@ -238,13 +238,14 @@ class CommandBatch:
         self.committing = committing = commit.send(self._clerk)
         if self.is_shared:
             self._clerk.router.calls.limit_holding(committing, SHARED_HELD_SECONDS)
-        may_be_new = commit.is_spanning or commit.is_large or commit.has_edits
-        timer = self._clock.callLater(OLD_SERVERS_SECONDS, self._check_level) if may_be_new else None
+        timer = None
+        if commit.is_spanning or commit.is_large or commit.has_edits:
+            timer = self._clock.callLater(WITHDRAW_SECONDS, withdraw_if_too_new, self._clerk.router.calls, committing)
         try:
             has_succeeded = await committing
             return has_succeeded
         except (BadRequest, Unavailable) as error:
-            if commit.has_edits and (isinstance(error, BadRequest) or OLD_SERVERS in error.text):
+            if commit.has_edits and may_refuse_edits(error):
                 return False
             raise
         finally:
@@ -261,12 +262,6 @@ class CommandBatch:
             for shard in {*shards_of([*view.found.keys() - view.guessed], shard_count)}:
                 keys.pop(leader_of(shard), None)
             await self._shared.background.clerk().get_many(keys.values())
-
-    def _check_level(self) -> None:
-        """Take back a transaction that waits for the end of an upgrade."""
-        for call in [*self._clerk.router.calls.pending.waiting]:
-            if call.deferred is self.committing and OLD_SERVERS in call.last_failure:
-                call.withdraw()
 
     async def _take_turn(self, last: View) -> None:
         seconds = turn_seconds(self._attempt_seconds, self._turn_count)

@@ -17,7 +17,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Unavailable
+from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Reason, Unavailable, reason_of
 from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.jobs import Divisible, QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
@@ -27,7 +27,6 @@ from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.execution.waiters import IUserStore
 from twisted_kv.redis.replies import Reply, translated
 from twisted_kv.scheduling.fast_deferred import FastDeferred
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 
 MOVES_MAX: Final = 4
 """Commands go into another queue after so many conflicts. One that is too slow to share a batch must take a turn."""
@@ -322,7 +321,7 @@ class CommandQueue:
             _fail(self._end_batch(), error)
         else:
             count, jobs = len(self._jobs), self._take_all()
-            is_too_new = not is_unknown and OLD_SERVERS in str(error)
+            is_too_new = reason_of(error) is Reason.OLD_SERVERS
             if not is_too_new or not self._store.on_old_servers(self, jobs, batch.is_large):
                 # A write with an unknown outcome could take effect after later commands of its connection.
                 _fail(jobs[:count], error)

@@ -244,7 +244,7 @@ class Waiters:
             first = next(
                 (each for each in self.by_key.get(key, ()) if each.store is store and each.reply is None), None
             )
-            if first is None or type(error) is not RedisError or str(error).startswith("TRYAGAIN"):
+            if first is None or type(error) is not RedisError or error.code == "TRYAGAIN":
                 await self._background.sleep(RETRY_SECONDS)
             elif served_max > 1:  # the refusal may concern another waiter, or the size of all together
                 await self._read_for(store, key, 1)

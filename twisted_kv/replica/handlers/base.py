@@ -17,7 +17,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import CoreStatus, NotLeader, SoftState
 from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
 from twisted_kv.entry import Entry
-from twisted_kv.errors import Overloaded
+from twisted_kv.errors import Overloaded, Reason
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
@@ -29,7 +29,6 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, GroupCommand
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import Work
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import (
     ANSWERS,
     Busy,
@@ -259,7 +258,7 @@ class Handlers:
 
     def _reject_level(self) -> Deferred[Any]:
         """Answer a request that needs a higher feature level."""
-        return self._refer_to_leader() or self._reject(OLD_SERVERS, "Unavailable")
+        return self._refer_to_leader() or self._reject(Reason.OLD_SERVERS.value, "Unavailable")
 
     def _outcomes(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
         """Return an answer with as many outcomes as fit, at least one; the client asks again for the others."""

@@ -17,6 +17,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
+from twisted_kv.errors import Reason, reason_in
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
@@ -79,7 +80,7 @@ from twisted_kv.state_machine.move_commands import (
 )
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, Work, finish, one_slice
-from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
     KV_CONTROLLERS,
@@ -281,7 +282,9 @@ class GroupHandlers(Handlers):
 
     def refuse(self, refused: Refused) -> Deferred[Any]:
         """Answer a request that has failed its check."""
-        return self._reject_level() if refused.text == OLD_SERVERS else self._reject(refused.text, refused.error)
+        if reason_in(refused.text) is Reason.OLD_SERVERS:
+            return self._reject_level()
+        return self._reject(refused.text, refused.error)
 
     def submit_write(self, write: CheckedWrite, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
         """Order the keys of the ranges of a batch, and log it. ``calls``: its operations in the queue for locks."""

@@ -25,7 +25,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.paxos.ballots import next_ballot
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NOBODY, Entry, HardState, NodeID, Position, Restored
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import LEAVE_OUT_ADVICE, StartRefused
 from twisted_kv.interfaces import IDataStore, ILogStore
 from twisted_kv.replica.membership.lost_servers import LOST_FACT
 from twisted_kv.replica.membership.verdict import EXCLUDED_FACT, OUTDATED_FACT
@@ -60,10 +60,10 @@ class Survivor:
     def __init__(self, path: str, facts: Mapping[str, str], restored: Restored, position: Position) -> None:
         membership = read_membership(facts)
         if membership is None:
-            raise StartRefused(f"{path} never belonged to a group: leave it out")
+            raise StartRefused(f"{path} never belonged to a group: {LEAVE_OUT_ADVICE}")
         if OUTDATED_FACT in facts:
             raise StartRefused(
-                f"{path} is an older copy, which lacks log entries that its server had acknowledged: leave it out"
+                f"{path} is an older copy, which lacks log entries that its server had acknowledged: {LEAVE_OUT_ADVICE}"
             )
         self.path, self.facts, self.position, self.hard_state = path, facts, position, restored.hard_state
         self.node: NodeID = int(facts["node"])
@@ -167,7 +167,7 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
     for each in survivors:
         if members.find(each.node) is None:
             raise StartRefused(
-                f"{each.path} belongs to node {each.node}, which was removed from the group: leave it out"
+                f"{each.path} belongs to node {each.node}, which was removed from the group: {LEAVE_OUT_ADVICE}"
             )
     voters = members.incarnations
     found = {each.node for each in survivors if voters.get(each.node) == each.facts["incarnation"]}

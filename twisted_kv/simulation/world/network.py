@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import UNKNOWN_NAME
+from twisted_kv.errors import Reason
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.scheduling.callers import Caller
 from twisted_kv.simulation.world.links import RELIABLE, Conditions, Links
@@ -216,7 +216,7 @@ class Listener:
             return
         if request.verb not in self._handlers:
             del self.in_progress[request]
-            request.fail(NotSent(f"{UNKNOWN_NAME} {request.verb}", is_connected=True))
+            request.fail(NotSent(f"{Reason.UNKNOWN_NAME.value} {request.verb}", is_connected=True))
             return
         hub.traffic.served[self._endpoint] += 1
         request.record("served")

@@ -11,6 +11,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from twisted_kv.codec import Codec, Malformed
+from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import Done, Operation, Outcome, Refused
 from twisted_kv.state_machine.keys.expiry import ExpiryTable
 from twisted_kv.state_machine.operations import CHANGE_LEASE as CHANGE_LEASE
@@ -20,8 +21,6 @@ LEASE_SPACE: Final = "lease"
 LEASE_MAX: Final = 2**63 - 1
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 KEYS_PER_LEASE_MAX: Final = 10_000
-ANOTHER_OWNER: Final = "this lease belongs to another user"
-NUMBER_IN_USE: Final = "there is a lease with this number already"
 
 
 class LeaseChange(msgspec.Struct, frozen=True, array_like=True):
@@ -69,10 +68,10 @@ def change_lease(leases: ExpiryTable, change: LeaseChange, caller: str) -> Outco
     name = str(change.lease)
     held = leases.get(name)
     if held is not None and held.owner != caller:
-        return Refused("NotAuthorized", ANOTHER_OWNER)
+        return Refused("NotAuthorized", Reason.ANOTHER_OWNER.value)
     if change.action == "grant":
         if held is not None:
-            return Refused("BadRequest", NUMBER_IN_USE)
+            return Refused("BadRequest", Reason.NUMBER_IN_USE.value)
         leases.set(name, change.ttl_ms, owner=caller)
         return Done(change.ttl_ms)
     if held is None:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import KIB
+from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import Operation, Refused
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
@@ -32,7 +33,6 @@ from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
     NEW_VERBS,
-    OLD_SERVERS,
     PARTS_MAX,
     READ_LEASE,
     READ_STEP,
@@ -51,7 +51,7 @@ from twisted_kv.state_machine.transactions import (
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
 _ONLY_READS: Final = Refused("BadRequest", "this call can only read")
 _SPANNING: Final = "a transaction with keys of several shards"
-_TOO_NEW: Final = Refused("Unavailable", OLD_SERVERS)
+_TOO_NEW: Final = Refused("Unavailable", Reason.OLD_SERVERS.value)
 _TOO_DEEP: Final = Refused("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
 _TOO_MANY: Final = Refused("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB

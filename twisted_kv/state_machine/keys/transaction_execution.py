@@ -12,6 +12,7 @@ import msgspec
 
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
+from twisted_kv.errors import Reason, reason_in
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.commit_commands import BranchResults
 from twisted_kv.state_machine.keys import key_table, older_listeners
@@ -41,7 +42,6 @@ _pack: Final = msgspec.msgpack.Encoder().encode
 _NO_NUMBERS: Final = (0, 0, 0)
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
 """Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
-RESULTS_TOO_LARGE: Final = f"the results have more than {VALUE_BYTES_CEILING} bytes"
 
 
 class Effect(NamedTuple):
@@ -98,7 +98,7 @@ class _StepRefused(Exception):
 
 
 def _results_too_large() -> _StepRefused:
-    return _StepRefused("ValueTooLarge", RESULTS_TOO_LARGE)
+    return _StepRefused("ValueTooLarge", Reason.RESULTS_TOO_LARGE.value)
 
 
 def execute_transaction(
@@ -224,7 +224,7 @@ class _Execution:
                 result = yield from self._execute_step(step)
                 results.append(result)
         except _StepRefused as refused:
-            is_too_large = refused.refusal.text == RESULTS_TOO_LARGE
+            is_too_large = reason_in(refused.refusal.text) is Reason.RESULTS_TOO_LARGE
             return results, spanning_too_large(self._level) if is_too_large else refused.refusal
         return results, None
 

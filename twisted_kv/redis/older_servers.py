@@ -1,0 +1,40 @@
+"""The rules of the listener for groups in which a server has an older version, as during an upgrade.
+
+Such a group may refuse edits of collections, large transactions, and transactions with keys of several shards. A Clerk
+would repeat some of them until the upgrade ends. The listener takes them back, and sends the commands in an older form.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+
+from twisted_kv.client.batching.pending_calls import PendingCalls
+from twisted_kv.constants import MIB
+from twisted_kv.errors import BadRequest, KVError, Reason, reason_in, reason_of
+from twisted_kv.redis.replies import RedisError
+from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX
+
+WITHDRAW_SECONDS: Final = 1.0
+"""A transaction that may be too new is checked after so long."""
+DIVIDED_SECONDS: Final = 10.0
+"""For so long after a refusal by older servers, commands are divided as these need it."""
+OLD_MSET_BYTES_MAX: Final = LEVEL_1_SPANNING_BYTES_MAX - MIB
+
+
+def withdraw_if_too_new(calls: PendingCalls, committing: Deferred[Any]) -> None:
+    """Take back a transaction if it waits for the end of an upgrade."""
+    for call in [*calls.pending.waiting]:
+        if call.deferred is committing and reason_in(call.last_failure) is Reason.OLD_SERVERS:
+            call.withdraw()
+
+
+def may_refuse_edits(error: KVError) -> bool:
+    """Return whether an error may mean that a group knows no edits. For an older leader, they are a bad request."""
+    return isinstance(error, BadRequest) or reason_of(error) is Reason.OLD_SERVERS
+
+
+def cross_shard_error() -> RedisError:
+    """Return the reply to a command with keys of several shards that cannot be divided."""
+    return RedisError(f"CROSSSLOT Keys in request don't hash to the same slot, and {Reason.OLD_SERVERS.value}")
