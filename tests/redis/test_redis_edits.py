@@ -60,7 +60,9 @@ def test_an_edit_keeps_the_time_to_live_in_the_store(server: SimulatedRedis, cli
 @pytest.mark.parametrize("request_", ["RPUSH {a} 1", "LMOVE {a} {b} LEFT LEFT"])
 def test_an_older_group_gets_whole_values(monkeypatch: pytest.MonkeyPatch, request_: str) -> None:
     """Also if the listener expects a higher level, as when a shard has just moved there."""
-    monkeypatch.setattr(running_member, "LevelRaiser", lambda *arguments: LevelRaiser(*arguments[:-1], 1))
+    monkeypatch.setattr(
+        running_member, "LevelRaiser", lambda replica, **named: LevelRaiser(replica, **named | {"understood": 1})
+    )
     with SimulatedCluster(members=1, controllers=1, shards=SHARDS) as cluster:
         server = SimulatedRedis(cluster)
         (a, b), client = keys_of_groups(server), server.connect()

@@ -108,8 +108,18 @@ def assemble_group(
             handlers |= each.handlers
 
         def make_tasks(replica: Replica) -> GroupTasks:
-            ask, take_steps = make_leader_call(extra_seconds=parts.extra_seconds), transactions.take_steps
-            tasks = GroupTasks(parts, replica, machine, ask, asked_at, check, stop, take_steps, pauses, ages)
+            tasks = GroupTasks(
+                parts,
+                replica,
+                machine,
+                ask=make_leader_call(extra_seconds=parts.extra_seconds),
+                asked_at=asked_at,
+                consistency_check=check,
+                on_failed=stop,
+                take_steps=transactions.take_steps,
+                pauses=pauses,
+                ages=ages,
+            )
             context.long_polls.observe(tasks.coordinator.poke)
             return tasks
 

@@ -105,8 +105,16 @@ class RunningMember:
             self._background.append(ExpiryClock(replica, self._group, parts.clock))
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
         if parts.raises_level:
-            levels = (lambda: replica.level, lambda: epochs.levels, lambda: parts.peers.keys() - {parts.node})
-            self._background.append(LevelRaiser(replica, *levels, parts.clock, parts.log_fields, parts.feature_level))
+            raiser = LevelRaiser(
+                replica,
+                level=lambda: replica.level,
+                peer_levels=lambda: epochs.levels,
+                others=lambda: parts.peers.keys() - {parts.node},
+                clock=parts.clock,
+                log_fields=parts.log_fields,
+                understood=parts.feature_level,
+            )
+            self._background.append(raiser)
 
     def start(self) -> None:
         """Start the replica and all work beside it."""

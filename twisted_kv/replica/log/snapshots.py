@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -21,7 +21,7 @@ from twisted.logger import Logger
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import STREAM_CHUNK_BYTES
 from twisted_kv.errors import Overloaded
-from twisted_kv.interfaces import IDisk, ISnapshot
+from twisted_kv.interfaces import IDataStore, IDisk, ISnapshot
 from twisted_kv.replica.log.catch_up import SentChunk
 from twisted_kv.replica.stats import Stats
 from twisted_kv.scheduling.tasks import Timer
@@ -63,13 +63,6 @@ def is_of_later_term(known: int, rows_term: int, sender_term: int) -> bool:
     return max(rows_term, sender_term) > known
 
 
-class ISnapshotStore(Protocol):
-    """What is needed of a data store."""
-
-    def snapshot(self) -> ISnapshot:
-        """Return a view of the last checkpoint."""
-
-
 class Snapshots:
     """The open snapshots of one replica, and the handler of PEER_ROWS.
 
@@ -84,7 +77,7 @@ class Snapshots:
     def __init__(
         self,
         gid: int,
-        data_store: ISnapshotStore,
+        data_store: IDataStore,
         disk: IDisk,
         clock: IReactorTime,
         seconds_max: float = SNAPSHOT_SECONDS_MAX,

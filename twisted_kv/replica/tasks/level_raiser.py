@@ -34,7 +34,7 @@ class LevelRaiser:
         level: returns the present level of the group.
         peer_levels: returns node → feature level that its program supports.
         others: returns the other nodes of the group.
-        of: fields that name this member in log messages.
+        log_fields: fields that name this member in log messages.
         understood: the level that this program supports.
     """
 
@@ -45,14 +45,14 @@ class LevelRaiser:
         peer_levels: Callable[[], Mapping[NodeID, int]],
         others: Callable[[], Collection[NodeID]],
         clock: IReactorTime,
-        of: Mapping[str, Any],
+        log_fields: Mapping[str, Any],
         understood: int = FEATURE_LEVEL,
     ) -> None:
         self._replica = replica
         self._level = level
         self._peer_levels = peer_levels
         self._others = others
-        self._log_fields = of
+        self._log_fields = log_fields
         self._supported = understood
         self._stopped = False
         self._timer = Timer(clock)
