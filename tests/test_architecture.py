@@ -229,7 +229,7 @@ def test_consensus_cores_do_not_import_each_other() -> None:
 
 def test_consensus_and_state_machine_are_pure() -> None:
     """No Twisted, no database, no clock; random numbers come from a Random that is passed in."""
-    impure = {"twisted", "sqlite3", "sqlite_utils", "time", "datetime", "os", "secrets", "threading", "socket"}
+    impure = {"twisted", "sqlite3", "sqlite_utils", "time", "datetime", "os", "secrets", "threading", "socket", "gc"}
     for module in modules_of(PURE):
         assert not {name.partition(".")[0] for name in imports_of(module)} & impure, module
 

@@ -1,8 +1,12 @@
-"""Makes the memory of the process follow its data, if it has the allocator of glibc. Others are left as they are."""
+"""Hints for the allocator of glibc and for the garbage collector. Other allocators are left as they are.
+
+They change only how much memory and time the process needs, never a result. So the state machine may call them too.
+"""
 
 from __future__ import annotations
 
 import ctypes
+import gc
 from collections.abc import Iterable
 from typing import Final
 
@@ -20,6 +24,15 @@ def use_one_arena() -> None:
 def return_free_memory() -> None:
     """Give the free pages of the heap back to the system. By itself, glibc returns only those at the end."""
     _call("malloc_trim", ctypes.c_size_t(0))
+
+
+def visit_new_objects() -> None:
+    """Let the garbage collector visit the containers that were filled since its last run.
+
+    It runs after a number of new containers, whatever their size. So it would visit a million names at once.
+    """
+    if gc.isenabled():
+        gc.collect(0)
 
 
 def hide_from_collector(lists: Iterable[list[str]]) -> None:

@@ -5,7 +5,6 @@ A dict that grows looks at all its keys at once, and so does one that is freed. 
 
 from __future__ import annotations
 
-import gc
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sized
@@ -41,15 +40,6 @@ def store_hashes(table: dict[Any, Any]) -> None:
     if len(table) == LARGE_KEYS:
         table[None] = None
         del table[None]
-
-
-def visit_new_objects() -> None:
-    """Let the garbage collector visit the containers that were filled since its last run.
-
-    It runs after a number of new containers, whatever their size. So it would visit a million names at once.
-    """
-    if gc.isenabled():
-        gc.collect(0)
 
 
 def discard(parts: Iterable[Sized]) -> None:

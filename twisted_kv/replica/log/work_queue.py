@@ -18,11 +18,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from twisted_kv.memory.heap import visit_new_objects
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine import slices
-from twisted_kv.state_machine.large_dict import visit_new_objects
 from twisted_kv.state_machine.slices import Work
 
 SLICE_WORK = slices.SLICE_WORK

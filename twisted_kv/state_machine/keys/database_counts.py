@@ -6,8 +6,13 @@ They follow from the keys, and are no part of the stored state.
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final
 
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
+
+COUNTED_MARK: Final = REDIS_PREFIXES[0]
+"""Every key that counts contains this. To look for it first is faster than a call of ``DatabaseCounts.add``."""
+assert all(COUNTED_MARK in prefix for prefix in REDIS_PREFIXES)
 
 
 def count_alike(keys: Collection[str]) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.state_machine.keys.database_counts import DatabaseCounts, count_alike
+from twisted_kv.state_machine.keys.database_counts import COUNTED_MARK, DatabaseCounts, count_alike
 from twisted_kv.state_machine.large_dict import discard, large_sorted_list, store_hashes, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink, shrink_now
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
@@ -279,7 +279,7 @@ class ExpiryTable:
         return expiry
 
     def _count(self, expiry: Expiry, sign: int) -> None:
-        if "redis:" in expiry.name and not expiry.lease:
+        if COUNTED_MARK in expiry.name and not expiry.lease:
             self._expiring.add(expiry.name, sign)
             self._begun.add(expiry.name, 0 if expiry.deadline is None else sign)
             self._times.add(expiry.name, sign * (expiry.ttl_ms if expiry.deadline is None else expiry.deadline))

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
-from twisted_kv.state_machine.keys.database_counts import DatabaseCounts, count_alike
+from twisted_kv.state_machine.keys.database_counts import COUNTED_MARK, DatabaseCounts, count_alike
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
@@ -217,7 +217,7 @@ class KeyTable:
             else:
                 self.bytes += sign * size_of(key)
                 self.wide_bytes += sign * (memory_size(key) - size_of(key))
-            if "redis:" in key:  # faster than the call
+            if COUNTED_MARK in key:
                 self.databases.add(key, sign)
             if "queue/{" in key:
                 self.may_have_queues = True
@@ -381,9 +381,9 @@ class KeyTable:
         if not names.isascii():
             self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
         self.may_have_queues |= "queue/{" in names
-        if "redis:" in names and count_alike(records):  # faster
+        if COUNTED_MARK in names and count_alike(records):  # faster
             self.databases.add(next(iter(records)), sign * len(records))
-        elif "redis:" in names:
+        elif COUNTED_MARK in names:
             for key in records:
                 self.databases.add(key, sign)
 

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from twisted_kv.memory.heap import visit_new_objects
 from twisted_kv.state_machine.keys.history import BEGINNING_ROW, HISTORY_SPACE
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_ROW, REVISION_SPACE
-from twisted_kv.state_machine.large_dict import visit_new_objects
 from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
