@@ -48,7 +48,7 @@ class OneGroup:
         answered_bytes: size of all answers to reads.
     """
 
-    is_leader, is_replaced = True, False
+    is_leader, is_replacing_state = True, False
     standing = SoftState(Role.LEADER, 1, 1)
 
     def __init__(self, clock: Clock, history: HistoryLimits) -> None:

@@ -17,16 +17,16 @@ from twisted_kv.transport.protocol import ANSWERS
 class WorksAtOnce:
     """The work queue of a fake replica that has ``query``: it never pauses."""
 
-    is_replaced = False
+    is_replacing_state = False
 
     def query_in_slices(self, query):
         return returning(self.query(query))
 
     def run(self, work, conflicts=None):
-        return fail(ReadAbandoned()) if self.is_replaced else succeed(finish(work))
+        return fail(ReadAbandoned()) if self.is_replacing_state else succeed(finish(work))
 
     def between_jobs(self, amount=0):
-        return succeed(not self.is_replaced)
+        return succeed(not self.is_replacing_state)
 
 
 class FakeReplica(WorksAtOnce):
@@ -35,7 +35,7 @@ class FakeReplica(WorksAtOnce):
     def __init__(self):
         self.standing = SoftState(Role.LEADER, 1, 2)
         self.is_leader = True
-        self.is_replaced = False
+        self.is_replacing_state = False
         self.level = 1
         self.members = Members()
         self.submitted = []

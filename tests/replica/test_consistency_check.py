@@ -38,7 +38,7 @@ class FakeMember(WorksAtOnce):
     def __init__(self, group: Group, node: int, seconds: float) -> None:
         self.machine = GroupMachine(GID)
         self.applied = 0
-        self.is_leader = self.is_replaced = False
+        self.is_leader = self.is_replacing_state = False
         self.voter = True
         self.identity = "the group"
         self.counts = Stats()
@@ -299,7 +299,7 @@ def test_a_verdict_on_a_replaced_state_is_ignored(groups: Any) -> None:
 def test_members_without_an_answer_do_not_prevent_a_comparison(groups: Any) -> None:
     """Such a member is installing a snapshot, or far behind."""
     group = groups()
-    group.members[2].is_replaced = True
+    group.members[2].is_replacing_state = True
     group.lead(1)
     group.compare()
     assert group.results(1).keys() == {"same"}
@@ -348,9 +348,9 @@ def test_unexpected_verdicts_are_ignored(groups: Any) -> None:
     for changes in ({"gid": 8}, {"sender": 4}, {"at": 5}, {"at": 5000}):
         send_verdict(**changes)
         assert member.applied in member.machine.content_hashes.requests
-    member.is_replaced = True
+    member.is_replacing_state = True
     send_verdict()
-    member.is_replaced = False
+    member.is_replacing_state = False
     for changes in ({"agreed": (1,)}, {"agreed": (1, 9)}, {"agreed": (1, 2)}):
         request_hash()
         send_verdict(**changes)

@@ -17,7 +17,7 @@ class Follower(FakeReplica):
     """Follows node 2. It is also the network, in which the test answers the calls to the leader."""
 
     identity = "group"
-    is_replaced = False
+    is_replacing_state = False
     applied = 5
 
     def __init__(self):
@@ -119,7 +119,7 @@ def test_only_a_follower_with_a_known_leader_can_read(env):
     for standing in (SoftState(Role.LEARNER, 1, 2), SoftState(Role.FOLLOWER, 1, 0), SoftState(Role.LEADER, 1, 1)):
         env.replica.standing = standing
         assert not env.reads.can_read()
-    env.replica.standing, env.replica.is_replaced = SoftState(Role.FOLLOWER, 1, 2), True
+    env.replica.standing, env.replica.is_replacing_state = SoftState(Role.FOLLOWER, 1, 2), True
     assert not env.reads.can_read()
     env.replica = None
     assert not env.reads.can_read()

@@ -158,7 +158,7 @@ def test_followers_serve_rows_of_a_frozen_shard(group, replica):
 
 def test_no_rows_are_served_while_a_snapshot_is_loaded(group, replica):
     """The destination would take a part of the shard for the whole."""
-    replica.is_leader, replica.is_replaced = False, True
+    replica.is_leader, replica.is_replacing_state = False, True
     replica.held = PullAnswer("rows", last=True)
     assert isinstance(decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False)))), NotLeading)
 

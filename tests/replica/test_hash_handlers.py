@@ -38,7 +38,7 @@ class Contents(WorksAtOnce):
 
     def __init__(self) -> None:
         self.applied = 5
-        self.is_replaced = False
+        self.is_replacing_state = False
         self.slices = 1
         self.seconds = 0.0
         self.clock = Clock()
@@ -48,7 +48,7 @@ class Contents(WorksAtOnce):
         self.voter = True
 
     def advance(self, work_max: int) -> bool:
-        assert work_max == SLICE_WORK and not self.is_replaced
+        assert work_max == SLICE_WORK and not self.is_replacing_state
         self.slices -= 1
         self.clock.pump([self.seconds] if self.seconds else [])
         return self.slices <= 0
@@ -60,7 +60,7 @@ class Contents(WorksAtOnce):
         return (ContentHash(3, 1, 2, self.applied, True),) if self.is_hashed else None
 
     def request_at(self, index: int) -> None:
-        assert self.applied <= index and not self.is_replaced
+        assert self.applied <= index and not self.is_replacing_state
         self.requests[index] = None
 
     def hashes_at(self, index: int) -> tuple[ContentHash, ...] | None:
@@ -166,12 +166,12 @@ def test_a_shard_that_arrived_meanwhile_is_hashed_first(env: Env) -> None:
 @pytest.mark.parametrize("at", [0, 5, 7])
 def test_no_hashes_while_a_snapshot_is_installed(env: Env, at: int) -> None:
     """The state is incomplete, and its index is that of the old state."""
-    env.member.is_replaced = True
+    env.member.is_replacing_state = True
     assert decoded(env.request(at)) == Digests(2, 5, "counting")
     assert not env.member.requests
-    env.member.is_replaced, env.member.slices = False, 3
+    env.member.is_replacing_state, env.member.slices = False, 3
     answer = env.request(at)
-    env.member.is_replaced = True
+    env.member.is_replacing_state = True
     one_turn(env.clock)
     assert decoded(answer) == Digests(2, 5, "counting")
 

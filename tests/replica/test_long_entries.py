@@ -134,8 +134,8 @@ def test_the_voters_change_right_after_the_entry(deleting):
 def test_a_snapshot_replaces_the_state_only_after_the_entry_and_its_reads(deleting):
     replica, events = deleting.group.members[deleting.follower].replica, []
     replica.read_at(replica.applied, FIRST_AND_LAST).addCallback(lambda _: events.append("read"))
-    replica.pause().addCallback(lambda _: events.append(deleting.keys(deleting.follower)))
+    replica.begin_replacing().addCallback(lambda _: events.append(deleting.keys(deleting.follower)))
     deleting.wait_until(lambda: 0 in events)
     assert events == ["read", 0]
-    replica.resume(replica.applied)
+    replica.end_replacing(replica.applied)
     deleting.check_end()

@@ -162,7 +162,7 @@ def test_an_overwritten_command_fails(env):
         lambda env: setattr(env.core, "lone_index", None),
         lambda env: setattr(env.core, "lone_index", 1),
         lambda env: env.replica.run(iter([SLICE_WORK] * 3)),
-        lambda env: env.replica.pause(),
+        lambda env: env.replica.begin_replacing(),
         lambda env: env.replica.stop(),
         lambda env: ensureDeferred(env.replica.end_epoch()),
     ],
@@ -213,7 +213,7 @@ def test_hazard_21_a_follower_reads_when_it_has_applied_the_index_of_the_leader(
 
 
 def test_a_follower_does_not_read_while_its_state_is_replaced(env):
-    env.replica.pause()
+    env.replica.begin_replacing()
     with pytest.raises(NotLeader):
         env.replica.read_at(0, "q")
 
@@ -288,12 +288,12 @@ def test_hazard_28_a_full_disk_ends_leadership_until_it_has_space(env):
     env.disk.finish(SaveRefused())
     assert DiskFull() in env.core.stepped
     assert not env.replica.is_leader
-    assert (env.replica.disk_full, env.replica.stalled) == (True, True)
+    assert (env.replica.disk_full, env.replica.disk_stalled) == (True, True)
     env.clock.advance(1)
     env.disk.finish()
     assert SaveResumed() in env.core.stepped
     assert ("sent", "ack") in env.events
-    assert (env.replica.disk_full, env.replica.stalled) == (False, False)
+    assert (env.replica.disk_full, env.replica.disk_stalled) == (False, False)
 
 
 def test_hazard_07_a_leader_with_a_hung_disk_steps_down(env):
@@ -353,7 +353,7 @@ def test_pause_waits_for_the_ready_in_progress(env):
     env.core.readys.append(Ready(hard_state=HardState(1, 1)))
     env.replica.wake()
     turn(env.clock)
-    idle = env.replica.pause()
+    idle = env.replica.begin_replacing()
     assert not idle.called
     env.disk.finish()
     assert idle.called
@@ -361,7 +361,7 @@ def test_pause_waits_for_the_ready_in_progress(env):
     env.replica.wake()
     turn(env.clock)
     assert ("sent", "later") not in env.events
-    env.replica.resume(7)
+    env.replica.end_replacing(7)
     turn(env.clock)
     assert ("sent", "later") in env.events
     assert env.replica.applied == 7
@@ -396,7 +396,7 @@ def test_a_snapshot_may_be_complete_while_an_epoch_is_left(env):
     env.replica.wake()
     turn(env.clock)
     left = ensureDeferred(env.replica.end_epoch())
-    ended = env.replica.pause().addCallback(lambda _: env.replica.has_epoch_ended)
+    ended = env.replica.begin_replacing().addCallback(lambda _: env.replica.has_epoch_ended)
     env.disk.finish()
     assert left.called and ended.result is True
 

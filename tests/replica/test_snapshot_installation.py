@@ -43,11 +43,11 @@ class FakeReplica:
         self.standing = SoftState(Role.FOLLOWER, term, 2)
         self.events = events
 
-    def pause(self):
+    def begin_replacing(self):
         self.events.append("paused")
         return succeed(None)
 
-    def resume(self, applied):
+    def end_replacing(self, applied):
         self.events.append(("resumed", applied))
 
     def step(self, message):

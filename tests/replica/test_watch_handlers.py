@@ -53,7 +53,7 @@ class FakeMachine:
 class Member:
     def __init__(self) -> None:
         self.replica: Any = FakeReplica()
-        self.replica.is_replaced = False
+        self.replica.is_replacing_state = False
         self.replica.answer = Done(True)
         self.replica.held = ChangesPage((), (ShardPosition(1, 6),), revisions=(5,))
         self.machine = FakeMachine()

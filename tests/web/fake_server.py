@@ -29,7 +29,7 @@ class Replica:
     applied = 90
     is_leader = True
     disk_full = False
-    stalled = False
+    disk_stalled = False
     commands_waiting = 5
     reads_waiting = 6
 

@@ -56,8 +56,8 @@ def test_every_check_has_a_name(tmp_path: Path) -> None:
     [
         ({"standing": SoftState(Role.FOLLOWER, 7, NOBODY)}, "leader", "term 7"),
         ({"commit": 90 + BEHIND_ENTRIES_MAX + 1}, "applied", "1001 entries"),
-        ({"disk_full": True, "stalled": True}, "disk", "full"),
-        ({"stalled": True}, "disk", "does not finish"),
+        ({"disk_full": True, "disk_stalled": True}, "disk", "full"),
+        ({"disk_stalled": True}, "disk", "does not finish"),
     ],
 )
 def test_checks_of_a_running_replica(tmp_path: Path, facts: dict[str, Any], check: str, text: str) -> None:

@@ -174,7 +174,7 @@ class AccessControl:
         async def check() -> Login:
             users, login = self.users(), await self._find_login(name, secret, digest)
             if login is None or (admins_only and not users.has_all_rights(login.caller)):
-                raise users.refusal(LOGIN_FAILED + NOT_ADMINISTRATOR * admins_only)
+                raise users.refusal(LOGIN_FAILED + NOT_ADMINISTRATOR if admins_only else LOGIN_FAILED)
             return login
 
         def on_checked(result: Login | Failure) -> None:

@@ -13,7 +13,9 @@ Groups = Mapping[int, Sequence[str]]
 """gid → Twisted client endpoint strings of its servers."""
 
 
-def join_command(groups: Groups, identities: Mapping[int, str], check_endpoint: Callable[[str], object] = str) -> Join:
+def join_command(
+    groups: Groups, identities: Mapping[int, str], check_endpoint: Callable[[str], object] = lambda _: None
+) -> Join:
     """Return the command of a join. Raises BadRequest or WrongType if the arguments are invalid."""
     listed = sorted(
         (checked_integer("gid", gid), checked_endpoints(servers, check_endpoint)) for gid, servers in _items(groups)

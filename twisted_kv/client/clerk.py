@@ -94,7 +94,7 @@ class Clerk(KeyCalls):
         random: Random,
         network: INetwork,
         caller: str = "",
-        own_cluster: Callable[[], str] = str,
+        own_cluster: Callable[[], str] = lambda: "",
     ) -> None:
         arguments = controllers, clock, random, network, caller, own_cluster, lambda: self.timeout, self._log_system
         super().__init__(self._make_router(*arguments))

@@ -126,9 +126,9 @@ class ControllerClerk:
         clock: IReactorTime,
         random: Random,
         network: INetwork,
-        check_endpoint: Callable[[str], object] = str,
+        check_endpoint: Callable[[str], object] = lambda _: None,
         caller: str = "",
-        own_cluster: Callable[[], str] = str,
+        own_cluster: Callable[[], str] = lambda: "",
     ) -> None:
         self._own_cluster = own_cluster
         self._caller = caller

@@ -187,7 +187,7 @@ class Output:
         if steps:
             yield ShardWrites(current, steps)
 
-    def _write(self, batches: Iterable[ShardWrites], on_written: Callable[[int], object] = int) -> None:
+    def _write(self, batches: Iterable[ShardWrites], on_written: Callable[[int], object] = lambda _: None) -> None:
         """Write batches, several at a time. ``on_written`` gets the length of each, in their order."""
         in_flight: deque[tuple[ShardWrites, Future[Transacted]]] = deque()
         for batch in batches:

@@ -100,7 +100,7 @@ class ProcessMemory:
     """
 
     def __init__(
-        self, given_bytes: int | None = None, root: Path = Path("/"), now: Callable[[], float] = float
+        self, given_bytes: int | None = None, root: Path = Path("/"), now: Callable[[], float] = lambda: 0.0
     ) -> None:
         self.now = now
         self._given_bytes = given_bytes

@@ -60,7 +60,7 @@ DRAIN_POLL_SECONDS: Final = 0.02
 
 @implementer(IHalfCloseableProtocol, IPushProducer)
 class RedisConnection(Protocol):
-    """A connection.
+    """Reads the requests of one client, has them executed, and writes the replies.
 
     Attributes:
         size: the bytes of its requests that are not executed yet.

@@ -13,7 +13,7 @@ _MEMBER: Final = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)
 
 
 class Pattern:
-    """A pattern.
+    """Decides which keys match a pattern.
 
     Attributes:
         prefix: all keys that match begin with it.

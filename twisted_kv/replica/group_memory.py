@@ -39,7 +39,7 @@ class GroupMemory:
         refused_bytes: the demand of the leader, while this member stays out; else 0.
     """
 
-    def __init__(self, read: Callable[[], MemoryReading] | None = None, now: Callable[[], float] = float) -> None:
+    def __init__(self, read: Callable[[], MemoryReading] | None = None, now: Callable[[], float] = lambda: 0.0) -> None:
         self._read = read
         self._now = now
         self._peers: dict[NodeID, tuple[float, int, int]] = {}

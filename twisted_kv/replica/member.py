@@ -153,7 +153,7 @@ class Member:
 
     @property
     def stats(self) -> Stats:
-        """The statistics."""
+        """The counters and histograms of this member, for its status and metrics."""
         return self.parts.stats
 
     @property

@@ -261,7 +261,7 @@ class UserTable:
         if replica is None or replica.standing.leader == NOBODY:
             return False
         term = replica.standing.term
-        if term != self._current_in_term and not replica.is_replaced and replica.status().up_to_date:
+        if term != self._current_in_term and not replica.is_replacing_state and replica.status().up_to_date:
             # A group gets the table when it joins.
             has_table = not isinstance(machine, GroupMachine) or machine.configuration.num > 0
             self._current_in_term = term if has_table else 0

@@ -226,7 +226,7 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
 
 
 class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"):
-    """A configuration.
+    """The answer to a query: a configuration, and facts about the cluster.
 
     Attributes:
         cluster: id of the cluster; empty before it is created.

@@ -96,7 +96,7 @@ class LevelState:
 
     @property
     def level(self) -> int:
-        """The feature level."""
+        """The level that the last applied RaiseLevel has set; 0 before the first."""
         return self._current.level
 
     def begin(self) -> None:

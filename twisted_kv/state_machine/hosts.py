@@ -212,7 +212,7 @@ class HostsChange(msgspec.Struct, frozen=True):
 
 
 class HostTable:
-    """The table.
+    """The hosts and their servers, as a part of the state of the controllers.
 
     Args:
         store: called with space, name and text of each changed row; None: it is deleted.

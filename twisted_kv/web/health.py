@@ -86,7 +86,7 @@ def _applied(is_late: bool, replica: Replica) -> str | None:
 def _disk(replica: Replica) -> str | None:
     if replica.disk_full:
         return "the disk is full"
-    return "a write to disk does not finish" if replica.stalled else None
+    return "a write to disk does not finish" if replica.disk_stalled else None
 
 
 def _configuration(status: MemberStatus) -> str | None:

@@ -207,7 +207,7 @@ def _of_replica(replica: Replica) -> Values:
     yield "reads_pending", (), replica.reads_waiting
     yield "log_entries", (), core.last - core.first + 1
     yield "disk_full", (), replica.disk_full
-    yield "disk_stalled", (), replica.stalled
+    yield "disk_stalled", (), replica.disk_stalled
     if core.role is Role.LEADER:
         for peer in core.peers:
             yield "peer_active", (str(peer.node),), peer.active

@@ -285,7 +285,7 @@ class PendingCalls:
         pending: calls that are not settled.
     """
 
-    def __init__(self, clock: IReactorTime, common_failure: Callable[[], str] = str) -> None:
+    def __init__(self, clock: IReactorTime, common_failure: Callable[[], str] = lambda: "") -> None:
         self._clock = clock
         self._common_failure = common_failure
         self.count = 0

@@ -250,7 +250,8 @@ class Attempts:
         return page
 
     def _add_page(self, attempt: Attempt, bounds: tuple[str, str], *conditions: Condition) -> None:
-        attempt.rereads += conditions in attempt.pages
+        if conditions in attempt.pages:
+            attempt.rereads += 1
         attempt.pages[conditions] = bounds
 
     async def _before_read(self, attempt: Attempt, new_conditions: int) -> None:
@@ -333,7 +334,8 @@ class Attempts:
         if attempt.hot_keys and turn is not None and turn.has_waited:
             self._router.hot_keys.add(self._function, attempt.hot_keys, ended - attempt.began)
         if not is_valid:
-            self._lost_turns += turn is not None and self._conflicts > 0
+            if turn is not None and self._conflicts > 0:
+                self._lost_turns += 1
             self._conflicts += 1
             self._margin = min(max(3 * (self._clock.seconds() - ended), MARGIN_SECONDS_MIN), MARGIN_SECONDS_MAX)
             self.present = await self._snapshot_after(attempt) or await self._turn_after(attempt)

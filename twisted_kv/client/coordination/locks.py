@@ -398,7 +398,7 @@ class Lock(NotAwaitable):
         deletions = first_of([ensureDeferred(self._wait_for_deletion_of(watch, awaited)) for watch in watches])
         waits: list[Deferred[Any]] = [deletions, lease.lost, ending]
         if seconds != inf:
-            waits.append(deferLater(self._clock, seconds, bool))
+            waits.append(deferLater(self._clock, seconds))
         try:
             first = await first_of(waits)
         finally:

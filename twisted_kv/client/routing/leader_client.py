@@ -108,7 +108,7 @@ class LeaderClient:
         network: INetwork,
         on_failed_round: Callable[[], None] = lambda: None,
         gid: int = 0,
-        cluster: Callable[[], str] = str,
+        cluster: Callable[[], str] = lambda: "",
         extra_seconds: float = 0.0,
     ) -> None:
         assert endpoints, "no endpoints"

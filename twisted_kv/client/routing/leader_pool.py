@@ -34,8 +34,8 @@ class LeaderPool:
         clock: IReactorTime,
         random: Random,
         network: INetwork,
-        cluster: Callable[[], str] = str,
-        on_other_cluster: Callable[[str], object] = str,
+        cluster: Callable[[], str] = lambda: "",
+        on_other_cluster: Callable[[str], object] = lambda _: None,
         extra_seconds: float = 0.0,
     ) -> None:
         self._clock = clock

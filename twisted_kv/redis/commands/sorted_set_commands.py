@@ -174,7 +174,8 @@ def add(view: View, key: str, given: Scored, options: set[bytes]) -> Reply:
                 continue
         result = score
         if score != old:
-            count += old is None or b"CH" in options
+            if old is None or b"CH" in options:
+                count += 1
             present[member] = changes[member] = score
     if changes:
         zset.change(changes)

@@ -46,7 +46,7 @@ def spend(members: int) -> None:
 
 
 class Command(NamedTuple):
-    """A command.
+    """The definition of a command: its function, and the form of its arguments.
 
     Attributes:
         run: function of a view and the arguments.

@@ -81,7 +81,8 @@ class PageChanges:
                 references = node.values if node.height else ()
                 numbers = [number for child in references if (number := child[:NUMBER_BYTES]) not in self._kept]
                 self.deleted += [self._prefix + number.hex() for number in numbers]
-                inner += numbers * (node.height > 1)
+                if node.height > 1:
+                    inner += numbers
             if len(self.deleted) >= count_max:
                 break
             nodes, inner = each(self._load, inner[-READ_TOGETHER:]), inner[:-READ_TOGETHER]

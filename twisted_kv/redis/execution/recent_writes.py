@@ -41,7 +41,7 @@ class BatchWrite:
 
 
 class RecentWrites:
-    """These writes.
+    """Remembers the latest writes of batches, and finds those that conflict with another batch.
 
     Attributes:
         stall_seconds: as described at STALL_SECONDS.

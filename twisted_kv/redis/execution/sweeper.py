@@ -36,7 +36,7 @@ REGISTER_SECONDS: Final = 0.5
 
 
 class Sweeper:
-    """The sweeper of a listener."""
+    """Registers the keys that have pages, and deletes unused pages in the background."""
 
     def __init__(self, background: ListenerTasks) -> None:
         self._background = background

@@ -86,7 +86,7 @@ class Waiter:
 
 
 class Waiters:
-    """The waiters of a listener.
+    """Keeps the blocked clients of a listener, and serves them when their keys are filled.
 
     Attributes:
         by_key: the waiters of each key, in the order of their arrival.
@@ -171,7 +171,8 @@ class Waiters:
             is_first = kind == "stream" or item.roots[0].size > ahead + self._count_elsewhere(key, waiter)
             is_free = waiter.store is store and waiter.reply is None and not (waiter.stalled_at and view.is_shared)
             if not is_free or not is_first or len(view.served) >= (served_max if view.is_shared else 1):
-                ahead += not waiter.stalled_at or self._background.now() - waiter.stalled_at < RESERVED_MS
+                if not waiter.stalled_at or self._background.now() - waiter.stalled_at < RESERVED_MS:
+                    ahead += 1
                 self._held.add(key)
                 continue
             if waiter.stalled_at:  # if it stalls again, the later waiters need another read

@@ -59,7 +59,7 @@ class FollowerReads(Handlers):
     def can_read(self) -> bool:
         """Return whether this member follows a leader and is not behind by a snapshot."""
         replica = self._replica()
-        if replica is None or replica.is_replaced:
+        if replica is None or replica.is_replacing_state:
             return False
         return replica.standing.role is Role.FOLLOWER and replica.standing.leader in self._peers
 

@@ -171,7 +171,7 @@ class GroupHandlers(Handlers):
         asked_at: dict[int, float],
         follower_reads: FollowerReads | None = None,
         turns: Turns | None = None,
-        capacity: Callable[[], int] = int,
+        capacity: Callable[[], int] = lambda: 0,
     ) -> None:
         super().__init__(context)
         self._follower_reads = follower_reads

@@ -107,7 +107,7 @@ the reactor."""
 
 
 class _Poll:
-    """A request.
+    """The request of a watching client, until it is answered.
 
     Attributes:
         held: contains it, while it waits for changes.

@@ -70,6 +70,12 @@ class Phase(Enum):
 class Replica:
     """Runs one consensus core with its log, its state machine and its network.
 
+    Three independent things can keep it from its work:
+
+    - Its ``Phase`` is not RUNNING. It then takes no requests, and no ``Ready`` of the core.
+    - ``disk_stalled``: it takes no requests and no messages until the save has finished.
+    - ``is_replacing_state``: it takes no ``Ready``, and nothing may use the state machine.
+
     Args:
         applied: index of the last entry that the state machine contains.
         listener: is notified.
@@ -77,6 +83,7 @@ class Replica:
     Attributes:
         members: of its group; the listener keeps them up to date.
         check_write: gets the size of each command of a caller, and may raise Overloaded.
+        is_replacing_state: whether a snapshot is replacing the state, which belongs to no index meanwhile.
     """
 
     def __init__(
@@ -84,6 +91,7 @@ class Replica:
     ) -> None:
         self.members = Members()
         self.check_write: Callable[[int], None] = lambda size: None
+        self.is_replacing_state = False
         self._log_fields = parts.log_fields
         self._stats = parts.stats
         self._core = core
@@ -104,8 +112,6 @@ class Replica:
         self._ready: Ready | None = None
         self._is_applying = self._was_applied_first = False
         self._waiting_until_idle: list[Deferred[None]] = []
-        # In any phase, a snapshot can replace the state machine.
-        self._paused = False
         self._writer: LogWriter = LogWriter(
             parts, listener.free_disk_space, self._on_saved, self._on_disk_event, self._fail
         )
@@ -135,7 +141,7 @@ class Replica:
     @property
     def is_leader(self) -> bool:
         """Whether this replica is leader, as far as it knows, and its disk keeps up."""
-        return self._standing.role is Role.LEADER and not self._is_passive
+        return self._standing.role is Role.LEADER and self._takes_requests
 
     @property
     def has_epoch_ended(self) -> bool:
@@ -148,8 +154,8 @@ class Replica:
         return self._phase is Phase.STOPPED
 
     @property
-    def _is_passive(self) -> bool:
-        return self._phase is not Phase.RUNNING or self._writer.problem is not None
+    def _takes_requests(self) -> bool:
+        return self._phase is Phase.RUNNING and self._writer.problem is None
 
     @property
     def _is_idle(self) -> bool:
@@ -157,22 +163,17 @@ class Replica:
 
     @property
     def _takes_ready(self) -> bool:
-        return self._phase is Phase.RUNNING and self._ready is None and not self._paused
+        return self._phase is Phase.RUNNING and self._ready is None and not self.is_replacing_state
 
     @property
     def disk_full(self) -> bool:
-        """Whether the replica is passive because its disk is full."""
+        """Whether a save waits because the disk is full."""
         return isinstance(self._writer.problem, DiskFull)
 
     @property
-    def stalled(self) -> bool:
-        """Whether the replica is passive because a save hangs or the disk is full."""
+    def disk_stalled(self) -> bool:
+        """Whether a save hangs, or waits because the disk is full."""
         return self._writer.problem is not None
-
-    @property
-    def is_replaced(self) -> bool:
-        """Whether the state machine is being replaced by a snapshot, so that its content belongs to no index."""
-        return self._paused
 
     @property
     def commands_waiting(self) -> int:
@@ -236,7 +237,7 @@ class Replica:
         return self._proposals.submit(command, caller, hold)
 
     def _propose(self, command: bytes) -> Ticket:
-        if self._is_passive:
+        if not self._takes_requests:
             raise NotLeader
         ticket = self._core.propose(command)
         self._stats.proposed += 1
@@ -251,7 +252,7 @@ class Replica:
         Raises:
             NotLeader: another node has to be asked.
         """
-        if self._is_passive:
+        if not self._takes_requests:
             raise NotLeader
         token = self._reads.next_token()
         self._core.read(token)
@@ -260,7 +261,9 @@ class Replica:
 
     def read_at_once(self, query: Any) -> Any:
         """Return the answer of ``read`` to a short query if that needs no peer and no waiting; otherwise None."""
-        if self._core.lone_read_index() != self._applied or self._is_passive or self._paused or not self._queue.is_idle:
+        if self._core.lone_read_index() != self._applied or not self._takes_requests:
+            return None
+        if self.is_replacing_state or not self._queue.is_idle:
             return None
         self._stats.reads += 1
         return self._machine.query(query)
@@ -275,7 +278,7 @@ class Replica:
         Raises:
             NotLeader: another node has to be asked.
         """
-        if self._is_passive or self._paused:
+        if not self._takes_requests or self.is_replacing_state:
             raise NotLeader
         token = self._reads.next_token()
         done = self._reads.add(token, query)
@@ -300,7 +303,7 @@ class Replica:
             a Deferred with its result; fails with ReadAbandoned if the replica stops or its state is being replaced.
         """
         done: Deferred[T] = FastDeferred()
-        if self._paused:
+        if self.is_replacing_state:
             done.errback(ReadAbandoned())
         else:
             self._queue.add(work, done, conflicts)
@@ -320,7 +323,7 @@ class Replica:
         Raises:
             Malformed: they cannot be decoded; nothing was done.
         """
-        if self.is_stopped or self.stalled:
+        if self.is_stopped or self.disk_stalled:
             return
         for message in self._messenger.decode(body):
             self.step(message)
@@ -370,7 +373,7 @@ class Replica:
 
     async def end_epoch(self) -> None:
         """Stop this core when no ``Ready`` is being processed; ``start_epoch`` continues with another one."""
-        # Not a pause: a snapshot may be complete meanwhile, and pauses the loop itself.
+        # Not ``begin_replacing``: a snapshot may be complete meanwhile, and calls that itself.
         await self._wait_until_idle()
         self._enter(Phase.BETWEEN_EPOCHS)
         self._continue()
@@ -393,10 +396,10 @@ class Replica:
 
     # ── the loop ───────────────────────────────────────────────────────────────────────────────────
 
-    def pause(self) -> Deferred[None]:
-        """Pause the loop, because the state is being replaced; fires when nothing uses it any more."""
-        assert not self._paused
-        self._paused = True
+    def begin_replacing(self) -> Deferred[None]:
+        """Take no further ``Ready``, since a snapshot will replace the state; fires when nothing uses it any more."""
+        assert not self.is_replacing_state
+        self.is_replacing_state = True
         return self._wait_until_idle().addCallback(self._wait_for_reads)
 
     def _wait_for_reads(self, _: None) -> Deferred[None]:
@@ -413,9 +416,9 @@ class Replica:
             idle.callback(None)
         return idle
 
-    def resume(self, applied: int) -> None:
-        """Resume the loop; the state machine now contains all entries up to ``applied``."""
-        self._paused = False
+    def end_replacing(self, applied: int) -> None:
+        """Continue the loop; the state machine now contains all entries up to ``applied``."""
+        self.is_replacing_state = False
         self._applied = applied
         self.wake()
 
@@ -606,7 +609,8 @@ class Replica:
         counts, before = self._stats, self._standing
         if standing.role is Role.CANDIDATE and before.role is not Role.CANDIDATE:
             counts.elections += 1
-        counts.leader_changes += standing.leader not in (NOBODY, before.leader)
+        if standing.leader not in (NOBODY, before.leader):
+            counts.leader_changes += 1
         self._standing = standing
         if standing.role is not Role.LEADER:
             self._commands.abandon(standing.leader)
@@ -624,7 +628,7 @@ class Replica:
     def _on_disk_event(self, event: DiskFull | SaveStalled | SaveResumed) -> None:
         """Neither lead nor vote until the save has finished."""
         self._core.step(event)
-        if self.stalled:
+        if self.disk_stalled:
             self._fail_waiting()
 
     def _fail(self, failure: Failure) -> None:

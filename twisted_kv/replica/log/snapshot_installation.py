@@ -136,7 +136,7 @@ class SnapshotInstaller:
             source=source.peer,
             **self._log_fields,
         )
-        self._replica.resume(self._replica.applied)
+        self._replica.end_replacing(self._replica.applied)
         await deferLater(self._clock, DISK_FULL_PAUSE_SECONDS)
         self._replica.step(SnapshotFailed())
 
@@ -151,7 +151,7 @@ class SnapshotInstaller:
             answer = await self._receive(checkpoint, endpoint)
             if not await self._replica.learn_members(endpoint):
                 raise SnapshotUnusable(MEMBERS_UNKNOWN)
-            idle = self._replica.pause()
+            idle = self._replica.begin_replacing()
             held = True
             await idle
             if self._replica.has_epoch_ended:
@@ -161,7 +161,7 @@ class SnapshotInstaller:
         except BaseException:
             self._abort(checkpoint)
             if held:
-                self._replica.resume(self._replica.applied)
+                self._replica.end_replacing(self._replica.applied)
             raise
         # Until the release no entry is applied: the two files and the memory change together. Nothing may cancel that.
         self._transaction_open = False
@@ -177,7 +177,7 @@ class SnapshotInstaller:
             index=answer.index,
             **self._log_fields,
         )
-        self._replica.resume(answer.index)
+        self._replica.end_replacing(answer.index)
         self._replica.step(SnapshotInstalled(answer.index, answer.term))
         return answer.index, answer.term
 

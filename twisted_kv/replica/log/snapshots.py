@@ -81,8 +81,8 @@ class Snapshots:
         disk: IDisk,
         clock: IReactorTime,
         seconds_max: float = SNAPSHOT_SECONDS_MAX,
-        identity: Callable[[], str] = str,
-        term: Callable[[], int] = int,
+        identity: Callable[[], str] = lambda: "",
+        term: Callable[[], int] = lambda: 0,
         stats: Stats | None = None,
         on_sent: Callable[[SentChunk], None] = lambda chunk: None,
     ) -> None:

@@ -94,7 +94,7 @@ class Pair:
         epochs, heard = self._epochs, self._epochs.heard
         if not self._record.has_left:
             answer = await self._ask(is_query=True)
-            if answer != Done("") or heard != epochs.heard or self._replica.stalled or self._stopped:
+            if answer != Done("") or heard != epochs.heard or self._replica.disk_stalled or self._stopped:
                 return await self._use(answer)
             await epochs.leave()
         return self._record.has_left and await self._use(await self._ask(is_query=False))

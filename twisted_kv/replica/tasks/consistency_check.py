@@ -327,7 +327,7 @@ class ConsistencyCheck(Handlers):
     def _own_hashes(self, at: int) -> tuple[CopyDigest, ...] | None:
         """Return the hashes of this member as of an entry; None if they are not known."""
         contents, replica = self._machine.content_hashes, self._running_replica
-        if replica is None or replica.is_replaced or replica.applied < at or at not in contents.requests:
+        if replica is None or replica.is_replacing_state or replica.applied < at or at not in contents.requests:
             return None
         noted = contents.hashes_at(at)
         return None if noted is None else tuple([CopyDigest(*copy) for copy in noted])

@@ -343,7 +343,7 @@ class ExpiringKeyClient(Client):
     """
 
     def __init__(
-        self, *arguments: Any, tag: str, drift: float, jumped: Callable[[], float] = float, **named: Any
+        self, *arguments: Any, tag: str, drift: float, jumped: Callable[[], float] = lambda: 0.0, **named: Any
     ) -> None:
         super().__init__(*arguments, **named)
         self._tag = tag

@@ -185,7 +185,8 @@ class ClientRequests:
         evicted = 0
         for shard, number, used in command.sessions:
             copy = self._shard_table.serving.get(shard)
-            evicted += copy is not None and copy.contents.sessions.close_unused(number, used)
+            if copy is not None and copy.contents.sessions.close_unused(number, used):
+                evicted += 1
         return Done(evicted)
 
     def read(self, query: Read) -> Work[tuple[Outcome, ...]]:

@@ -252,7 +252,8 @@ class SpanningTransactions:
             left = yield from self._finish_served(step.id, step.tokens, step.branch)
         home.keys.homed.set(step.id, Decided(left, step.branch) if left else None)
         self.changed.append(step.id)
-        self.aborted += step.refusal is not None and step.refusal.error == ABORTED
+        if step.refusal is not None and step.refusal.error == ABORTED:
+            self.aborted += 1
         return Done(True)
 
     def _finish(self, step: FinishPart) -> Work[Outcome]:
