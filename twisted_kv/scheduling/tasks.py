@@ -98,7 +98,7 @@ class RunningTasks:
         return result
 
 
-def _ignore_cancellation(failure: Failure) -> Failure | None:
+def _ignore_cancellation(failure: Failure) -> Any:
     return None if isinstance(failure.value, CancelledError) else failure
 
 
