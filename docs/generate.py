@@ -6,13 +6,14 @@ read as Markdown. To change its text, change the help text, definition or docstr
 
 from __future__ import annotations
 
+import ast
 import inspect
 import pkgutil
 import re
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, NamedTuple, get_args
 
 import click
 
@@ -22,8 +23,21 @@ from twisted_kv.settings.server_settings import Kind, options_of
 from twisted_kv.web.metric_definitions import MEMBER, SECTIONS
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
+PACKAGE = REFERENCE.parents[1] / "twisted_kv"
 PART = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 CODE = re.compile(r"`[^`]*`|(?<!\w)'[^']*'|(?<![\w-])(--[a-z][a-z-]*|(?:tcp|tls):[\w:=.]*\w)")
+LEVELS = {
+    "critical": "critical",
+    "failure": "critical",
+    "error": "error",
+    "warn": "warning",
+    "info": "info",
+    "debug": "debug",
+}
+"""Method of a logger → level of its events."""
+LOGGERS = re.compile(r"(^|\.)(_?log|_events|\w*logger|Logger\(.*\))$")
+ELSEWHERE = ("simulation", "cli", "adapters")
+"""Packages that are not part of a server."""
 
 
 def markdown(text: str) -> str:
@@ -135,7 +149,51 @@ def api() -> str:
     return "".join(lines)
 
 
-PARTS = {part.__name__: part for part in (common_options, commands, options, metrics, api)}
+class LogCall(NamedTuple):
+    """A call of a logger in the source."""
+
+    place: str
+    level: str
+    event: str | None
+    fields: tuple[str, ...]
+    has_member_fields: bool
+
+
+def log_calls() -> Iterator[LogCall]:
+    """Yield every call of a logger in the code of the servers."""
+    for path in sorted(PACKAGE.rglob("*.py")):
+        if path.relative_to(PACKAGE).parts[0] in ELSEWHERE or path.name == "rate_limited_log.py":
+            continue
+        for node in ast.walk(ast.parse(path.read_text())):
+            if (
+                isinstance(node, ast.Call)
+                and isinstance(node.func, ast.Attribute)
+                and node.func.attr in LEVELS
+                and LOGGERS.search(ast.unparse(node.func.value))
+            ):
+                named = {keyword.arg: keyword.value for keyword in node.keywords}
+                event = named.get("event")
+                yield LogCall(
+                    f"{path.name}:{node.lineno}",
+                    LEVELS[node.func.attr],
+                    event.value if isinstance(event, ast.Constant) else None,
+                    tuple(name for name in named if name not in (None, "event")),
+                    None in named,
+                )
+
+
+def other_events() -> str:
+    """List the events that have no row in the table of the page, by level and with their fields."""
+    in_table = re.findall(r"^\| `(\w+)` \|", (REFERENCE / "logs.md").read_text(), re.MULTILINE)
+    levels: dict[str, dict[str | None, str]] = {level: {} for level in LEVELS.values()}
+    for call in log_calls():
+        if call.event not in in_table:
+            fields = " ".join(["*member*"] * call.has_member_fields + [f"`{name}`" for name in call.fields])
+            levels[call.level][call.event] = f"`{call.event}` ({fields})" if fields else f"`{call.event}`"
+    return "".join(f"- **{level}:** {', '.join(sorted(events.values()))}.\n" for level, events in levels.items())
+
+
+PARTS = {part.__name__: part for part in (common_options, commands, options, metrics, api, other_events)}
 
 
 def current_text(page: Path) -> str:

@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "twisted_kv"
 
 SHARED, PURE, IO, REPLICAS, TOP = range(5)
-_MAP, _, OLDER_CODE = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Code for older versions")
+_MAP, _, _ = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Code for older versions")
 _SECTIONS = _MAP.split("\n### ")[1:]
 ROWS = [
     (layer, re.findall(r"`([\w/]+)`", cell))
@@ -198,9 +198,10 @@ def test_former_names_only_import() -> None:
         assert not any(former in imports_of(module) for module in MODULES), former
 
 
-def test_the_map_lists_the_code_for_older_versions() -> None:
-    cells = "".join(re.findall(r"^\| (`.+?) \|", OLDER_CODE.partition("## Other folders")[0], re.MULTILINE))
-    listed = {f"twisted_kv.{name.replace('/', '.')}" for name in re.findall(r"`(.+?)`", cells)}
+def test_the_code_for_older_versions_is_listed() -> None:
+    described = ast.get_docstring(ast.parse((PACKAGE / "state_machine" / "feature_level.py").read_text())) or ""
+    names = re.findall(r"``(.+?)``", described.partition("the code for older versions")[2])
+    listed = {f"twisted_kv.{name.replace('/', '.')}" for name in names}
     assert listed == {*FORMER_NAMES, "twisted_kv.storage.conversion", *(name for name in MODULES if ".older_" in name)}
 
 

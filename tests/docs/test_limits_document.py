@@ -35,11 +35,6 @@ SOURCES = {
     ),
     "Keys of one lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
     "Timeout of a call by default": ("constants.CALL_TIMEOUT_SECONDS",),
-    "Size of a line in a file for `load`, or of an array or export that `load` reads as a whole": (
-        "admin.import_formats.LINE_BYTES_MAX",
-    ),
-    "Shards by default": ("constants.SHARDS_DEFAULT",),
-    "Shards with the highest `--shards`": ("constants.SHARDS_MAX",),
     "Age of the changes in the history, by default (`--history-seconds`)": ("constants.HISTORY_SECONDS_DEFAULT",),
     "Size of the history of all shards together, by default (`--history-bytes`)": ("constants.HISTORY_BYTES_DEFAULT",),
     "Time for which a shard keeps its history after its last watch": (
@@ -54,19 +49,11 @@ SOURCES = {
     "Characters of such a prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
     "Failed logins in a burst, for one user from one address": ("access.login_throttle.LOGINS_AT_ONCE",),
     "Failed logins per second after that burst": ("access.login_throttle.LOGINS_PER_SECOND",),
-    "Connections to one port: the lowest default": ("transport.listener.CONNECTION_LIMITS.connections_max",),
-    "Connections to one port: the highest default": ("constants.CONNECTIONS_DEFAULT_MAX",),
-    "Silence of a client that has no call in progress": ("transport.listener.CONNECTION_LIMITS.idle_seconds",),
     "Size of all requests in progress at one server": ("etcd.http_server.BODIES_BYTES_MAX",),
-    "gRPC calls on one connection": ("etcd.grpc_server.CALLS_MAX",),
     "Watches in one call": ("etcd.watch.WATCHES_MAX",),
-    "Size of the answer to a range request": ("etcd.messages.ANSWER_BYTES_MAX",),
-    "Time for which a token stays valid at a server without being used there": ("access.etcd_tokens.TOKEN_SECONDS",),
     "Words in one request": ("redis.requests.LIMITS.words_max",),
     "Size of one request, or of a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
-    "Size of all requests that a server has not executed yet": ("redis.connection.WAITING_BYTES_MAX",),
     "Size of one reply": ("redis.replies.REPLY_BYTES_MAX",),
-    "Cursors of `SCAN` at one server": ("redis.cursors.CURSORS_MAX",),
     "Keys that a command, a `MULTI` or a script reads": ("redis.execution.view.KEYS_MAX",),
     "Keys and pages that it changes, and their size": (
         "state_machine.transactions.STEPS_MAX",
@@ -77,11 +64,6 @@ SOURCES = {
     "Members of a list that one command searches": ("redis.commands.list_commands.SEARCHED_MAX",),
     "Size of the key of a collection": ("redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
     "Keys for which the clients of one server wait": ("redis.execution.waiters.KEYS_MAX",),
-    "Subscriptions of a connection, and patterns at one server": (
-        "redis.commands.channel_commands.SUBSCRIPTIONS_MAX",
-        "redis.commands.channel_commands.PATTERNS_MAX",
-    ),
-    "Size of the messages that a subscriber has not read": ("redis.connection.UNREAD_BYTES_MAX",),
     "Size of a script, its time without commands, and its memory": (
         "redis.commands.script_commands.SCRIPT_BYTES_MAX",
         "redis.lua.processes.SCRIPT_SECONDS_MAX",
@@ -91,24 +73,38 @@ SOURCES = {
         "redis.lua.processes.CALLS_MAX",
         "redis.lua.processes.TOTAL_SECONDS_MAX",
     ),
-    "Scripts that run at a time at one server": ("redis.lua.processes.PROCESSES_MAX",),
-    "Loaded scripts at one server, and their size": (
-        "redis.lua.processes.LOADED_MAX",
-        "redis.lua.processes.LOADED_BYTES_MAX",
-    ),
 }
 """First cell of a row → constants with its figures, in this order."""
-ON_OTHER_PAGES = [
+IN_SENTENCES = [
+    ("limits", "has {} shards by default", "constants.SHARDS_DEFAULT", 1),
+    ("limits", "and at most {}. Choose", "constants.SHARDS_MAX", 1),
+    ("limits", "at most {} places", "constants.PLACES_MAX", 1),
+    ("limits", "at most {} hosts", "hosts.messages.REPLICAS_MAX", 1),
+    ("limits", "must be below {}", "consensus.paxos.ballots.NODES_MAX", 1),
+    ("limits", "at least {} connections", "transport.listener.CONNECTION_LIMITS.connections_max", 1),
+    ("limits", "no more than {}, unless", "constants.CONNECTIONS_DEFAULT_MAX", 1),
+    ("etcd", "larger than {} MiB", "admin.import_formats.LINE_BYTES_MAX", constants.MIB),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
     ("console", "after {} minutes without use", "web.console_auth.SESSION_SECONDS", 60),
 ]
 """Page, words around a figure, its constant, and the unit of the figure."""
+WITHOUT_CONSTANT = {
+    "64 bits": "the size of an integer in MessagePack",
+    "about 15 bytes for each step": "an estimate of the encoding",
+    "UTF-8": "a name",
+    "IPv4 address or an IPv6 /64 network": "names, and the usual size of a network",
+    "status 429": "a status of HTTP",
+    "code 8": "a status of gRPC",
+    "above 127": "the end of ASCII",
+    "2 KiB less": "the rounded room for the key of a list in its page",
+}
+"""Words with a figure on the page → why no constant has it."""
 LIMITS = {
     cells[0]: cells[1]
     for line in PAGE.splitlines()
     if len(cells := [cell.strip() for cell in line.split("|")[1:-1]]) == 3
 }
-NAMED = {source for sources in SOURCES.values() for source in sources}
+NAMED = {source for sources in SOURCES.values() for source in sources} | {source for _, _, source, _ in IN_SENTENCES}
 
 
 def value_of(source: str) -> Any:
@@ -127,9 +123,21 @@ def figures_of(shown: str) -> list[float]:
     return [float(number.replace(",", "")) * UNITS[unit] for number, _, unit in pairs]
 
 
-def test_every_row_with_a_figure_has_a_constant() -> None:
-    with_figures = {what for what, limit in LIMITS.items() if limit[0].isdigit()}
-    assert with_figures - SOURCES.keys() == {"Size of the number that an increment changes"}
+def pattern_of(words: str) -> str:
+    """Return the pattern of words in which ``{}`` stands for a figure."""
+    return r"(\d+(?:,\d{3})*)".join(map(re.escape, words.split("{}")))
+
+
+def test_every_figure_has_a_constant_or_a_reason() -> None:
+    rest = " ".join(PAGE.split())
+    checked = [pattern_of(words) for page, words, _, _ in IN_SENTENCES if page == "limits"]
+    for words in WITHOUT_CONSTANT:
+        assert words in rest
+    for what in SOURCES:
+        rest = rest.replace(f"{what} | {LIMITS[what]} |", what)
+    for pattern in [*checked, *map(re.escape, WITHOUT_CONSTANT)]:
+        rest = re.sub(pattern, "", rest)
+    assert re.findall(r".{0,30}\d.{0,30}", rest) == []
 
 
 @pytest.mark.parametrize("what", SOURCES)
@@ -143,15 +151,14 @@ def test_figures_are_equal_to_the_constants(what: str) -> None:
     assert figures_of(shown) == flat
 
 
-@pytest.mark.parametrize(("page", "words", "source", "unit"), ON_OTHER_PAGES)
-def test_figures_on_other_pages(page: str, words: str, source: str, unit: int) -> None:
+@pytest.mark.parametrize(("page", "words", "source", "unit"), IN_SENTENCES)
+def test_figures_in_sentences(page: str, words: str, source: str, unit: int) -> None:
     text = " ".join(page_text(page).split())
-    pattern = words.replace("|", r"\|").replace("{}", r"([\d,]+)")
-    assert [int(found.replace(",", "")) * unit for found in re.findall(pattern, text)] == [value_of(source)]
+    assert [int(found.replace(",", "")) * unit for found in re.findall(pattern_of(words), text)] == [value_of(source)]
 
 
-def test_every_limit_for_users_has_a_row() -> None:
+def test_every_limit_for_users_is_on_the_page() -> None:
     expected = {
         f"constants.{name}" for name in vars(constants) if name.startswith(("KEY_", "VALUE_", "SHARDS_", "CALL_"))
     }
-    assert len(NAMED) > 50 and expected <= NAMED
+    assert expected <= NAMED

@@ -16,7 +16,8 @@ import pytest
 from manual_pages import page_text
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGES = ("upgrade", "procedures", "backup", "losses", "repair")
+PAGES = {name: page_text(name) for name in ("upgrade", "procedures", "backup", "losses", "repair")}
+[PAGES["NEWS"]] = re.findall(r"^#(## From 0\.1 to 0\.2\n.*?)^## ", (DOCS.parent / "NEWS.md").read_text(), re.S | re.M)
 WALK = (DOCS / "controllers-and-groups" / "by-hand.md").read_text()
 
 THIRD_GROUP = """
@@ -70,7 +71,7 @@ for one in 7001 7401; do twisted-kv --controller tls:127.0.0.1:$one hash | tail 
 
 def sections(name: str) -> dict[str, list[str]]:
     """Return title → blocks, for the sections of a page that have blocks. Those of numbered steps are indented."""
-    page = page_text(name).replace("…", "127.0.0.1")
+    page = PAGES[name].replace("…", "127.0.0.1")
     page = re.sub(r"^ +```sh\n.*?```$", lambda block: dedent(block[0]), page, flags=re.DOTALL | re.MULTILINE)
     parts = re.split(r"^## (.+)$", page, flags=re.MULTILINE)[1:]
     found = {
@@ -111,7 +112,7 @@ IN_OTHER_TESTS = (
 def test_every_procedure_has_a_test() -> None:
     assert sorted(PROCEDURES) == sorted([*ON_ONE_CLUSTER, *IN_OTHER_TESTS])
     assert PREPARATIONS.keys() <= {*ON_ONE_CLUSTER}
-    written = sum(page_text(page).count("```sh") for page in PAGES)
+    written = sum(text.count("```sh") for text in PAGES.values())
     assert sum(map(len, PROCEDURES.values())) == written
 
 

@@ -1,4 +1,4 @@
-"""Compare docs/internals/protocol.md and docs/other-clients/perspective-broker.md with the code.
+"""Compare the docstrings of the transport and docs/other-clients/perspective-broker.md with the code.
 
 See tests/docs/test_limits_document.py for the limits.
 """
@@ -14,7 +14,6 @@ from twisted_kv.transport.connection import TIMEOUTS
 from twisted_kv.transport.transfers import WINDOW_BYTES_MIN
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-DOC = (DOCS / "internals" / "protocol.md").read_text()
 
 
 def rows_of(page):
@@ -34,9 +33,9 @@ def docstring_of(module):
     return " ".join(ast.get_docstring(ast.parse(Path(module.__file__).read_text())).split())
 
 
-def test_the_table_of_callers_has_every_verb_once():
-    table = DOC.partition("| who calls | verbs | purpose |")[2].partition("\n\n")[0]
-    listed = [verb for row in rows_of(table) for verb in re.findall(r"`(\w+)`", row[1])]
+def test_the_list_of_callers_has_every_verb_once():
+    items = re.findall(r" - (``.+?``): ", docstring_of(protocol).partition("Called by")[2])
+    listed = re.findall(r"\w+", " ".join(items))
     assert sorted(listed) == sorted(verbs_in(protocol))
 
 
@@ -60,6 +59,5 @@ def test_the_plain_functions_and_their_arguments():
 
 
 def test_the_numbers_in_the_text():
-    text = " ".join(DOC.split())
-    assert f"parts of {WINDOW_BYTES_MIN // KIB} to {WIRE_PART_BYTES // KIB} KiB" in text
+    assert f"parts of {WINDOW_BYTES_MIN // KIB} to {WIRE_PART_BYTES // KIB} KiB" in docstring_of(chunks)
     assert f"grows from {TIMEOUTS.retry_first:g} s to {TIMEOUTS.retry_max:g} s" in docstring_of(connection)

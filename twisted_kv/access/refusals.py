@@ -1,6 +1,16 @@
 """Counts what a server with authentication refuses, by role and reason, for its metrics.
 
-Roles and reasons are constants, never a name that a client chose: they become labels of a metric.
+Roles and reasons are constants, never a name that a client chose: they become labels of a metric. The role
+"stranger" is a client that is not authenticated. These are the reasons:
+
+- "unknown": the client is not authenticated.
+- "certificate": its certificate belongs to another cluster, or to a host that was removed.
+- "login": the name or password is wrong.
+- "logins": too many logins have failed.
+- "verb": the client's role may not make this call.
+- "claim": a server tried to act for another server.
+- "rights": the user has no right to a key.
+- "requests": the user has exceeded ``--requests-per-second``.
 """
 
 from __future__ import annotations

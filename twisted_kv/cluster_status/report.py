@@ -62,7 +62,11 @@ class ArrivingShard(ServerFields, rename={"source": "from"}):
 
 
 class PendingShard(ServerFields):
-    """A shard copy that is not simply served (state_machine/shards/status); ``gid`` is that of the other group."""
+    """A shard copy that is not simply served (state_machine/shards/status); ``gid`` is that of the other group.
+
+    The phases are those of docs/internals/moving-shards.md, and "owed": the shard has arrived, and the other group must
+    still delete its copy of the configuration ``num``. ``total_bytes`` is the last known size of a shard that arrives.
+    """
 
     shard: int = 0
     num: int = 0
@@ -142,7 +146,7 @@ class MemberStatus(ServerFields):
 
     # The server (member_status, server_process/reactor_lag)
     version: str = ""
-    compiled: bool = False
+    compiled: bool = False  # whether it runs compiled modules
     stall_ms: float = 0.0  # the longest time without an answer in the last minute
     stall_longest_ms: float = 0.0  # the same since its start
     peers: dict[int, str] = {}  # node → endpoint at which it connects to that member
@@ -151,11 +155,11 @@ class MemberStatus(ServerFields):
     node: int = 0
     gid: int | None = None
     kind: str = ""
-    role: str = ""
+    role: str = ""  # "copy" for a learner
     term: int = 0
     leader: int | None = None  # 0: it knows no leader
-    applied: int = 0
-    commit: int | None = None
+    applied: int = 0  # the index of the last applied log entry
+    commit: int | None = None  # that of the last committed one
     behind: int | None = None  # committed entries that it has not applied; None while it fetches the data
     late: bool = False  # it lacks entries that were committed some seconds ago
     lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
@@ -175,10 +179,10 @@ class MemberStatus(ServerFields):
     fetched_bytes: int = 0  # of the snapshot that it is fetching
 
     # Both state machines
-    cluster: str = ""
+    cluster: str = ""  # its id
     level: int = 0  # the feature level of its group
     users: int = 0  # the version of its table of users
-    sessions: int = 0
+    sessions: int = 0  # this and the next three count what it holds
     keys: int = 0
     bytes: int = 0
     shards: int = 0
@@ -194,10 +198,10 @@ class MemberStatus(ServerFields):
     placement: PlacementStatus | None = None  # only from the leader in a cluster of hosts
 
     # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
-    configuration: int | None = None
+    configuration: int | None = None  # the number of the newest one that it has applied
     copies: int = 0  # shards of which it has data, also those that it does not serve
     arriving: list[ArrivingShard] = []
-    pending: list[PendingShard] = []
+    pending: list[PendingShard] = []  # at most 256
     pending_untold: int = 0  # the number of further such shards
     expiring: int = 0  # the number of keys that expire
     leases: int = 0

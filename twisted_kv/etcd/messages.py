@@ -22,7 +22,7 @@ from twisted_kv.etcd.errors import ANSWER_TOO_LARGE, INVALID, EtcdError
 from twisted_kv.state_machine.slices import SLICE_WORK, Work
 
 ANSWER_BYTES_MAX: Final = 2000 * MIB
-"""Protocol Buffers end at 2 GiB."""
+"""A request for a larger range fails with code 8, because Protocol Buffers end at 2 GiB."""
 PART_BYTES: Final = 1 * MIB
 _KEY_BYTES: Final = 512
 """To convert a key takes about as long as so many bytes of its value."""

@@ -2,6 +2,9 @@
 
 Commands on the same machine talk to the host through two files in it. So they need no certificate and no running
 controller, only the right to write there. See docs/internals/storage.md.
+
+A host deletes only files that it knows by name. Other files in the directory of a server remain under its name with
+``.deleted``, and the host logs ``directory_left``.
 """
 
 from __future__ import annotations

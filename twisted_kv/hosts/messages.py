@@ -204,7 +204,9 @@ class HostSummary(Struct, frozen=True):
     """A host, for people.
 
     Attributes:
+        state: "active", "leaving" or "removed".
         silent_seconds: 0 while it answers.
+        no_leaders: whether it leads only if no other host can.
         maintenance_seconds: what is left of its maintenance.
         stop_obstacle: why it may not stop now; "" if it may.
         sync_ms: what a sync of its disk takes at least; None: not known.
@@ -235,7 +237,10 @@ class HostSummary(Struct, frozen=True):
 
 
 class StepSummary(Struct, frozen=True):
-    """What is being done or waited for. ``error`` says why the last attempt has failed."""
+    """What is being done or waited for. ``error`` says why the last attempt has failed.
+
+    With the actions "wait", "blocked" and "note", nothing is executed.
+    """
 
     action: Action
     text: str
@@ -253,10 +258,13 @@ class Overview(Struct, frozen=True):
     """What ``twisted-kv host list`` and the console show.
 
     Attributes:
+        cluster: its id.
+        settings: as ``host set`` shows them.
+        hosts: also the removed ones.
         hosts_survived: how many more hosts may fail, whichever they are; negative if a group cannot serve.
         survives_zone: whether any one zone may fail; None if there are no zones.
-        history: the last events, oldest first.
-        tokens: None from a controller of an older version.
+        history: the last 200 events, oldest first.
+        tokens: the valid ones; None from a controller of an older version.
         broken_links: the names of two hosts that answer, but of which one does not reach the other.
         limited_by_links: gid → how many voters may fail, of the groups in which broken links lower that number.
         level: the feature level of the controllers; 0 from an older version.

@@ -11,7 +11,24 @@ commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version
 Level 1 has transactions over several shards, or with more than 128 steps. Level 2 has those with scans, more than 1,000
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
 of Redis' collections, and consumer groups; and the memory limit. Level 3 divides long work, evicts sessions, keeps
-older listeners from erasing consumer groups, and has maintenance and the settings for leaders.
+older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders.
+
+Apart from small cases that stay with their subject, the code for older versions is in these modules. A request between
+present versions executes none of them.
+
+- ``storage/conversion``, ``storage/older_members``: used when a directory is opened, for files of an older format.
+- ``state_machine/group/older_commands``: used until the log has a command of the present format, for the entries in a
+  converted log.
+- ``state_machine/keys/older_listeners``: used when a transaction puts a stream of Redis, for listeners that would erase
+  its consumer groups.
+- ``replica/handlers/older_groups``: used when a shard would move, for groups whose keys have an older format.
+- ``client/batching/older_servers``: used after a rejection, for servers that do not know a call.
+- ``client/coordination/older_queue``: used after a rejection, for jobs in a group below feature level 2.
+- ``redis/older_servers``: used after a rejection, or when a write waits for a second, for groups that know no edits, or
+  no large transactions or none across shards.
+- ``etcd/older_reads``: used after a rejection, for ranges at a revision, if the leader cannot read them.
+- ``client_environment``, ``machines``, ``service``, ``admin/cli``, ``admin/__main__``, ``client/watches``,
+  ``transport/wire``: used by older programs, as former names of modules, which only import the present ones.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Transfers requests and answers of more than WIRE_PART_BYTES in parts, so that small ones can overtake them.
 
+A large body would delay the heartbeats behind it, so it is sent in parts of 32 to 256 KiB.
+
 A large request is uploaded with ``wire_part`` calls; then ``wire_whole`` names the verb and the upload, and only that
 call executes it. A large answer is kept by the server, which answers (number, size); the client fetches it with
 ``wire_fetch`` calls. ``wire_cancel`` and ``wire_forget`` end a transfer early. This is the server's side; the caller's

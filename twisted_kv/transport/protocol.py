@@ -1,13 +1,78 @@
-"""Verbs and messages between clients, servers and administrators' programs. See docs/internals/protocol.md.
+"""Verbs and messages between clients, servers and administrators' programs.
+
+All connections use Perspective Broker (PB), with the Banana profile ``pb`` and protocol version 6. Each server has one
+root object, whose remote methods are called *verbs*. A verb takes and returns a byte string in the form of ``codec``,
+because PB's own serialization is slow. Large ones travel in parts (transport/chunks).
 
 Every verb has one message as argument and one as result. Expected refusals are results (``NotLeading``, ``Unsettled``,
 ``Busy``, ``Rejected``); an exception means a bug.
 
-Callers: ``peer_*`` members of the same group, ``shard_*`` servers of other groups, ``kv_*`` Clerks, ``ctl_*``
-ControllerClerks and groups, ``adm_*`` administrators' programs (access/roles).
-
 Requests name their cluster, and between members their group or directory, so one that reaches a wrong server has no
 effect. A server that has authenticated a client overwrites the field ``caller``, so nobody can act as another user.
+A server with certificates also enforces who calls which verb (access/roles).
+
+Called by members, and servers that wait to be added:
+
+- ``peer_hello``: exchange membership records.
+
+Called by members:
+
+- ``peer_step``: deliver messages of Raft or Paxos.
+- ``peer_rows``: fetch a snapshot.
+- ``peer_digests``, ``peer_verdict``: compare the members' data.
+- ``peer_index``: get a confirmed commit index from the leader, for example for a scan.
+- ``peer_relay``: pass a request on, with the name of its sender.
+
+Called by other groups:
+
+- ``shard_pull``, ``shard_drop``: fetch a moving shard, and have the source delete it.
+- ``shard_lock``, ``shard_finish``, ``shard_ask``: commit a transaction over several groups.
+
+Called by Clerks:
+
+- ``kv_write``, ``kv_read``, ``kv_scan``, ``kv_watch``: write, read, scan and watch keys.
+- ``kv_wait``: repeat a call that waits for a lock or for the decision of a transaction.
+- ``kv_open``, ``kv_close``: open and close sessions.
+- ``kv_controllers``: ask a group for the controllers' addresses, if no known controller answers.
+
+Called by Clerks and groups:
+
+- ``ctl_query``: read a configuration.
+
+Called by groups:
+
+- ``ctl_next``: wait for the next configuration.
+- ``ctl_claim``: claim a gid, and report voters and committed entries.
+- ``ctl_end_epoch``: ask to continue alone in a group of two.
+- ``who_waits``: tell the controllers every 2 s that this group is in no configuration.
+
+Called by administrators:
+
+- ``ctl_enroll``, ``ctl_change``: open a session at the controllers, and request a change.
+- ``ctl_users``, ``ctl_audit``: read the users and the audit log.
+- ``adm_hosts``: list and remove hosts, make tokens, and change the settings of the placement.
+- ``adm_members``: change the servers of a group.
+- ``adm_pause``, ``adm_cut``, ``adm_rows``: pause new locks, take a snapshot for a backup, and read it.
+- ``adm_revisions``: raise the revisions during a restore.
+- ``adm_digests``: get hashes for ``twisted-kv hash``.
+- ``adm_events``: get recent log events for ``twisted-kv debug bundle``.
+
+Called by hosts:
+
+- ``host_report``: report the servers of a host, and wait for its row of the table.
+- ``host_enroll``: report through another host, which also signs certificates; it needs no login.
+
+Called by controllers and administrators:
+
+- ``adm_load``: get the size and the load of a group's shards.
+
+Called by everybody:
+
+- ``find_leader``, ``relay``: find a member that reaches the leader, and have it pass a request on.
+
+Called by servers and administrators:
+
+- ``who``: ask a server for its identity, for example before a join.
 """
 
 from __future__ import annotations

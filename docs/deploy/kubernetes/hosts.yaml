@@ -1,4 +1,18 @@
 # A cluster of hosts. docs/operate/deploy.md has the commands that found it.
+#
+# - To add a host: make sure that the Secret has a valid token, and raise `replicas`. Each host needs a node of its own.
+# - To remove a host: run `host remove` for the pod with the highest number. Then lower `replicas`, and delete the
+#   volume claim of that pod.
+# - To upgrade, or change the pods in another way: apply the change, which restarts nothing. Then delete one pod at a
+#   time, each only while `kubectl get pods` shows all as ready.
+# - To replace a dead node: Kubernetes keeps the pod of a silent node. Make sure that the machine stays off, and run
+#   `kubectl delete node NAME`. If the volume is lost with it, delete the volume claim and the pod too; the new pod then
+#   needs a valid token.
+# - To use more cores or memory: raise `--servers`, or the request and the limit of memory, as in
+#   docs/operate/memory.md.
+# - To survive the loss of a zone: with three hosts, set `topologyKey` to `topology.kubernetes.io/zone` before you
+#   create the pods. More hosts each need their `--zone`, and so a StatefulSet for each zone, which these files do not
+#   have.
 apiVersion: v1
 kind: Service
 metadata:

@@ -54,6 +54,7 @@ which also gives up its process if another script needs one."""
 ABORT_SECONDS: Final = 0.1
 LOADED_MAX = 10_000
 LOADED_BYTES_MAX = 64 * MIB
+"""Of the loaded scripts of a listener. Beyond either limit, it forgets the one that was used least recently."""
 
 
 class ScriptStopped(RedisError):

@@ -4,6 +4,9 @@ Each member does this by its own clock and options, without an entry in the log.
 the stored changes from then on.
 
 The size is also checked after each MiB of new changes, since one command can record any amount.
+
+Beyond the size, a member keeps the common part of each history, the largest revision of the last second, and the old
+values of the few ranges that clients of etcd are reading.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The log is kept on disk and in memory, so its size is bounded. Near that bound, writes are slowed down so that the rest
 lasts until the member is expected to be done. Small and large commands have separate limits, so that one large command
 delays no small one.
+
+The log is no longer kept for a member that lacks too much or makes no progress, or when the leader's disk is full. That
+member then needs another snapshot.
 """
 
 from __future__ import annotations

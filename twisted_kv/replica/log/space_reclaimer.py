@@ -2,6 +2,9 @@
 
 Checkpoints are due by the size of the log, but one small command can delete any amount. So each member follows the size
 of its data by itself. The work is proportional to what was deleted, since it is done only when a fixed part is gone.
+
+With ``--log-bytes-max -1``, only memory is given back. If scattered keys were deleted, part of their memory stays with
+the process for new values, until a restart.
 """
 
 from __future__ import annotations
