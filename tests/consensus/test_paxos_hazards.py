@@ -16,7 +16,7 @@ from group_hazards import (
     check_returning_node,
 )
 from paxos_single_node import VOTERS, Node, restored, select
-from paxos_world import SimulatedGroup
+from scripted_group import PaxosGroup
 
 from twisted_kv.consensus.paxos import node as node_module
 from twisted_kv.consensus.paxos.messages import (
@@ -185,7 +185,7 @@ def test_hazard_08_a_returning_node_cannot_depose_an_active_leader():
 
 
 def test_hazard_08_a_returning_node_leaves_ballot_and_leader_as_they_are():
-    check_returning_node(SimulatedGroup)
+    check_returning_node(PaxosGroup)
 
 
 def test_hazard_09_a_member_that_lost_its_disk_never_promises_counts_or_campaigns():
@@ -387,15 +387,15 @@ def test_hazard_28_a_node_with_a_full_disk_neither_promises_nor_campaigns():
 
 
 def test_hazard_25_paused_hosts_in_a_whole_paxos_group():
-    check_paused_leader(SimulatedGroup)
+    check_paused_leader(PaxosGroup)
 
 
 def test_the_paxos_core_uses_only_random_random():
-    check_random_source(SimulatedGroup)
+    check_random_source(PaxosGroup)
 
 
 def test_a_transfer_in_a_whole_paxos_group_costs_no_election_timeout():
-    check_quick_transfer(SimulatedGroup)
+    check_quick_transfer(PaxosGroup)
 
 
 def test_a_chosen_value_replaces_one_accepted_earlier():

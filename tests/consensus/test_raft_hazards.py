@@ -14,7 +14,7 @@ from group_hazards import (
     check_returning_node,
 )
 from raft_single_node import VOTERS, Node, restored, select
-from raft_world import SimulatedGroup
+from scripted_group import RaftGroup
 
 from twisted_kv.consensus.raft import node as node_module
 from twisted_kv.consensus.raft.messages import (
@@ -249,7 +249,7 @@ def test_hazard_08_a_returning_node_cannot_depose_an_active_leader():
 
 
 def test_hazard_08_a_returning_node_leaves_term_and_leader_as_they_are():
-    check_returning_node(SimulatedGroup)
+    check_returning_node(RaftGroup)
 
 
 def test_hazard_09_a_member_that_lost_its_disk_never_votes_counts_or_campaigns():
@@ -535,12 +535,12 @@ def test_hazard_25_a_paused_leader_answers_no_stale_read():
 
 
 def test_hazard_25_paused_hosts_in_a_whole_group():
-    check_paused_leader(SimulatedGroup)
+    check_paused_leader(RaftGroup)
 
 
 def test_a_transfer_in_a_whole_group_costs_no_election_timeout():
-    check_quick_transfer(SimulatedGroup)
+    check_quick_transfer(RaftGroup)
 
 
 def test_the_core_uses_only_random_random():
-    check_random_source(SimulatedGroup)
+    check_random_source(RaftGroup)

@@ -10,20 +10,18 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any
 
-from consensus_world import Checkpoint
-from paxos_world import Conditions, Host, SimulatedGroup
+from msgspec.structs import replace
+from scripted_group import RELIABLE, Conditions, Host, PaxosGroup
 
 from twisted_kv.consensus.paxos.messages import ChosenRequest
 from twisted_kv.consensus.settings import CoreSettings
-from twisted_kv.consensus.types import Position
 
 FILLER = b"filler"
-RELIABLE = Conditions()
 UNRELIABLE = Conditions(loss=0.1)
 RETRY_MS = 600
 
 
-class Lab(SimulatedGroup):
+class Lab(PaxosGroup):
     """Peers 0 … n - 1. A deaf peer can send requests and gets the answers, but receives no requests."""
 
     def __init__(
@@ -42,14 +40,14 @@ class Lab(SimulatedGroup):
 
     # ── faults ─────────────────────────────────────────────────────────────────────────────────────
 
-    def _deliver(self, message: Any) -> None:
+    def deliver(self, message: Any) -> None:
         if not (isinstance(message, self.asks) and message.to - 1 in self.deaf):
-            super()._deliver(message)
+            super().deliver(message)
 
     def partition(self, *sides: Iterable[int]) -> None:
         """Connect only peers of the same side."""
         side_of = {peer + 1: side for side, peers in enumerate(sides) for peer in peers}
-        self.cuts = {(one, other) for one in side_of for other in side_of if side_of[one] != side_of[other]}
+        self.network.cut = {(one, other) for one in side_of for other in side_of if side_of[one] != side_of[other]}
 
     # ── the module's interface ─────────────────────────────────────────────────────────────────────
 
@@ -57,27 +55,27 @@ class Lab(SimulatedGroup):
         """Start() of the course: propose a value, repeatedly until the peer has learned the decision. Returns at
         once."""
         host = self.hosts[peer + 1]
-        if host.core is None or self.decided(peer, instance) is not None:
+        if not host.up or self.decided(peer, instance) is not None:
             return
         leads = [each for each in self.hosts.values() if each.leads and self.linked(host.node, each.node)]
         if not leads:
             self.after(50, self.begin, peer, instance, value)
             return
-        leader = max(leads, key=lambda each: each.core.status().term)
+        leader = max(leads, key=lambda each: each.status.term)
         if leader is host:
             self._propose_instance(host, instance, value)
         elif self.rng.random() >= self.conditions.loss:
             self.requests += 1
-            self.after(self._between(self.conditions.hop), self._propose_instance, leader, instance, value)
+            self.after(self.between(self.conditions.hop), self._propose_instance, leader, instance, value)
         self.after(RETRY_MS, self._retry, peer, instance, value)
 
     def _retry(self, peer: int, instance: int, value: bytes) -> None:
         """Ask another peer for the decision, which may exist already; then propose again."""
         host = self.hosts[peer + 1]
-        if host.core is not None and self.decided(peer, instance) is None and not host.leads:
-            status = host.core.status()
+        if host.up and self.decided(peer, instance) is None and not host.leads:
+            status = host.status
             asked = self.rng.choice(sorted(self.voters - {host.node}))
-            self._send(ChosenRequest(host.node, asked, status.term, status.commit + 1))
+            self.send(ChosenRequest(host.node, asked, status.term, status.commit + 1))
         self.begin(peer, instance, value)
 
     def _propose_instance(self, host: Host, instance: int, value: bytes) -> None:
@@ -88,8 +86,8 @@ class Lab(SimulatedGroup):
 
     def started_count(self, host: Host) -> int:
         """Return how many instances have a value at a host, decided or not."""
-        state = host.core._state
-        waiting = sum(len(entry.commands) for entry in state.slots.entries_from(host.at.index + 1))
+        state = host.bare_core._state
+        waiting = sum(len(entry.commands) for entry in state.slots.entries_from(host.machine.index + 1))
         return len(host.applied) + waiting + (len(state.role.batch) if host.leads else 0)
 
     def decided(self, peer: int, instance: int) -> bytes | None:
@@ -99,15 +97,14 @@ class Lab(SimulatedGroup):
 
     def is_forgotten(self, peer: int, instance: int) -> bool:
         """Return whether the core of a peer has deleted the instance."""
-        return self.slots[instance] <= self.hosts[peer + 1].core.slots.boundary.index
+        return self.slots[instance] <= self.hosts[peer + 1].bare_core.slots.boundary.index
 
     def done(self, peer: int, instance: int) -> None:
         """Done() of the course: this peer needs no instance up to this one. Writes a checkpoint that contains them."""
         host = self.hosts[peer + 1]
         slot = self.slots[instance]
-        if host.core.slots.boundary.index < slot <= host.at.index:
-            place = Position(slot, host.core.slots.get(slot).term)
-            self.cover(host, Checkpoint(place, tuple(host.applied[: instance + 1])))
+        if host.bare_core.slots.boundary.index < slot <= host.machine.index:
+            host.checkpoint(replace(self.cluster_checker.states[slot], term=host.bare_core.slots.get(slot).term))
 
     def max_instance(self, peer: int) -> int:
         """Max() of the course: return the highest instance known to a peer."""
@@ -115,18 +112,17 @@ class Lab(SimulatedGroup):
 
     def min_instance(self, peer: int) -> int:
         """Min() of the course: return the lowest instance that some peer may still need."""
-        needed = self.hosts[peer + 1].core.min_needed_slot
+        needed = self.hosts[peer + 1].bare_core.min_needed_slot
         return sum(slot < needed for slot in self.slots)
 
-    def _apply(self, host: Host, entry: Any) -> None:
-        before = len(self.order)
-        super()._apply(host, entry)
-        self.slots += [entry.index] * (len(self.order) - before)
+    def on_applied(self, host: Host, entry: Any) -> None:
+        super().on_applied(host, entry)
+        self.slots += [entry.index] * (len(self.order) - len(self.slots))
 
     # ── waiting ────────────────────────────────────────────────────────────────────────────────────
 
     def decided_count(self, instance: int) -> int:
-        """Return how many peers have learned the decision. SimulatedGroup checks at each apply that they agree."""
+        """Return how many peers have learned the decision. The checkers compare them."""
         return sum(self.decided(peer, instance) is not None for peer in range(len(self.hosts)))
 
     def wait_decided(self, instance: int, peers: int) -> bytes:

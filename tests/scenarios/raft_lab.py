@@ -9,17 +9,16 @@ from collections.abc import Iterator
 from random import Random
 
 import msgspec
-from raft_world import Conditions, Host, SimulatedGroup
+from scripted_group import RELIABLE, Conditions, Host, RaftGroup
 
 from twisted_kv.consensus.raft.messages import MESSAGES
-from twisted_kv.consensus.types import Role
+from twisted_kv.consensus.types import Entry, Role
 
-RELIABLE = Conditions()
 UNRELIABLE = Conditions(hop=(1, 27), loss=0.1)
 LONG_REORDERING = Conditions(hop=(1, 27), loss=0.1, held_back=2 / 3)
 
 
-class Lab(SimulatedGroup):
+class Lab(RaftGroup):
     """Servers 1 … n that can be disconnected, crashed and restarted one by one.
 
     Args:
@@ -31,18 +30,18 @@ class Lab(SimulatedGroup):
         self.bytes_sent = 0
         self.kinds: Counter[str] = Counter()
         self.rng = Random(seed)
+        self._snapshots = snapshots
         super().__init__(seed, servers, conditions)
-        self.on_send = self._count_bytes
-        if snapshots:
-            self.on_applied = self._snapshot
 
-    def _count_bytes(self, message: object) -> None:
+    def send(self, message: object) -> None:
         self.bytes_sent += len(MESSAGES.encode((message,)))
         self.kinds[type(message).__name__] += 1
+        super().send(message)
 
-    def _snapshot(self, host: Host) -> None:
-        if len(host.applied) // 10 > len(host.disk.rows.commands) // 10:
-            self.checkpoint(host)
+    def on_applied(self, host: Host, entry: Entry) -> None:
+        super().on_applied(host, entry)
+        if self._snapshots and len(host.applied) // 10 > self.commands_until[host.rows.index] // 10:
+            host.checkpoint(host.machine)
 
     def linked(self, sender: int, to: int) -> bool:
         return sender in self.connected and to in self.connected
@@ -55,16 +54,15 @@ class Lab(SimulatedGroup):
     def connect(self, *nodes: int) -> None:
         self.connected |= set(nodes)
 
-    def kill(self, *nodes: int) -> None:
+    def take_down(self, *nodes: int) -> None:
         """Crash these servers; they lose what was not saved."""
         self.disconnect(*nodes)
         for node in nodes:
-            if self.hosts[node].up:
-                self.crash(self.hosts[node])
+            self.crash(self.hosts[node])
 
     def boot(self, *nodes: int) -> None:
         """Start or restart these servers from disk, and connect them."""
-        self.kill(*nodes)
+        self.take_down(*nodes)
         for node in nodes:
             self.start(self.hosts[node])
         self.connect(*nodes)
@@ -76,7 +74,7 @@ class Lab(SimulatedGroup):
     # ── state ──────────────────────────────────────────────────────────────────────────────────────
 
     def term_of(self, node: int) -> int:
-        return self.hosts[node].core.status().term
+        return self.hosts[node].status.term
 
     def reachable(self) -> list[int]:
         return [node for node in sorted(self.connected) if self.hosts[node].up]
@@ -86,7 +84,7 @@ class Lab(SimulatedGroup):
             self.run(450 + self.rng.randrange(100))
             by_term: dict[int, list[int]] = {}
             for node in self.reachable():
-                status = self.hosts[node].core.status()
+                status = self.hosts[node].status
                 if status.role is Role.LEADER:
                     by_term.setdefault(status.term, []).append(node)
             assert all(len(leaders) == 1 for leaders in by_term.values()), f"two leaders: {by_term}"
@@ -103,7 +101,7 @@ class Lab(SimulatedGroup):
         return terms.pop()
 
     def applied_count(self, index: int) -> int:
-        """Return how many servers have applied the index. SimulatedGroup checks at each apply that they agree."""
+        """Return how many servers have applied the index. The checkers compare them."""
         return sum(host.up and len(host.applied) >= index for host in self.hosts.values())
 
     def raft_state_size(self) -> int:
@@ -111,35 +109,30 @@ class Lab(SimulatedGroup):
         encode = msgspec.msgpack.encode
         sizes = []
         for host in self.hosts.values():
-            logs = [list(host.disk.entries.values())]
-            if host.core is not None:
-                log = host.core.log
+            logs = [host.log.disk.entries]
+            if host.up:
+                log = host.bare_core.log
                 logs.append([log.entry_at(index) for index in range(log.first, log.last + 1)])
-            sizes += [len(encode(host.disk.hard_state)) + sum(len(encode(entry)) for entry in log) for log in logs]
+            sizes += [len(encode(host.log.disk.hard_state)) + sum(len(encode(entry)) for entry in log) for log in logs]
         return max(sizes)
 
     # ── commands ───────────────────────────────────────────────────────────────────────────────────
 
     def random_command(self, size: int = 8) -> bytes:
-        return self.rng.randbytes(size)
+        return bytes(self.rng.choices(b"0123456789", k=size))
 
     def submit(self, node: int, command: bytes) -> tuple[int, int] | None:
         """Propose a command at a server; return its index and term if it commits, or None if the server does not
         lead."""
         host = self.hosts[node]
-        before = len(host.applied)
-        if host.core is not None:
-            log = host.core.log
-            before += sum(len(log.entry_at(i).commands) for i in range(host.at.index + 1, log.last + 1))
-        ticket = self.propose(host, command)
-        if ticket is None:
+        if not (host.up and host.propose(command)):
             return None
-        return before + self._position_in_batch(host, ticket.index, ticket.position) + 1, ticket.term
-
-    def _position_in_batch(self, host: Host, index: int, position: int) -> int:
-        # During a save, the next entry is not in the log yet, so its earlier commands were not counted.
-        log = host.core.log
-        return position if log.last < index else 0
+        # The next entry is not in the log until the host runs.
+        log = host.bare_core.log
+        entries = [log.entry_at(index).commands for index in range(host.machine.index + 1, log.last + 1)]
+        accepted = len(host.applied) + sum(map(len, entries)) + host.batched_beyond(log.last), host.status.term
+        self.wake(host)
+        return accepted
 
     def one(self, command: bytes, servers: int, retry: bool) -> int:
         """Commit a command on at least this many servers; return its index."""

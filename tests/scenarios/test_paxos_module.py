@@ -2,7 +2,7 @@
 
 import pytest
 from paxos_lab import RELIABLE, UNRELIABLE, Lab
-from paxos_world import SimulatedGroup
+from scripted_group import PaxosGroup
 
 from twisted_kv.consensus.leadership import has_active_leader
 from twisted_kv.consensus.paxos.messages import Accept, Accepted
@@ -16,7 +16,7 @@ def all_peers(lab):
 def propose_everywhere(lab, instance):
     """Every peer proposes its own value."""
     for peer in all_peers(lab):
-        lab.begin(peer, instance, b"%d from %d" % (instance, peer))
+        lab.begin(peer, instance, b"%d/%d" % (instance, peer))
 
 
 # ── TestBasic ──────────────────────────────────────────────────────────────────────────────────────
@@ -38,7 +38,7 @@ def test_basic_many_proposers_same_value():
 def test_basic_many_proposers_different_values():
     lab = Lab(3)
     propose_everywhere(lab, 0)
-    assert lab.wait_decided(0, 3).startswith(b"0 from")
+    assert lab.wait_decided(0, 3).startswith(b"0/")
 
 
 def test_basic_out_of_order_instances():
@@ -51,7 +51,7 @@ def test_basic_out_of_order_instances():
         lab.begin(0, instance, b"%d" % instance)
         lab.wait_decided(instance, 3)
     leader = lab.leader
-    role, first = leader.core._state.role, leader.core.slots.last + 1
+    role, first = leader.bare_core._state.role, leader.bare_core.slots.last + 1
     rules = drop_messages(
         lab, lambda message: type(message) is Accept and any(entry.index < first + 2 for entry in message.entries)
     )
@@ -59,7 +59,7 @@ def test_basic_out_of_order_instances():
         lab.begin(leader.node - 1, instance, b"%d" % instance)
         lab.run(20)
     assert list(role.undecided) == [first, first + 1] and lab.decided_count(3) == 0
-    assert all(host.core.slots.get(first + 4).commands == (b"7",) for host in lab.hosts.values())
+    assert all(host.bare_core.slots.get(first + 4).commands == (b"7",) for host in lab.hosts.values())
     rules.clear()
     for instance in (7, 6, 5, 4, 3):
         assert lab.wait_decided(instance, 3) == b"%d" % instance
@@ -68,8 +68,8 @@ def test_basic_out_of_order_instances():
 
 def drop_messages(lab, drop):
     """Drop the messages for which ``drop`` returns True, until the returned list is cleared."""
-    rules, deliver = [drop], lab._deliver
-    lab._deliver = lambda message: None if any(rule(message) for rule in rules) else deliver(message)
+    rules, deliver = [drop], lab.deliver
+    lab.deliver = lambda message: None if any(rule(message) for rule in rules) else deliver(message)
     return rules
 
 
@@ -142,7 +142,7 @@ def test_many_forget():
 
 def bytes_held(lab):
     """Return the bytes in the logs of all cores."""
-    slots = [host.core.slots for host in lab.hosts.values()]
+    slots = [host.bare_core.slots for host in lab.hosts.values()]
     return sum(each.size_of(entry.index) for each in slots for entry in each.entries_from(1))
 
 
@@ -213,7 +213,7 @@ def test_many(conditions, open_max):
             lab.wait_decided(instance - open_max, 3)
         propose_everywhere(lab, instance)
     for instance in range(50):
-        assert lab.wait_decided(instance, 3).startswith(b"%d from" % instance)
+        assert lab.wait_decided(instance, 3).startswith(b"%d/" % instance)
 
 
 def test_old():
@@ -257,7 +257,7 @@ def test_partition_one_peer_switches(conditions):
         lab.conditions = conditions
         lab.partition({0, 1, 2}, {3, 4})
         for peer in all_peers(lab) if conditions is UNRELIABLE else (0, 3):
-            lab.begin(peer, instance, b"%d from %d" % (instance, peer))
+            lab.begin(peer, instance, b"%d/%d" % (instance, peer))
         lab.wait_decided(instance, 3)
         assert lab.decided_count(instance) == 3
         lab.partition({0, 1}, {2, 3, 4})
@@ -296,7 +296,7 @@ def test_a_new_leader_adopts_values_that_others_accepted():
 
     Fails if ``become_leader`` proposes only values that its own node has accepted.
     """
-    world = SimulatedGroup(4)
+    world = PaxosGroup(4)
     world.isolate(3)
     undecided = drop_messages(world, lambda message: type(message) is Accepted)
     assert world.run_until(lambda: world.leader is not None)
@@ -305,12 +305,12 @@ def test_a_new_leader_adopts_values_that_others_accepted():
     for value in (b"a", b"b", b"c"):
         world.propose(old, value)
         world.run(20)
-    assert (other.core.slots.last, empty.core.slots.last, old.applied) == (4, 0, [])
+    assert (other.bare_core.slots.last, empty.bare_core.slots.last, old.applied) == (4, 0, [])
     world.crash(old)
     world.heal()
     undecided.clear()
-    world.run_until(lambda: not has_active_leader(other.core._state))
-    while empty.core.status().role is not Role.CANDIDATE:
-        empty.core.tick()
+    world.run_until(lambda: not has_active_leader(other.bare_core._state))
+    while empty.status.role is not Role.CANDIDATE:
+        empty.tick()
     assert world.run_until(lambda: other.applied == empty.applied == [b"a", b"b", b"c"], 300)
     assert world.leader is empty

@@ -63,7 +63,7 @@ def test_2c_persist3():
     one, two = lab.neighbor(leader, 1), lab.neighbor(leader, 2)
     lab.disconnect(two)
     lab.one(b"102", 2, retry=True)
-    lab.kill(leader, one)
+    lab.take_down(leader, one)
     lab.connect(two)
     lab.boot(leader)
     lab.one(b"103", 2, retry=True)
@@ -85,7 +85,7 @@ def test_2c_figure8():
         accepted = [node for node in lab.hosts if lab.submit(node, lab.random_command())]
         lab.run(lab.rng.randrange(500) if lab.rng.random() < 0.1 else lab.rng.randrange(13))
         if accepted:
-            lab.kill(accepted[-1])
+            lab.take_down(accepted[-1])
             running -= 1
         if running < 3:
             node = lab.rng.randrange(5) + 1
@@ -147,7 +147,9 @@ def test_2c_figure8_unreliable():
     assert max(map(lab.term_of, lab.hosts)) >= 10, "too few elections to test anything"
 
 
-@pytest.mark.parametrize("conditions", [RELIABLE, UNRELIABLE], ids=["reliable", "unreliable"])
+@pytest.mark.parametrize(
+    "conditions", [pytest.param(RELIABLE, marks=pytest.mark.long), UNRELIABLE], ids=["reliable", "unreliable"]
+)
 def test_2c_churn(conditions):
     """Three clients write while servers are disconnected, crashed and restarted, for 20 rounds of 0.7 s. Afterwards all
     five servers have applied every index, and every command that a client saw committed is in the log.
@@ -168,7 +170,7 @@ def test_2c_churn(conditions):
                 lab.boot(node)
             lab.connect(node)
         if lab.rng.random() < 0.2:
-            lab.kill(lab.rng.randrange(5) + 1)
+            lab.take_down(lab.rng.randrange(5) + 1)
         lab.run(700)
     lab.run(1000)
     lab.conditions = RELIABLE

@@ -21,7 +21,7 @@ def snapshot_rounds(lab: Lab, disconnect: bool = False, crash: bool = False) -> 
         if disconnect:
             lab.disconnect(victim)
         if crash:
-            lab.kill(victim)
+            lab.take_down(victim)
         if disconnect or crash:
             lab.one(lab.random_command(), 2, retry=True)
         for _ in range(5 + lab.rng.randrange(10)):
@@ -98,7 +98,7 @@ def test_2d_snapshot_init(conditions):
     lab = Lab(3, conditions=conditions, snapshots=True)
     for _ in range(12):
         lab.one(lab.random_command(), 3, retry=True)
-    assert all(host.disk.rows.commands for host in lab.hosts.values())
+    assert all(lab.commands_until[host.rows.index] for host in lab.hosts.values())
     for _ in range(2):
         lab.boot(*lab.hosts)
         lab.one(lab.random_command(), 3, retry=True)

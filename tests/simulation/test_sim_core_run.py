@@ -33,7 +33,7 @@ def first_failed(seeds: range, plan: CorePlan = SHORT) -> Report:
 
 @pytest.mark.long
 @pytest.mark.parametrize("plan", [CORES_PLAN, BY_PAXOS], ids=lambda plan: plan.name)
-@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.parametrize("seed", range(1, 101))
 def test_correct_cores_have_no_violations(plan: CorePlan, seed: int) -> None:
     report = run_cores(seed, plan)
     assert report.violations == (), report
