@@ -22,7 +22,7 @@ def test_endpoints_without_tls_are_refused_with_credentials(kind, tmp_path):
 
 
 def controllers_of(client):
-    return getattr(client, "router", client)._controllers.endpoints
+    return client.router._controllers.endpoints if hasattr(client, "router") else client.controllers
 
 
 @pytest.mark.parametrize("kind", [twisted_kv.Clerk, twisted_kv.ControllerClerk])

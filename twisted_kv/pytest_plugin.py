@@ -76,9 +76,9 @@ def shared_kv_store() -> Iterator[RealStore]:
 @contextmanager
 def _default_store() -> Iterator[RealStore]:
     """Run a store that all Clerks without controllers use, also those that exist already."""
+    from twisted_kv.adapters.deferred import redirect_clients
     from twisted_kv.constants import CONTROLLERS_VARIABLE
     from twisted_kv.real_store import RealStore
-    from twisted_kv.settings.client_environment import redirect_clients
 
     with RealStore() as store:
         with pytest.MonkeyPatch.context() as patch:

@@ -179,7 +179,7 @@ def test_a_forked_child_leaves_locks_leases_and_watches_to_its_parent(run_in_for
             watch.close()
             counts = locked.count, leased.count, watched.count
             lock.acquire()
-            return f"{counts} {lock._wrapped is locked}"
+            return f"{counts} {lock.wrapped is locked}"
 
         assert run_in_fork(leave) == "(1, 0, 0) False"
         lock.release()

@@ -89,7 +89,7 @@ def test_a_changed_value_of_one_member_is_found(cluster: SimulatedCluster) -> No
     shard = shard_of("k7", SHARDS)
     gid = configuration.shards[shard]
     machine = cluster._open_cluster.machine(cluster.groups[gid][1])
-    contents = machine._shard_table.serving[shard].contents
+    contents = machine.shard_table.serving[shard].contents
     contents.keys.change("k7", "w7")
     contents.get_hash_job().update("k7", "v7", "w7")
     found = compared(cluster)

@@ -28,7 +28,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster]:
 
         def make_older_clerk(name: str = "") -> Any:
             clerk = make_clerk(name)
-            clerk.router._has_old_group_until = inf
+            clerk.router.has_old_group_until = inf
             return clerk
 
         if request.param == "transactions":
@@ -275,7 +275,7 @@ def test_the_attempt_of_a_worker_that_is_cancelled_in_the_block_counts(cluster: 
 def test_a_job_that_the_program_has_not_got_keeps_its_attempt(cluster: SimulatedCluster) -> None:
     queue = cluster.clerk().queue("unused")
     cluster.run(queue.put("job"))
-    cluster.run(cluster.run(queue.next())._return_unused())
+    cluster.run(cluster.run(queue.next()).return_unused())
     assert cluster.run(queue.next()).attempt == 1
 
 

@@ -412,7 +412,7 @@ def test_nothing_is_left_of_a_lock_that_was_released(cluster: SimulatedCluster) 
         for seconds in (0.1, 3.0):
             async with clerk.lock("left"):
                 await cluster.sleep(seconds)
-            assert not clerk._watch_requests._requests
+            assert not clerk.watch_requests._requests
         held = clerk.lock("left")
         await held.acquire()
         await clerk.close()
@@ -444,8 +444,8 @@ def test_python_can_delete_a_lock_that_is_held(cluster: SimulatedCluster) -> Non
     """It closes the coroutine that waits for the end of the lock. The end of the watch must not resume that one."""
     lock = cluster.clerk().lock("held", ttl=5)
     cluster.run(lock.acquire())
-    assert lock._lease is not None
-    coroutine = lock._wait_for_deletion(lock._lease, lock.token, 1)
+    assert lock.lease is not None
+    coroutine = lock._wait_for_deletion(lock.lease, lock.token, 1)
     waiting = ensureDeferred(coroutine)
     cluster.pass_time(3)
     coroutine.close()

@@ -29,7 +29,7 @@ def clerk(request: pytest.FixtureRequest, cluster: SimulatedCluster) -> Iterator
     clerk = cluster.clerk()
     cluster.run(clerk.delete_prefix("", everything=True))
     if request.param == "transactions":
-        clerk.router._has_old_group_until = inf
+        clerk.router.has_old_group_until = inf
     yield clerk
     cluster.run(clerk.close())
 
@@ -137,7 +137,7 @@ def test_a_job_is_found_after_the_key_of_its_id_has_expired(cluster: SimulatedCl
     assert cluster.run(clerk.entry("queue/{q}/id/late")).ttl > 2.9 * ID_SECONDS
     cluster.run(fail_next(queue))
     cluster.run(clerk.delete_many(["queue/{q}/id/failed", "queue/{q}/id/old"]))
-    clerk._unix_time = lambda: cluster.now + ID_SECONDS
+    clerk.router.unix_time = lambda: cluster.now + ID_SECONDS
     assert cluster.run(queue.retry("failed"))
     assert [cluster.run(queue.cancel(id)) for id in ("failed", "old", "old")] == [True, True, False]
 
@@ -169,7 +169,7 @@ def test_a_list_has_pages_and_a_limit(cluster: SimulatedCluster, clerk: Any, mon
     cluster.run(clerk.transact(then=[Enqueue("q", "job", id=id) for id in ids] + [Enqueue("q", "late", delay=100)]))
     assert [job.id for job in cluster.run(queue.jobs("waiting"))] == ids
     assert [len(cluster.run(queue.jobs(limit=limit))) for limit in (0, 3, 6, 7)] == [0, 3, 6, 6]
-    assert clerk.router._has_old_group_until == inf or [cluster.run(queue.next()).id for _ in ids] == ids
+    assert clerk.router.has_old_group_until == inf or [cluster.run(queue.next()).id for _ in ids] == ids
 
 
 def test_a_transaction_leaves_out_a_job_whose_id_is_in_use(cluster: SimulatedCluster, clerk: Any) -> None:

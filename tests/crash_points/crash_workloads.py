@@ -178,7 +178,7 @@ class MarkedDirectory:
         self.data = MarkedData(self.directory.data, recorder)
         if spilling:
             for store in (self.directory.log, self.directory.data):
-                store._file.connection.execute("PRAGMA cache_size = 10")
+                store.file.connection.execute("PRAGMA cache_size = 10")
         restored: Restored = self.log.restore()
         log = Log.found(restored, self.log.identity().items())
         data = Data.found(self.data.position(), all_rows(self.directory))

@@ -107,7 +107,7 @@ def test_an_invalid_frame_ends_the_connection_and_its_calls(server: EtcdTestServ
     client.connection.protocol.dataReceived(bytes(9))  # data without a stream
     client.exchange()
     assert isinstance(client.others[-1], events.ConnectionTerminated) and not client.connection.transport.connected
-    assert server.http.held_bytes == 0 and not server.clerk_of("")._watch_requests.is_waiting
+    assert server.http.held_bytes == 0 and not server.clerk_of("").watch_requests.is_waiting
 
 
 @pytest.mark.parametrize("ends_connection", [False, True])

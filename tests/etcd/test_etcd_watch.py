@@ -308,4 +308,4 @@ def test_watches_share_a_request(server: EtcdTestServer) -> None:
     assert len(held) == 2
     for watch in watches:
         watch.close()
-    assert not server.clerk_of("")._watch_requests._requests
+    assert not server.clerk_of("").watch_requests._requests

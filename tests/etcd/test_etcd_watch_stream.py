@@ -41,7 +41,7 @@ def test_watches_are_numbered_and_cancelled(server: EtcdTestServer, client: Grpc
         server.put(key)
     assert changes(stream) == [(0, [2]), (2, [4])] and stream.status is None
     client.connection.close()
-    assert not server.clerk_of("")._watch_requests.is_waiting
+    assert not server.clerk_of("").watch_requests.is_waiting
 
 
 def test_a_refused_watch_uses_no_number(client: GrpcClient) -> None:

@@ -137,7 +137,7 @@ class Grpc(Target):
     def finish(self) -> None:
         if GrpcClient(self._server).ask("Check") != {"status": 1}:
             raise Finding("a normal client is not served")
-        if self._server.clerk_of("")._watch_requests.is_waiting:
+        if self._server.clerk_of("").watch_requests.is_waiting:
             raise Finding("a watch has outlived its connection")
 
     def close(self) -> None:

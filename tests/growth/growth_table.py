@@ -296,7 +296,7 @@ async def move(c: Cluster, gid: int) -> None:
 
 
 async def wait_for_shard(c: Cluster, gid: int) -> None:
-    await c.until(lambda: SHARD in c.member(gid=gid).machine._shard_table.serving)
+    await c.until(lambda: SHARD in c.member(gid=gid).machine.shard_table.serving)
     await c.sleep(1)  # the former owner deletes its copy
     await c.clerk.get(KEY)
 

@@ -117,7 +117,7 @@ class Group:
 
     def flip(self, node: int, key: str = "k1") -> None:
         """Change a value in the memory of one member only."""
-        copy = self.members[node].machine._shard_table.serving[shard_of(key, SHARDS)]
+        copy = self.members[node].machine.shard_table.serving[shard_of(key, SHARDS)]
         copy.contents.keys.records[key] = "2 2 1\nw"
 
     def lead(self, node: int) -> None:

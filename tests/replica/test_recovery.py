@@ -292,7 +292,7 @@ def test_unusable_directories_are_refused():
 
 def applied_keys(machine):
     """Return key → number of its last write, as a member has applied it."""
-    found = [(name, copy.contents.keys.get(name)) for copy in machine._shard_table for name in ("k0", "k1", "k2")]
+    found = [(name, copy.contents.keys.get(name)) for copy in machine.shard_table for name in ("k0", "k1", "k2")]
     return {name: int(value[1:]) for name, value in found if value is not None}
 
 

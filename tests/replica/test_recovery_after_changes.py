@@ -10,7 +10,7 @@ from twisted_kv.transport.protocol import PEER_ROWS
 
 
 def keys_of(group, node):
-    return {key for copy in group.machines[node]._shard_table for key in copy.contents.keys}
+    return {key for copy in group.machines[node].shard_table for key in copy.contents.keys}
 
 
 def never_send_data(group, *receivers):

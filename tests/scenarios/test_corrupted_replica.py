@@ -30,7 +30,7 @@ def start_group(make_harness: Any, log_bytes_max: int = 1 << 20) -> ClusterHarne
 
 def corrupt(harness: ClusterHarness, name: str, to_disk: bool = False) -> None:
     """Change a value in the memory of a server; with ``to_disk``, the next checkpoint contains it."""
-    contents = harness.cluster.machine(name)._shard_table.serving[shard_of("k1", SHARDS)].contents
+    contents = harness.cluster.machine(name).shard_table.serving[shard_of("k1", SHARDS)].contents
     record = contents.keys.records["k1"].replace("v1", "w1")
     contents.keys.records["k1"] = record
     if to_disk:

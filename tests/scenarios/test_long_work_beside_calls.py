@@ -139,7 +139,7 @@ def test_a_large_write_is_executed_once_if_its_leader_fails_between_its_fragment
     monkeypatch.setattr(work_queue, "SLICE_WORK", slices.SLICE_WORK)
     value = "v" * (2 * proposals.LARGE_BYTES)
     appending, leader = store.large.append("blob", value), store.cluster.leader(GID)
-    store.wait_until(lambda: store.machine._group_state.fragments.digest())
+    store.wait_until(lambda: store.machine.group_state.fragments.digest())
     store.cluster.kill(leader)
     store.run(appending)
     store.cluster.restart(leader)

@@ -77,7 +77,7 @@ def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeyp
     server = FakeServer([])
     setup = connected(tmp_path, server)
     bob = server.clerk_of("user:bob")
-    bob._watch_requests.wait({0: ShardPosition(0, 7)}, ("k", None), lambda answer: False)
+    bob.watch_requests.wait({0: ShardPosition(0, 7)}, ("k", None), lambda answer: False)
     eve = server.clerk_of("user:eve")
     server.clerk_of("user:ann")
     assert eve.is_closed and not bob.is_closed

@@ -244,7 +244,7 @@ def serve_nothing_while_a_shard_moves(monkeypatch):
     write = ClientRequests.write
 
     def wrote(self, command):
-        if not any(type(copy.state) in migration.BLOCKING_STATES for copy in self._shard_table):
+        if not any(type(copy.state) in migration.BLOCKING_STATES for copy in self.shard_table):
             return write(self, command)
         return returning(tuple(self._wrong_group(shard) for shard in [0] * len(command.operations)))
 
@@ -272,7 +272,7 @@ def adopt_old_users(monkeypatch):
     adopt = GroupMachine._adopt_users
 
     def adopted(self, command):
-        self._group_state.users = Users(-1)
+        self.group_state.users = Users(-1)
         return adopt(self, command)
 
     monkeypatch.setattr(GroupMachine, "_adopt_users", adopted)

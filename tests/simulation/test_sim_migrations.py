@@ -147,7 +147,7 @@ def test_a_configuration_that_was_never_made_is_detected(harness: CheckedGroups)
 def test_a_return_to_an_older_configuration_is_detected(harness: CheckedGroups):
     harness.assign(2, 1)
     group = harness.groups[1][0].real
-    register = group._group_state
+    register = group.group_state
     register.applied = msgspec.structs.replace(register.applied, configuration=harness.made[1])
     harness.apply(1, Drop(0, 9))
     assert "goes from configuration 2 to 1" in harness.found[0][1]
@@ -224,7 +224,7 @@ def test_a_replica_with_other_tasks_is_detected(harness: CheckedGroups):
     """For example if a checkpoint lacks rows."""
     harness.assign(2, 1)
     replica = harness.groups[2][1]
-    register = replica.real._group_state
+    register = replica.real.group_state
     register.applied = msgspec.structs.replace(register.applied, configuration=harness.made[1])
     replica.real._moves.forget_tasks()
     harness.apply(2, Drop(0, 9))

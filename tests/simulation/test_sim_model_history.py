@@ -106,7 +106,7 @@ def test_changes_may_be_lost_if_there_are_too_many(group: Group, monkeypatch: py
 
 
 def test_a_group_that_does_not_keep_changes_is_found(group: Group) -> None:
-    finish(group.machine._shard_table.serving[0].contents.keys.history.stop())
+    finish(group.machine.shard_table.serving[0].contents.keys.history.stop())
     group.keep(True)
     assert group.found == []
     group.model.check_history(KeepHistory((0,), is_kept=False), group.machine, "g1-1")

@@ -214,7 +214,7 @@ def test_an_older_table_comes_back(cluster: CheckedCluster):
     before = cluster.group.users
     cluster.change(RemoveUser("bob"))
     cluster.follow()
-    cluster.group._group_state.users = before
+    cluster.group.group_state.users = before
     cluster.apply(AdoptUsers("c", before))
     assert cluster.blamed == [USER_TABLES]
     assert "uses table" in cluster.found[0][1]
@@ -230,7 +230,7 @@ def test_a_member_that_forgot_the_table(cluster: CheckedCluster):
 
 def test_slower_members_use_the_table_of_their_log_position(cluster: CheckedCluster):
     place, slower = (cluster.places[1], 0), GroupMachine(1)
-    slower._group_state.users = cluster.group.users
+    slower.group_state.users = cluster.group.users
     cluster.change(RemoveUser("bob"))
     cluster.follow()
     cluster.rights.on_group_applied(1, place, Open((0,), bytes(16)), (Done(1),), slower, "g1-2")

@@ -103,7 +103,7 @@ def test_the_hash_depends_only_on_keys_and_values() -> None:
     one.write("gone", "x")
     one.write("gone", None, "d")
     one.write("k0", "z", "h")
-    two.write("k0", one.machine._shard_table.serving[shard_of("k0", SHARDS)].contents.keys.get("k0"))  # type: ignore[arg-type]
+    two.write("k0", one.machine.shard_table.serving[shard_of("k0", SHARDS)].contents.keys.get("k0"))  # type: ignore[arg-type]
     two.count()
     assert held(one) == held(two)
     two.write("k1", "other")

@@ -296,7 +296,7 @@ def test_pages_are_limited_and_complete(seed: int, monkeypatch: pytest.MonkeyPat
     random, group = Random(seed), ready()[1][1]
     for sequence in range(2, 30):
         write(group, sequence, *[Step("p", f"{TAG}{int(random.random() * 9)}", "x" * 9) for _ in range(4)])
-    kept = group.machine._shard_table.serving[0].contents.keys.history
+    kept = group.machine.shard_table.serving[0].contents.keys.history
     expected = [(revision, change.key) for revision, change in kept.after(3, "")]
     position, found = ShardPosition(0, 3), []
     while (page := watch(group, position)).changes:

@@ -652,7 +652,7 @@ def test_discarded_keys_are_freed_in_steps():
     _, groups = moving()
     machine = groups[1].machine
     load_rows(machine, [Row(1, 1, "key", f"{{{K1}}}{number}", "2 2 1\nv") for number in range(KEYS_FREED_AT_ONCE + 10)])
-    held = machine._shard_table.serving[1].contents
+    held = machine.shard_table.serving[1].contents
     machine.clear()
     assert machine.status()["keys"] == 0
     before = len(held.keys)

@@ -192,15 +192,15 @@ def test_a_snapshot_does_not_contain_an_open_checkpoint(data):
 
 def test_hazard_28_a_refused_checkpoint_is_rolled_back(data):
     write_checkpoint(data, [key_row("a", "1")])
-    (pages,) = data._file.connection.execute("PRAGMA page_count").fetchone()
-    data._file.connection.execute(f"PRAGMA max_page_count = {pages + 5}")
+    (pages,) = data.file.connection.execute("PRAGMA page_count").fetchone()
+    data.file.connection.execute(f"PRAGMA max_page_count = {pages + 5}")
     checkpoint = data.checkpoint()
     write_rows(checkpoint, [key_row("a", "2"), key_row("b", "2")])
     with pytest.raises(SaveRefused):
         write_rows(checkpoint, [key_row("c", bytes(100_000))])
     checkpoint.abort()
     assert (data.position(), read(data)) == ((1, 1), [key_row("a", "1")])
-    data._file.connection.execute("PRAGMA max_page_count = 100000")
+    data.file.connection.execute("PRAGMA max_page_count = 100000")
     write_checkpoint(data, [key_row("c", bytes(100_000))], index=2)
     assert len(read(data)) == 2
 

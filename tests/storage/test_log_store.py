@@ -43,9 +43,9 @@ def open_after_crash(path, directory):
 
 def statements_of(log, work):
     statements = []
-    log._file.connection.set_trace_callback(statements.append)
+    log.file.connection.set_trace_callback(statements.append)
     work()
-    log._file.connection.set_trace_callback(None)
+    log.file.connection.set_trace_callback(None)
     return statements
 
 
@@ -103,8 +103,8 @@ def test_a_ready_without_anything_to_save_causes_no_statement(log):
 def test_hazard_28_a_refused_save_changes_nothing_and_succeeds_after_a_trim(log):
     """A vote can still be saved where an entry cannot."""
     log.save(Ready(entries=entries(*range(1, 21), commands=(bytes(3000),))))
-    (pages,) = log._file.connection.execute("PRAGMA page_count").fetchone()
-    log._file.connection.execute(f"PRAGMA max_page_count = {pages}")
+    (pages,) = log.file.connection.execute("PRAGMA page_count").fetchone()
+    log.file.connection.execute(f"PRAGMA max_page_count = {pages}")
     before = log.restore()
     more = Ready(hard_state=HardState(2, 1), cut=20, entries=entries(20, 21, 22, term=2, commands=(bytes(3000),)))
     with pytest.raises(SaveRefused):
@@ -208,13 +208,13 @@ def test_hazard_34_changed_rows_are_detected(path, sql, message):
     store = LogStore(path, "FULL")
     with pytest.raises(Damaged, match=message):
         store.restore()
-    assert len(store._file.connection.execute("SELECT idx FROM entries").fetchall()) == 3, "entries were deleted"
+    assert len(store.file.connection.execute("SELECT idx FROM entries").fetchall()) == 3, "entries were deleted"
     store.close()
 
 
 def test_hazard_34_a_changed_identity_is_detected(log):
     log.bind({"node": "1"})
-    log._file.connection.execute("UPDATE identity SET value = '2'")
+    log.file.connection.execute("UPDATE identity SET value = '2'")
     with pytest.raises(Damaged, match="node"):
         log.identity()
 
@@ -261,8 +261,8 @@ class LogStoreComparison(RuleBasedStateMachine):
     def save(self, hard_state, cut, saved, full):
         made = tuple(Entry(index, term, tuple(commands)) for index, (term, commands) in saved.items())
         if full:
-            (pages,) = self.log._file.connection.execute("PRAGMA page_count").fetchone()
-            self.log._file.connection.execute(f"PRAGMA max_page_count = {pages}")
+            (pages,) = self.log.file.connection.execute("PRAGMA page_count").fetchone()
+            self.log.file.connection.execute(f"PRAGMA max_page_count = {pages}")
             made += (Entry(31, 1, (bytes(100_000),)),)
         try:
             self.log.save(Ready(hard_state=hard_state, cut=cut, entries=made))
@@ -270,7 +270,7 @@ class LogStoreComparison(RuleBasedStateMachine):
             assert full
             return
         finally:
-            self.log._file.connection.execute("PRAGMA max_page_count = 1000000")
+            self.log.file.connection.execute("PRAGMA max_page_count = 1000000")
         assert not full or len(self.entries) > 0
         self.hard_state = hard_state or self.hard_state
         if cut is not None:

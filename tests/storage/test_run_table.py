@@ -31,15 +31,15 @@ def merge(data):
 
 def stored(data):
     """The number of stored rows, outdated ones included."""
-    return data._file.connection.execute("SELECT coalesce(sum(row_count), 0) FROM runs").fetchone()[0]
+    return data.file.connection.execute("SELECT coalesce(sum(row_count), 0) FROM runs").fetchone()[0]
 
 
 def test_a_checkpoint_writes_only_changed_rows(data):
     """For 10 of 100,000 keys one run, its entry in the index, and the position."""
     write_checkpoint(data, [key_row(f"user:{number:06}", "v" * 20) for number in range(100_000)])
-    before = data._file.connection.total_changes
+    before = data.file.connection.total_changes
     write_checkpoint(data, [key_row(f"user:{number * 7000:06}", "changed") for number in range(10)])
-    assert data._file.connection.total_changes - before == 2
+    assert data.file.connection.total_changes - before == 2
     rows = read_rows(data)
     assert len(rows) == 100_000 and sum(row.value == "changed" for row in rows) == 10
 
@@ -143,7 +143,7 @@ def test_shards_that_change_alike_are_written_again_by_different_checkpoints(dat
     write_checkpoint(data, [key_row(name, "old", shard) for name in names for shard in range(20)])
     for _ in range(15):
         write_checkpoint(data, [key_row(name, "new", shard) for name in names[:10] for shard in range(20)])
-        outdated = left.keys() & run_table.find_outdated_places(data._file.connection, left)
+        outdated = left.keys() & run_table.find_outdated_places(data.file.connection, left)
         counts.append(len(outdated))
         left = {place: count for place, count in left.items() if place not in outdated}
     assert sum(counts) == 20 and max(counts) <= 6

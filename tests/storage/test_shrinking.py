@@ -34,7 +34,7 @@ def compact(data, copies=((0, 1),)):
     """Return the size of the file after each step."""
     work, sizes = data.compaction(copies), []
     while work.step():
-        sizes.append(os.path.getsize(data._file.path))
+        sizes.append(os.path.getsize(data.file.path))
     return sizes
 
 
@@ -102,7 +102,7 @@ def test_only_the_named_copies_are_written_again_and_lose_their_deletions(data):
     """A key that is created and deleted between two checkpoints leaves a row."""
     write_checkpoint(data, [key_row("a", None, shard) for shard in (0, 1)])
     compact(data)
-    assert data._file.connection.execute("SELECT shard FROM runs").fetchall() == [(1,)]
+    assert data.file.connection.execute("SELECT shard FROM runs").fetchall() == [(1,)]
 
 
 def test_a_log_file_shrinks_when_it_is_nearly_empty(tmp_path):

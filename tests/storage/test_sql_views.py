@@ -29,7 +29,7 @@ from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.schema import DATA, LOG
-from twisted_kv.storage.sql_views import _COMMANDS
+from twisted_kv.storage.sql_views import COMMAND_NAMES
 
 
 @pytest.fixture
@@ -161,4 +161,4 @@ def test_every_command_has_a_name() -> None:
     kinds = {*GroupCommand.__args__, *ControllerCommand.__args__}  # type: ignore[attr-defined]
     tags = {kind.__struct_config__.tag for kind in kinds}
     assert len(tags) == len(kinds)
-    assert tags == _COMMANDS.keys()
+    assert tags == COMMAND_NAMES.keys()

@@ -32,7 +32,7 @@ def members(cluster: SimulatedCluster) -> list[Any]:
 
 def test_only_the_leader_reports_a_queue(cluster: SimulatedCluster) -> None:
     clerk = cluster.clerk()
-    clerk._unix_time = lambda: time.time() - 1000
+    clerk.router.unix_time = lambda: time.time() - 1000
     cluster.run(clerk.put_many(dict.fromkeys(map(str, range(20)), "")))
     cluster.run(clerk.transact(then=[Enqueue("mail", "1"), Enqueue("mail", "2"), Enqueue("mail", "3", delay=5000)]))
     leader, follower, _ = members(cluster)

@@ -13,18 +13,18 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 import twisted_kv
 from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
-from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch
+from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch, pass_result, to_future
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.calls import optimistic
-from twisted_kv.client.calls.key_scans import KeyIterator
+from twisted_kv.client.calls.key_scans import KeyIterator, PageRequest
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
+from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.transport.endpoints import Endpoints
 
 P = ParamSpec("P")
@@ -71,7 +71,7 @@ def as_coroutine(
     async def call(self: AsyncioClient[C_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
         client = self._open_client()
         future: asyncio.Future[T] = client.loop.create_future()
-        deferred = method(client.wrapped, *args, **kwargs).addBoth(_set_result, future)
+        deferred = method(client.wrapped, *args, **kwargs).addBoth(pass_result, future)
         try:
             return await future
         except asyncio.CancelledError:
@@ -83,6 +83,10 @@ def as_coroutine(
     return copy_signature(call, method)
 
 
+async def _read_page(clerk: Clerk, request: PageRequest, *, timeout: float | None = None) -> RangePage:
+    return await to_future(clerk._open_client().wrapped.router.read_page(request, timeout=timeout))
+
+
 def as_async_iterator(
     method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Clerk, P], AsyncIterator[T]]:
@@ -90,20 +94,9 @@ def as_async_iterator(
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         found = method(self._validator, *args, **kwargs)  # type: ignore[arg-type]  # the class of this Clerk
-        return KeyIterator(self._read_page, found.scan, found.timeout)
+        return KeyIterator(partial(_read_page, self), found.scan, found.timeout)
 
     return copy_signature(call, method, "AsyncIterator[{}]")
-
-
-def _set_result(result: Any, future: asyncio.Future[Any]) -> None:
-    """Pass the result of a call to its future. ``Deferred.asFuture`` is slower and cancels one loop iteration later."""
-    if future.cancelled():
-        return
-    if isinstance(result, Failure):
-        error: Any = result.value
-        future.set_exception(error)
-    else:
-        future.set_result(result)
 
 
 def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -> Callable[Concatenate[Clerk, P], L]:
@@ -189,7 +182,6 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
     items = as_async_iterator(twisted_kv.Clerk.items)
     keys = as_async_iterator(twisted_kv.Clerk.keys)
     count = as_coroutine(twisted_kv.Clerk.count)
-    _read_page = as_coroutine(twisted_kv.Clerk._read_page)
     lock = as_lock(twisted_kv.Clerk.lock, Lock)
     semaphore = as_lock(twisted_kv.Clerk.semaphore, Lock)
     election = as_lock(twisted_kv.Clerk.election, Lock)
@@ -200,7 +192,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
 
     @copied_from(twisted_kv.Clerk.transaction)
     async def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
-        attempts = self._open_client().wrapped._begin_attempts(function, timeout)
+        attempts = optimistic.begin_attempts(self._open_client().wrapped, function, timeout)
         result: T = await optimistic.run_attempts(partial(Tx, attempts, partial(_await, self)), function)
         return result
 

@@ -28,8 +28,8 @@ class LiveDict(live_dict.LiveMapping):
         self._wrapped = wrapped
         self._clerk = clerk  # must not be dropped before
 
-    def _contents(self) -> live_dict.PresentValues:
-        return self._wrapped._contents()
+    def present_values(self) -> live_dict.PresentValues:
+        return self._wrapped.present_values()
 
     async def changed(self, *, wait: float | None = None) -> bool:
         """Return True if a key has changed since this task called this before, else after the next change.
@@ -55,51 +55,51 @@ class Job:
     """A job that this worker does: ``async with job``. At its end the job is done; after an error it waits again."""
 
     def __init__(self, wrapped: job_queue.Job) -> None:
-        self._wrapped = wrapped
+        self.wrapped = wrapped
 
     @property
     def id(self) -> str:
         """As ``put`` has returned it."""
-        return self._wrapped.id
+        return self.wrapped.id
 
     @property
     def value(self) -> Any:
         """What was put into the queue."""
-        return self._wrapped.value
+        return self.wrapped.value
 
     @property
     def attempt(self) -> int:
         """1; more if the job has begun before, and its worker failed or died, perhaps after the work."""
-        return self._wrapped.attempt
+        return self.wrapped.attempt
 
     @property
     def token(self) -> int:
         """Grows from worker to worker, so that a resource can refuse an earlier one."""
-        return self._wrapped.token
+        return self.wrapped.token
 
     @property
     def is_lost(self) -> bool:
         """Whether another worker may do the job, since this one could not renew its lease."""
-        return self._wrapped.is_lost
+        return self.wrapped.is_lost
 
     @property
     def lost(self) -> asyncio.Future[None]:
         """A new Future, done when another worker may do the job."""
-        return to_future(self._wrapped.lost)
+        return to_future(self.wrapped.lost)
 
     async def finish(self) -> None:
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
-        await to_future(self._wrapped.finish())
+        await to_future(self.wrapped.finish())
 
     async def give_back(self, *, delay: float = 0.0) -> None:
         """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
-        await to_future(self._wrapped.give_back(delay=delay))
+        await to_future(self.wrapped.give_back(delay=delay))
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        await to_future(self._wrapped._leave(kind, job_queue.error_text(error)))
+        await to_future(self.wrapped.leave_block(kind, job_queue.error_text(error)))
 
 
 def _as_queue_call(
@@ -147,7 +147,7 @@ class JobQueue(AsyncIterator[Job]):
             return None if taken is None else Job(taken)
         except asyncio.CancelledError:
             for job in found:  # it came at the same moment
-                job._return_unused()
+                job.return_unused()
             raise
 
     def __aiter__(self) -> AsyncIterator[Job]:

@@ -22,19 +22,20 @@ T = TypeVar("T")
 def to_future(deferred: Deferred[T]) -> asyncio.Future[T]:
     """Return a Future with the result. Cancelling it cancels the Deferred."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-
-    def pass_on(result: T | Failure) -> None:
-        if future.done():
-            return
-        if isinstance(result, Failure):
-            assert result.value is not None
-            future.set_exception(result.value)
-        else:
-            future.set_result(result)
-
-    deferred.addBoth(pass_on)
+    deferred.addBoth(pass_result, future)
     future.add_done_callback(lambda done: deferred.cancel() if done.cancelled() else None)
     return future
+
+
+def pass_result(result: Any, future: asyncio.Future[Any]) -> None:
+    """Pass the result of a call to its Future. ``Deferred.asFuture`` is slower, and cancels one iteration later."""
+    if future.done():
+        return
+    if isinstance(result, Failure):
+        assert result.value is not None
+        future.set_exception(result.value)
+    else:
+        future.set_result(result)
 
 
 def keep_in(result: T, found: list[Any]) -> T:
@@ -180,23 +181,23 @@ class Lock(locks.NotAwaitable):
 
     def __init__(self, make: Callable[[], locks.Lock]) -> None:
         self._make = make
-        self._wrapped: locks.Lock | None = None
+        self.wrapped: locks.Lock | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
     def token(self) -> int:
         """Grows from holder to holder, so that a resource can refuse an earlier one; 0: not held."""
-        return 0 if self._wrapped is None else self._wrapped.token
+        return 0 if self.wrapped is None else self.wrapped.token
 
     @property
     def seconds_left(self) -> float:
         """For how long nobody else can hold the lock if it cannot be renewed any more; 0: it is not held."""
-        return 0.0 if self._wrapped is None else self._wrapped.seconds_left
+        return 0.0 if self.wrapped is None else self.wrapped.seconds_left
 
     @property
     def is_lost(self) -> bool:
         """Whether somebody else may hold the lock, although it was not released."""
-        return self._wrapped is not None and self._wrapped.is_lost
+        return self.wrapped is not None and self.wrapped.is_lost
 
     @property
     def lost(self) -> asyncio.Future[None]:
@@ -218,11 +219,11 @@ class Lock(locks.NotAwaitable):
 
     async def release(self) -> None:
         """Let the next client have the lock."""
-        if self._wrapped is not None:
+        if self.wrapped is not None:
             try:
-                await to_future(self._wrapped.release())
+                await to_future(self.wrapped.release())
             except asyncio.CancelledError:
-                await self._release_before_close(self._wrapped)
+                await self._release_before_close(self.wrapped)
                 raise
 
     async def holders(self) -> locks.Holders:
@@ -231,9 +232,9 @@ class Lock(locks.NotAwaitable):
 
     def _open(self) -> locks.Lock:
         loop = asyncio.get_running_loop()
-        if self._wrapped is None or self._loop is not loop:
-            self._wrapped, self._loop = self._make(), loop
-        return self._wrapped
+        if self.wrapped is None or self._loop is not loop:
+            self.wrapped, self._loop = self._make(), loop
+        return self.wrapped
 
     async def _release_before_close(self, wrapped: locks.Lock) -> None:
         """Wait a little for the release, since the program may close the Clerk next, which would end it."""
@@ -255,12 +256,12 @@ class Once(Lock):
     @property
     def done_by(self) -> Any:
         """The value of the client that did it; None: this client has to do it now."""
-        return None if self._wrapped is None else cast(once.Once, self._wrapped).done_by
+        return None if self.wrapped is None else cast(once.Once, self.wrapped).done_by
 
     async def finish(self) -> None:
         """Let nobody do it again within the time. Nothing happens if another client did it."""
-        if self._wrapped is not None:
-            await to_future(cast(once.Once, self._wrapped).finish())
+        if self.wrapped is not None:
+            await to_future(cast(once.Once, self.wrapped).finish())
 
     async def __aexit__(self, *error: object) -> None:
         try:

@@ -22,9 +22,9 @@ from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters import client_log
+from twisted_kv.adapters.deferred import Clerk, clients_without_controllers
 from twisted_kv.adapters.steady_clock import seconds_since_boot
 from twisted_kv.scheduling.undelayed_call import UndelayedCall
-from twisted_kv.settings.client_environment import clients_without_controllers
 from twisted_kv.transport.resolver import Resolver
 
 LEASES_CHECK_SECONDS: Final = 1.0
@@ -58,8 +58,8 @@ class LoopClient(Generic[C_co]):
         if client in clients_without_controllers:
             clients_without_controllers[client] = loop
         self._closing: Deferred[None] | None = None
-        if not is_own_loop and hasattr(client, "_close_idle_sessions"):
-            self._reactor.call_at_end(client._close_idle_sessions)
+        if not is_own_loop and isinstance(client, Clerk):
+            self._reactor.call_at_end(client.router.close_idle_sessions)
         self._when_dropped = finalize(self, _close_dropped, loop, self.wrapped, self._reactor, os.getpid())
         self._when_dropped.atexit = False
 
@@ -108,7 +108,7 @@ def _close_dropped(loop: asyncio.AbstractEventLoop, client: Any, reactor: LoopRe
     """
 
     def close() -> None:
-        if getattr(client, "_has_leases", False):
+        if isinstance(client, Clerk) and client.router.has_leases:
             loop.call_later(LEASES_CHECK_SECONDS, close)
         else:
             client.close().addBoth(_close_reactor, reactor, loop)

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial, wraps
-from inspect import iscoroutine
 from operator import methodcaller
 from queue import SimpleQueue
 from types import TracebackType
@@ -28,10 +27,11 @@ from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.calls import optimistic
-from twisted_kv.client.calls.key_scans import KeyIterator
+from twisted_kv.client.calls.key_scans import KeyIterator, PageRequest
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.errors import Closed, WrongType
+from twisted_kv.errors import Closed
+from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
 
@@ -242,9 +242,15 @@ def with_listed_keys(method: F) -> F:
     return cast(F, call)
 
 
-def _iterate(found: KeyIterator[T], read_page: Callable[..., Any]) -> Iterator[T]:
+def read_page(clerk: Clerk, request: PageRequest, *, timeout: float | None = None) -> RangePage:
+    """Read a page of a scan (client/calls/key_scans)."""
+    page: RangePage = clerk._call(lambda wrapped: wrapped.router.read_page(request, timeout=timeout))
+    return page
+
+
+def _iterate(found: KeyIterator[T], read: Callable[..., Any]) -> Iterator[T]:
     while found.scan.request is not None:
-        yield from found.scan.take(read_page(found.scan.request, timeout=found.timeout))
+        yield from found.scan.take(read(found.scan.request, timeout=found.timeout))
 
 
 def as_iterator(
@@ -254,7 +260,7 @@ def as_iterator(
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         found = method(self._validator, *args, **kwargs)  # type: ignore[arg-type]  # the class of this Clerk
-        return _iterate(found, self._read_page)
+        return _iterate(found, partial(read_page, self))
 
     return copy_signature(call, method, "Iterator[{}]")
 
@@ -282,7 +288,8 @@ def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callabl
     """Return a scan of a transaction for a ``for`` loop."""
 
     def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        return _iterate(method(self, *args, **kwargs), self._read_page)
+        found = method(self, *args, **kwargs)
+        return _iterate(found, found.read_page)
 
     return copy_signature(call, method, "Iterator[{}]")
 
@@ -380,7 +387,6 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     items = as_iterator(twisted_kv.Clerk.items)
     keys = as_iterator(twisted_kv.Clerk.keys)
     count = as_blocking(twisted_kv.Clerk.count)
-    _read_page = as_blocking(twisted_kv.Clerk._read_page)
     lock = as_lock(twisted_kv.Clerk.lock, Lock)
     semaphore = as_lock(twisted_kv.Clerk.semaphore, Lock)
     election = as_lock(twisted_kv.Clerk.election, Lock)
@@ -392,15 +398,15 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     def _before_exit(self) -> None:
         if self._client is not None:
             with suppress(Closed):
-                self._call(twisted_kv.Clerk._finish_revocations)
-                self._call(twisted_kv.Clerk._close_idle_sessions)
+                self._call(lambda wrapped: wrapped.router.finish_revocations())
+                self._call(lambda wrapped: wrapped.router.close_idle_sessions())
 
     @copied_from(twisted_kv.Clerk.update)
     def update(self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None) -> Any:
         # In this thread. In that of the event loop, ``function`` would delay all other calls, and could make none.
         def change(tx: Tx) -> Any:
             if getattr(self.entry, "__func__", None) is not Clerk.entry:  # a subclass has overridden it
-                tx._attempt.fetched[key] = self.entry(key, timeout=tx._attempts.timeout())
+                optimistic.fetch_with(tx, key, self.entry)
             return optimistic.store_update(tx, key, tx.get(key, None), function)
 
         return self._transaction(change, timeout, key)
@@ -410,20 +416,9 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         return self._transaction(function, timeout)
 
     def _transaction(self, function: TxFunction[T], timeout: float | None, key: str | None = None) -> T:
-        attempts = self._call(lambda wrapped: succeed(wrapped._begin_attempts(function, timeout, key)))
-        while True:
-            attempt = Tx(attempts, lambda call: self._call(lambda _: call()))
-            try:
-                result = function(attempt)
-            except Exception:
-                if attempt._end(commits=False):
-                    raise
-                continue
-            if iscoroutine(result):
-                result.close()
-                raise WrongType("the function of a blocking Clerk must not be async; twisted_kv.asyncio takes those")
-            if attempt._end(commits=True):
-                return result
+        attempts = self._call(lambda wrapped: succeed(optimistic.begin_attempts(wrapped, function, timeout, key)))
+        make = partial(Tx, attempts, lambda call: self._call(lambda _: call()))
+        return optimistic.run_blocking_attempts(make, function)
 
     @copied_from(twisted_kv.Clerk.watch, "Watch")
     def watch(

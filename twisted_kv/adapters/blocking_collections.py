@@ -37,11 +37,11 @@ class LiveDict(OfClient, live_dict.LiveMapping):
         self._make = make
         self._process = os.getpid()
 
-    def _contents(self) -> live_dict.PresentValues:
+    def present_values(self) -> live_dict.PresentValues:
         if self._process != os.getpid() and not self._wrapped.is_closed:
             complete = LiveDict(self._background, self._make).__enter__()
             vars(self).update(vars(complete))  # at once: other threads read it, too
-        return self._wrapped._contents()
+        return self._wrapped.present_values()
 
     def changed(self, *, wait: float | None = None) -> bool:
         """Return True if a key has changed since this thread called this before, else after the next change.
@@ -49,7 +49,7 @@ class LiveDict(OfClient, live_dict.LiveMapping):
         So a loop that reads, and then calls this, misses no change. Raises Closed if there will be none.
         After ``wait`` seconds, returns False if the servers confirm that there is no change, else raises Unavailable.
         """
-        self._contents()
+        self.present_values()
         caller = threading.current_thread()
         return self._ask(lambda: self._wrapped.changed(caller, wait=wait))
 
@@ -83,28 +83,28 @@ class Job(OfClient):
         self.attempt = wrapped.attempt
         self.token = wrapped.token
         self.lost = threading.Event()
-        self._wrapped = wrapped
+        self.wrapped = wrapped
         set_when(wrapped.lost, self.lost, background)
 
     @property
     def is_lost(self) -> bool:
         """Whether another worker may do the job, since this one could not renew its lease."""
-        return self._wrapped.is_lost
+        return self.wrapped.is_lost
 
     def finish(self) -> None:
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
-        self._ask(self._wrapped.finish)
+        self._ask(self.wrapped.finish)
 
     def give_back(self, *, delay: float = 0.0) -> None:
         """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
-        self._do(lambda: self._wrapped.give_back(delay=delay))
+        self._do(lambda: self.wrapped.give_back(delay=delay))
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         text = job_queue.error_text(error)
-        (self._ask if kind is None else self._do)(lambda: self._wrapped._leave(kind, text))
+        (self._ask if kind is None else self._do)(lambda: self.wrapped.leave_block(kind, text))
 
 
 def _as_queue_call(
@@ -156,7 +156,7 @@ class JobQueue(Iterator[Job]):
             return self._background._call(take)
         except BaseException:
             # An interrupt, such as Ctrl-C. A job may have come at the same moment.
-            self._background._start(lambda _: succeed([job._return_unused() for job in found]))
+            self._background._start(lambda _: succeed([job.return_unused() for job in found]))
             raise
 
     def __iter__(self) -> Iterator[Job]:

@@ -195,23 +195,23 @@ class Lock(OfClient):
         super().__init__(background, None)
         self.lost = threading.Event()
         self._make = make
-        self._wrapped: locks.Lock | None = None
+        self.wrapped: locks.Lock | None = None
         self._next_loss: Deferred[None] | None = None
 
     @property
     def token(self) -> int:
         """Grows from holder to holder, so that a resource can refuse an earlier one; 0: not held."""
-        return 0 if self._wrapped is None else self._wrapped.token
+        return 0 if self.wrapped is None else self.wrapped.token
 
     @property
     def seconds_left(self) -> float:
         """For how long nobody else can hold the lock if it cannot be renewed any more; 0: it is not held."""
-        return 0.0 if self._wrapped is None else self._wrapped.seconds_left
+        return 0.0 if self.wrapped is None else self.wrapped.seconds_left
 
     @property
     def is_lost(self) -> bool:
         """Whether somebody else may hold the lock, although it was not released."""
-        return self._wrapped is not None and self._wrapped.is_lost
+        return self.wrapped is not None and self.wrapped.is_lost
 
     def acquire(self) -> None:
         """Wait for the lock. Raises LockHeld when the time to wait is over."""
@@ -226,8 +226,8 @@ class Lock(OfClient):
 
     def release(self) -> None:
         """Let the next client have the lock."""
-        if self._wrapped is not None:
-            self._do(self._wrapped.release)
+        if self.wrapped is not None:
+            self._do(self.wrapped.release)
 
     def holders(self) -> locks.Holders:
         """Return the clients that hold the lock, and the number of those that wait. This does not request it."""
@@ -241,9 +241,9 @@ class Lock(OfClient):
         self.release()
 
     def _acquire(self, client: Any) -> Deferred[None]:
-        if self._wrapped is None or client is not self._client:
-            self._wrapped, self._client, self._next_loss = self._make(client), client, None
-        wrapped = self._wrapped
+        if self.wrapped is None or client is not self._client:
+            self.wrapped, self._client, self._next_loss = self._make(client), client, None
+        wrapped = self.wrapped
         return wrapped.acquire().addCallback(self._on_acquired, wrapped)
 
     def _on_acquired(self, _: None, wrapped: locks.Lock) -> None:
@@ -259,11 +259,11 @@ class Once(Lock):
     @property
     def done_by(self) -> Any:
         """The value of the client that did it; None: this client has to do it now."""
-        return None if self._wrapped is None else cast(once.Once, self._wrapped).done_by
+        return None if self.wrapped is None else cast(once.Once, self.wrapped).done_by
 
     def finish(self) -> None:
         """Let nobody do it again within the time. Nothing happens if another client did it."""
-        wrapped = self._wrapped
+        wrapped = self.wrapped
         if wrapped is not None:
             self._ask(lambda: cast(once.Once, wrapped).finish())
 

@@ -9,8 +9,9 @@ import platform
 import sys
 import time
 import warnings
-from asyncio import _get_running_loop
+from asyncio import AbstractEventLoop, _get_running_loop
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -25,7 +26,7 @@ from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
-from twisted_kv.settings.client_environment import clients_without_controllers, find_controllers, find_credentials
+from twisted_kv.settings.client_environment import find_controllers, find_credentials
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 
@@ -78,7 +79,7 @@ class Clerk(clerk.Clerk):
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
         self._own_network, self.timeout, self.router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
-        self._unix_time, self._process_name = time.time, f"{platform.node()}:{os.getpid()}"
+        self.router.unix_time, self.router.process_name = time.time, f"{platform.node()}:{os.getpid()}"
         _close_sessions_at_shutdown(parts[1], self)
         if controllers is None:
             clients_without_controllers[self] = None
@@ -128,6 +129,23 @@ class ControllerClerk(controller_clerk.ControllerClerk):
         return super().close().addCallback(lambda _: self._own_network.close())
 
 
+clients_without_controllers: Final[WeakKeyDictionary[Clerk | ControllerClerk, AbstractEventLoop | None]] = (
+    WeakKeyDictionary()
+)
+"""Client → the event loop in which it must be used; None: that of Twisted."""
+
+
+def redirect_clients() -> None:
+    """Let the existing clients that were given no controllers use those that the environment names now."""
+    controllers = find_controllers(None)
+    for client, loop in [*clients_without_controllers.items()]:
+        redirect = client.router.redirect if isinstance(client, Clerk) else partial(controller_clerk.redirect, client)
+        if loop is None:
+            redirect(controllers)
+        elif not loop.is_closed():
+            loop.call_soon_threadsafe(redirect, controllers)
+
+
 def _make_parts(
     controllers: Endpoints | None, reactor: Any, credentials: Credentials | None, timeout: float
 ) -> tuple[Sequence[str], Any, Random, PBNetwork]:
@@ -164,7 +182,7 @@ def _close_sessions_at_shutdown(reactor: Any, client: Clerk) -> None:
     if reactor not in _clerks_of:
         clerks = _clerks_of[reactor] = WeakSet()
         reactor.addSystemEventTrigger(
-            "before", "shutdown", lambda: DeferredList([each._close_idle_sessions() for each in [*clerks]])
+            "before", "shutdown", lambda: DeferredList([each.router.close_idle_sessions() for each in [*clerks]])
         )
     _clerks_of[reactor].add(client)
 

@@ -64,7 +64,7 @@ from twisted_kv.storage.read_only import (
     read_format,
 )
 from twisted_kv.storage.schema import DATA, LOG, Kind
-from twisted_kv.storage.sql_views import _COMMANDS
+from twisted_kv.storage.sql_views import COMMAND_NAMES
 from twisted_kv.storage.sqlite_file import check_wal
 
 READ_SECONDS_MAX: Final = 10.0
@@ -279,7 +279,7 @@ def decode_command(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
         command: Any = decode_old(encoded) if encoded.startswith(OLD_MARK) else GROUP_COMMANDS.decode(encoded)
     except Malformed:
         command = CONTROLLER_COMMANDS.decode(unmarked(encoded))
-    kind = _COMMANDS[command.__struct_config__.tag]
+    kind = COMMAND_NAMES[command.__struct_config__.tag]
     if isinstance(command, Write):
         return {"kind": kind, "operations": [_operation(each, with_values) for each in command.operations]}
     if isinstance(command, CommitSteps):

@@ -31,7 +31,7 @@ from twisted_kv.admin.key_pages import KeyPage, scan_pages, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
 from twisted_kv.client.calls.bulk import read_many
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.controller_clerk import ControllerClerk, record_restored_cluster
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES, REDIS_REGISTER
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
@@ -427,7 +427,7 @@ async def record_restore(
     deadline = clock.seconds() + min(timeout, LEVEL_SECONDS)
     while True:
         try:
-            await admin._record_restore(origin, timeout)
+            await record_restored_cluster(admin, origin, timeout)
             return
         except KVError as error:
             if reason_of(error) is not Reason.OLD_SERVERS or clock.seconds() >= deadline:

@@ -9,17 +9,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar
 
-from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail, succeed
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
 from twisted_kv.client.calls.bulk import BulkWriter, checked_changes, read_many
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, AnyLease, to_ms
 from twisted_kv.client.calls.optimistic import (
     Tx,
     TxFunction,
-    check_function,
+    begin_attempts,
     given_keys,
     listed_keys,
     run_attempts,
@@ -42,10 +41,9 @@ from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, KVError, Unavailable, WrongType, by_name
+from twisted_kv.errors import BadRequest, KVError, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.scheduling.tasks import Occurrence
-from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
@@ -98,7 +96,7 @@ class Clerk(KeyCalls):
     ) -> None:
         arguments = controllers, clock, random, network, caller, own_cluster, lambda: self.timeout, self._log_system
         super().__init__(self._make_router(*arguments))
-        self._watch_requests = WatchRequests(self.router, clock)
+        self.watch_requests = WatchRequests(self.router, clock)
         self._is_connected = True
         self._disconnected = Occurrence()
 
@@ -120,27 +118,15 @@ class Clerk(KeyCalls):
         """Whether the Clerk was closed."""
         return self.router.is_closed
 
-    @property
-    def _is_busy(self) -> bool:
-        """Whether there are pending writes, gets or watches."""
-        return bool(self.router.calls.pending.waiting) or self._watch_requests.is_waiting
-
-    @property
-    def _has_leases(self) -> bool:
-        """Whether it renews leases, or still revokes some. A revocation can go on after the program has its result."""
-        return any(not lease.is_ended for lease in self._leases) or any(
-            call.verb == CHANGE_LEASE for call in self.router.calls.pending.waiting
-        )
-
     def close(self) -> Deferred[None]:
         """End every call, and give back all leases and locks. Fires when the client has left nothing in the reactor.
 
         If the servers do not answer, that takes 2 s; then the keys of the leases end with their times to live.
         """
         if not self.router.is_closed:
-            given_back = [lease.give_back() for lease in [*self._leases]]
+            given_back = [lease.give_back() for lease in [*self.router.leases]]
             self.router.end_calls()
-            self._watch_requests.close()
+            self.watch_requests.close()
             self.router.reader.close()
             all_given_back: Deferred[Any] = DeferredList(given_back, consumeErrors=True)
             if not all_given_back.called:
@@ -152,19 +138,6 @@ class Clerk(KeyCalls):
         self.router.close()
         self._is_connected = False
         self._disconnected.happen()
-
-    def _finish_revocations(self) -> Deferred[Any]:
-        """Fire when the keys of all ended leases are deleted, or after 2 s if the servers do not answer."""
-        revoked = DeferredList([lease.revoke() for lease in [*self._leases] if lease.is_ended], consumeErrors=True)
-        return revoked.addTimeout(RELEASE_SECONDS, self.router.clock).addErrback(
-            lambda failure: failure.trap(TimeoutError)
-        )
-
-    def _close_idle_sessions(self) -> Deferred[Any]:
-        return self.router.close_idle_sessions()
-
-    def _redirect(self, controllers: Sequence[str]) -> None:
-        self.router.redirect(controllers)
 
     # Transactions, and calls on many keys.
 
@@ -205,22 +178,8 @@ class Clerk(KeyCalls):
         return ensureDeferred(self._transaction(change, timeout, key))
 
     async def _transaction(self, function: Callable[[Tx], Any], timeout: float | None, key: str | None = None) -> Any:
-        attempts = self._begin_attempts(function, timeout, key)
+        attempts = begin_attempts(self, function, timeout, key)
         return await run_attempts(lambda: Tx(attempts), function)
-
-    def _begin_attempts(self, function: object, timeout: float | None, key: str | None = None) -> Attempts:
-        """``key``: the call is an update of this key, and then does not fail with Conflict."""
-        check_function(function)
-
-        def give_up(attempts: int) -> KVError:
-            if key is None:
-                return too_many_conflicts(attempts)
-            return Unavailable(
-                f"other clients changed {key!r} during every attempt, until the call timed out; try again"
-            )
-
-        code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # also that of a partial
-        return Attempts(self, self.router.deadline_after(timeout), code, give_up)
 
     def get_many(
         self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None
@@ -376,7 +335,7 @@ class Clerk(KeyCalls):
             if prefix or start is not None or end is not None:
                 raise BadRequest("a watch of one key cannot have a prefix, a start or an end")
             prefix, end = key, key + "\0"
-        return KeyWatch(self._watch_requests, prefix, start, end, after)
+        return KeyWatch(self.watch_requests, prefix, start, end, after)
 
     def lock(self, name: str, *, ttl: float = 10.0, wait: float | None = None, timeout: float | None = None) -> Lock:
         """Return a lock, which one client can hold at a time: ``async with clerk.lock("deploy") as lock``.
@@ -390,7 +349,7 @@ class Clerk(KeyCalls):
         Clients get it in the order in which they asked. ``lock.holders()`` shows them by host and process id.
         """
         prefix = queue_prefix("lock", name)
-        return Lock(self, self._watch_requests, prefix, ttl, wait, self._process_name, timeout=timeout)
+        return Lock(self, self.watch_requests, prefix, ttl, wait, self.router.process_name, timeout=timeout)
 
     def semaphore(
         self,
@@ -408,7 +367,7 @@ class Clerk(KeyCalls):
         if not isinstance(holders_max, int) or holders_max < 1:
             raise BadRequest("a semaphore must allow at least one holder")
         prefix = queue_prefix("semaphore", name)
-        return Lock(self, self._watch_requests, prefix, ttl, wait, self._process_name, holders_max, timeout)
+        return Lock(self, self.watch_requests, prefix, ttl, wait, self.router.process_name, holders_max, timeout)
 
     def election(
         self,
@@ -423,7 +382,7 @@ class Clerk(KeyCalls):
 
         ``value``: what ``leader`` tells others. ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
         """
-        return Lock(self, self._watch_requests, queue_prefix("election", name), ttl, wait, value, timeout=timeout)
+        return Lock(self, self.watch_requests, queue_prefix("election", name), ttl, wait, value, timeout=timeout)
 
     def once(
         self,
@@ -443,7 +402,7 @@ class Clerk(KeyCalls):
 
         ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
         """
-        return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
+        return Once(self, self.watch_requests, name, within, value, ttl, wait, timeout)
 
     def queue(self, name: str, *, ttl: float = 10.0, attempts_max: int | None = None) -> JobQueue:
         """Return a queue of jobs, for any number of workers.
@@ -457,7 +416,7 @@ class Clerk(KeyCalls):
             attempts_max: the workers that use this object keep a job as failed when it has begun so often without
                 being finished. None: they repeat it for ever.
         """
-        return JobQueue(self, self._watch_requests, name, ttl, attempts_max)
+        return JobQueue(self, self.watch_requests, name, ttl, attempts_max)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
         """Return the keys that begin with ``prefix`` as a dictionary that follows every change.

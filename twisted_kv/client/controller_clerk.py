@@ -136,7 +136,7 @@ class ControllerClerk:
         self._clock = clock
         self._random = random
         self._network = network
-        self._controllers = ControllersClient(controllers, clock, random, network, lambda: self._cluster)
+        self.leader_client = ControllersClient(controllers, clock, random, network, lambda: self._cluster)
         self._cluster = ""
         self._session = AdminSession(draw_nonce(self._random))
         self._probes = RunningTasks()
@@ -216,7 +216,7 @@ class ControllerClerk:
     @property
     def controllers(self) -> tuple[str, ...]:
         """The endpoints given to this Clerk, and those of all controllers, which it learns from their answers."""
-        return self._controllers.endpoints
+        return self.leader_client.endpoints
 
     def owner(self, gid: int, *, claimed_by: Collection[str] = (), timeout: float | None = None) -> Deferred[Owner]:
         """Fires with the Owner of ``gid``: the group in the newest configuration, or the last one that left.
@@ -296,22 +296,9 @@ class ControllerClerk:
     def close(self) -> Deferred[None]:
         """End every call. Fires when the client has left nothing in the reactor."""
         self._closed = True
-        self._controllers.close()
+        self.leader_client.close()
         self._probes.cancel()
         return succeed(None)
-
-    def _record_restore(self, origin: str, timeout: float) -> Deferred[Configuration]:
-        """Store that a backup of the cluster with this id was restored, so that its running Clerks follow."""
-        return self._change(lambda: RecordRestore(origin), timeout)
-
-    def _exchange(self, first: int, second: int, num: int, timeout: float) -> Deferred[Configuration]:
-        """Give each of two shards to the group of the other one, if configuration ``num`` is still the newest."""
-        return self._change(lambda: Exchange(first, second, num), timeout)
-
-    def _redirect(self, controllers: Sequence[str]) -> None:
-        """Use other controllers from now on, and their cluster. For tests."""
-        self._controllers.replace_endpoints(controllers)
-        self._cluster, self._session = "", AdminSession(draw_nonce(self._random))
 
     def _change(self, change: Any, timeout: float | None, claim: NewClaim | None = None) -> Deferred[Configuration]:
         return ensureDeferred(self._execute(change, timeout, claim or NewClaim()))
@@ -372,7 +359,7 @@ class ControllerClerk:
 
     async def _find_cluster(self) -> None:
         """From here on requests name the cluster: an endpoint may belong to another one by mistake."""
-        self._cluster = self._cluster or self._own_cluster() or await self._controllers.find_cluster()
+        self._cluster = self._cluster or self._own_cluster() or await self.leader_client.find_cluster()
 
     async def _owner(self, gid: int, claimed_by: Collection[str], timeout: float | None) -> Owner:
         deadline = deadline_after(self._clock, timeout, self.timeout)
@@ -419,7 +406,7 @@ class ControllerClerk:
     async def _call(self, verb: str, body: bytes, deadline: float, is_write: bool) -> tuple[Any, bool]:
         if self._closed:
             raise closed_error()
-        return await self._controllers.call(verb, body, deadline, is_write)
+        return await self.leader_client.call(verb, body, deadline, is_write)
 
     def _identify(self, endpoint: str, timeout: float, refusals: list[str]) -> Deferred[Iam | None]:
         request = self._probes.add(self._network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), timeout))
@@ -433,6 +420,22 @@ class ControllerClerk:
                 return None
 
         return request.addBoth(on_answer)
+
+
+def record_restored_cluster(clerk: ControllerClerk, origin: str, timeout: float) -> Deferred[Configuration]:
+    """Store that a backup of the cluster with this id was restored, so that its running Clerks follow."""
+    return clerk._change(lambda: RecordRestore(origin), timeout)
+
+
+def exchange_shards(clerk: ControllerClerk, shards: Sequence[int], num: int, timeout: float) -> Deferred[Configuration]:
+    """Give each of two shards to the group of the other one, if configuration ``num`` is still the newest."""
+    return clerk._change(lambda: Exchange(shards[0], shards[1], num), timeout)
+
+
+def redirect(clerk: ControllerClerk, controllers: Sequence[str]) -> None:
+    """Let a client use other controllers from now on, and their cluster. This is for the tests of applications."""
+    clerk.leader_client.replace_endpoints(controllers)
+    clerk._cluster, clerk._session = "", AdminSession(draw_nonce(clerk._random))
 
 
 class AdminSession:

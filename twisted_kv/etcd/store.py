@@ -180,7 +180,7 @@ class EtcdStore:
         while waits:
             try:
                 # All watches of a caller share a request.
-                answer = await self._clerk_of(caller)._watch_requests.next({shard: position}, bounds)
+                answer = await self._clerk_of(caller).watch_requests.next({shard: position}, bounds)
             except Unavailable as error:
                 if isinstance(error, Closed) or cluster != self.cluster:
                     raise

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.controller_clerk import ControllerClerk, exchange_shards
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport
@@ -219,7 +219,7 @@ class HostAdmin:
 
     async def exchange(self, newest: Configuration, imbalance: Imbalance) -> Configuration:
         """Make the exchange that was found in this configuration."""
-        return await self._clerk._exchange(imbalance.shards[0], imbalance.shards[1], newest.num, self._seconds)
+        return await exchange_shards(self._clerk, imbalance.shards, newest.num, self._seconds)
 
     def _load_of(self, newest: Configuration, gid: int) -> Deferred[GroupLoad]:
         return self._call_leader(newest.groups[gid], ADM_LOAD, CUT_REQUEST.encode(CutRequest(gid)), self._seconds)

@@ -15,6 +15,7 @@ from dask.bag import Bag, from_sequence
 from dask.delayed import delayed
 from msgspec.structs import replace
 
+from twisted_kv.adapters.blocking_client import read_page
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
 from twisted_kv.constants import MIB
@@ -64,7 +65,7 @@ class ClerkArguments:
         scan = KeyScan("items", partition.prefix, partition.start, partition.end, reverse=False, limit=None)
         while scan.request is not None:
             request = replace(scan.request, shard=partition.shard)
-            yield from scan.take(self._clerk._read_page(request, timeout=self.outage_seconds))
+            yield from scan.take(read_page(self._clerk, request, timeout=self.outage_seconds))
 
 
 class Partition(msgspec.Struct, frozen=True):

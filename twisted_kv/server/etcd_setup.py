@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.access.control import AccessControl
+from twisted_kv.client.clerk import Clerk
 from twisted_kv.etcd.server import EtcdServer
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
@@ -32,7 +33,7 @@ class EtcdSetup:
         return self.server.listen()
 
     def connect(self, clients: ServerClients, own_endpoint: str | None) -> None:
-        clerks, admins = ClientCache(clients.clerk, lambda clerk: clerk._is_busy), ClientCache(clients.controller_clerk)
+        clerks, admins = ClientCache(clients.clerk, _is_busy), ClientCache(clients.controller_clerk)
         self._caches = [clerks, admins]
         self.server.connect(clerks.client, admins.client if self._changes_users else None)
 
@@ -43,3 +44,7 @@ class EtcdSetup:
         """End all calls, so that their clients get answers, and then stop listening."""
         self.server.disconnect()
         return close_in_order(*[cache.close for cache in self._caches], self.server.close)
+
+
+def _is_busy(clerk: Clerk) -> bool:
+    return bool(clerk.router.calls.pending.waiting) or clerk.watch_requests.is_waiting

@@ -40,7 +40,7 @@ class ServerClients:
         clerk = Clerk(
             self._known_controllers(), self.reactor, factory.fresh_random(), self.network, caller, self.cluster
         )
-        clerk._unix_time = time.time
+        clerk.router.unix_time = time.time
         return clerk
 
     def controller_clerk(self, caller: str = "") -> ControllerClerk:

@@ -6,11 +6,9 @@ import json
 import os
 import re
 import sys
-from asyncio import AbstractEventLoop
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
-from typing import Final, Protocol
-from weakref import WeakKeyDictionary
+from typing import Final
 
 import msgspec
 
@@ -129,23 +127,3 @@ def read_secret(path: str) -> str:
     except ValueError as error:
         raise ValueError(f"{path} holds no valid password: {error}") from None
     return secret
-
-
-class IRedirected(Protocol):
-    """A client that can be sent to another store."""
-
-    def _redirect(self, controllers: Sequence[str]) -> None: ...
-
-
-clients_without_controllers: Final[WeakKeyDictionary[IRedirected, AbstractEventLoop | None]] = WeakKeyDictionary()
-"""Client → the event loop in which it must be used; None: that of Twisted."""
-
-
-def redirect_clients() -> None:
-    """Let the existing clients that were given no controllers use those that the environment names now."""
-    controllers = find_controllers(None)
-    for client, loop in [*clients_without_controllers.items()]:
-        if loop is None:
-            client._redirect(controllers)
-        elif not loop.is_closed():
-            loop.call_soon_threadsafe(client._redirect, controllers)

@@ -121,12 +121,12 @@ class LogStore(LogReader):
     """
 
     def __init__(self, path: str, synchronous: str) -> None:
-        self._file = SqliteFile(path, LOG, synchronous)
-        super().__init__(self._file.connection, path)
+        self.file = SqliteFile(path, LOG, synchronous)
+        super().__init__(self.file.connection, path)
 
     def bind(self, identity: Mapping[str, str]) -> None:
         if identity:
-            self._file.write(_facts(identity), 0)
+            self.file.write(_facts(identity), 0)
 
     def begin_epoch(
         self, identity: Mapping[str, str], hard_state: HardState, first: int, entries: Sequence[Entry] = ()
@@ -135,7 +135,7 @@ class LogStore(LogReader):
         statements: list[Statement] = [*_facts(identity), _hard_state(hard_state)]
         statements.append(("DELETE FROM entries WHERE idx >= ?", (first,)))
         inserted, size = _insertions(entries)
-        self._file.write([*statements, *inserted], size)
+        self.file.write([*statements, *inserted], size)
 
     def save(self, ready: Ready) -> None:
         statements: list[Statement] = []
@@ -146,7 +146,7 @@ class LogStore(LogReader):
         inserted, size = _insertions(ready.entries)
         statements += inserted
         if statements:
-            self._file.write(statements, size)
+            self.file.write(statements, size)
 
     def trim(self, index: int, term: int, rows_max: int) -> bool:
         """Move the boundary to this index and delete at most ``rows_max`` entries up to it; return whether none is
@@ -161,8 +161,8 @@ class LogStore(LogReader):
         if last is not None:
             statements.append(("DELETE FROM entries WHERE idx <= ?", (last,)))
         if statements:
-            self._file.write(statements, 0)
-        left = self._file.connection.execute("SELECT 1 FROM entries WHERE idx <= ? LIMIT 1", (index,))
+            self.file.write(statements, 0)
+        left = self.file.connection.execute("SELECT 1 FROM entries WHERE idx <= ? LIMIT 1", (index,))
         return left.fetchone() is None
 
     def reset(self, index: int, term: int) -> None:
@@ -171,24 +171,24 @@ class LogStore(LogReader):
         # In Raft, later entries continue the old history. In Paxos, one can be the only copy of a chosen value.
         if not self._is_paxos():
             statements.append(("DELETE FROM entries WHERE idx > ?", (index,)))
-        self._file.write(statements, 0)
+        self.file.write(statements, 0)
 
     def shrink(self) -> None:
-        self._file.shrink()
+        self.file.shrink()
 
     def bytes_used(self) -> int:
         """Return the used bytes of the file and of its write-ahead log."""
-        return self._file.bytes_used()
+        return self.file.bytes_used()
 
     def truncate_wal(self) -> None:
         """Truncate the write-ahead log; wait up to a second for readers."""
-        self._file.checkpoint_wal("TRUNCATE")
+        self.file.checkpoint_wal("TRUNCATE")
 
     def close(self) -> None:
-        self._file.close()
+        self.file.close()
 
     def _last_of_slice(self, index: int, rows_max: int) -> int | None:
-        found = self._file.connection.execute(
+        found = self.file.connection.execute(
             "SELECT idx, length(entry) FROM entries WHERE idx <= ? ORDER BY idx LIMIT ?", (index, rows_max)
         )
         last, size = None, 0

@@ -28,7 +28,7 @@ _NUMBER_BYTES: Final = "CASE {} WHEN 'CC' THEN 2 WHEN 'CD' THEN 3 WHEN 'CE' THEN
 _ARRAY_BYTES: Final = "CASE {} WHEN 'DC' THEN 3 WHEN 'DD' THEN 5 ELSE 1 END"
 _BYTES_BYTES: Final = "CASE {} WHEN 'C4' THEN 2 WHEN 'C5' THEN 3 ELSE 5 END"
 
-_COMMANDS: Final = {
+COMMAND_NAMES: Final = {
     "w": "write",
     "o": "open",
     "c": "configure",
@@ -68,7 +68,7 @@ def _from_hex(text: str, digits: int) -> str:
     return " + ".join(f"{place} * {16 ** (digits - 1 - number)}" for number, place in enumerate(places))
 
 
-_NAMED: Final = " ".join(f"WHEN '{tag}' THEN '{name}'" for tag, name in _COMMANDS.items())
+_NAMED: Final = " ".join(f"WHEN '{tag}' THEN '{name}'" for tag, name in COMMAND_NAMES.items())
 
 _LOG: Final = f"""
     SELECT idx, term, length(entry) AS bytes,

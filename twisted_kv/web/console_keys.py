@@ -29,7 +29,7 @@ QUEUES_MAX: Final = 100
 READ_TIMEOUT_SECONDS: Final = 5.0
 
 KeyFunctions = Mapping[str, Callable[..., Deferred[Any]]]
-"""``page`` and ``entry``: the methods ``_read_page`` and ``entry`` of a Clerk of the user. ``queues``:
+"""``page`` and ``entry``: ``router.read_page`` and ``entry`` of a Clerk of the user. ``queues``:
 ``count_queues`` with that Clerk."""
 
 

@@ -222,11 +222,11 @@ async def _do(job: Job, command: Sequence[str]) -> None:
         with TemporaryFile() as value:
             value.write(job.value.encode() if isinstance(job.value, str) else job.value)
             value.seek(0)
-            status = await run_guarded(job._lease, "job", command, variables, value.fileno())
+            status = await run_guarded(job.lease, "job", command, variables, value.fileno())
         if status:
             error = f"{command[0]} has ended with status {status}"
             write_error(f"attempt {job.attempt} of the job {job.id!r} has failed: {error}")
-            await job._leave(Exception, error)
+            await job.leave_block(Exception, error)
 
 
 def _write(options: ConnectionOptions, field: str, value: str | int) -> None:

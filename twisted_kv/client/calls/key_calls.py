@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, TypeVar, cast
-from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
 
@@ -30,7 +29,7 @@ from twisted_kv.client.calls.transactions import (
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Conflict, KVError, WrongType
-from twisted_kv.state_machine.commands import RangePage, Scan, Scanned
+from twisted_kv.state_machine.commands import Scan, Scanned
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.rows import Value
 
@@ -52,11 +51,6 @@ class KeyCalls(ABC):
 
     def __init__(self, router: Router) -> None:
         self.router = router
-        # Outside a simulation, the maker of the Clerk replaces these by the time of day, and by host and process id.
-        self._unix_time: Callable[[], float] = router.clock.seconds
-        self._process_name = ""
-        # While a lease is renewed, its timer refers to it.
-        self._leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()
 
     @abstractmethod
     def close(self) -> Deferred[None]:
@@ -233,7 +227,7 @@ class KeyCalls(ABC):
         Each page is linearizable for each shard. If the prefix contains a whole tag, such as ``{42}/``, all keys of a
         page are from one moment. A key that exists all the time is returned once, also while shards move.
         """
-        return KeyIterator(self._read_page, KeyScan("items", prefix, start, end, reverse, limit), timeout)
+        return KeyIterator(self.router.read_page, KeyScan("items", prefix, start, end, reverse, limit), timeout)
 
     def keys(
         self,
@@ -249,7 +243,7 @@ class KeyCalls(ABC):
 
         ``prefix``, ``start``, ``end``, ``reverse``, ``limit``: as for items.
         """
-        return KeyIterator(self._read_page, KeyScan("keys", prefix, start, end, reverse, limit), timeout)
+        return KeyIterator(self.router.read_page, KeyScan("keys", prefix, start, end, reverse, limit), timeout)
 
     def count(
         self,
@@ -277,13 +271,9 @@ class KeyCalls(ABC):
         except KVError as error:
             made.errback(error)
         else:
-            self._leases[lease] = None
+            self.router.leases[lease] = None
             made.callback(lease)
         return made
-
-    def _read_page(self, request: PageRequest, *, timeout: float | None = None) -> Deferred[RangePage]:
-        """Read a page of a scan (client/calls/key_scans), for ``items`` and ``keys``."""
-        return self.router.read_page(request, timeout=timeout)
 
     def _change_if(self, revision: int, change: AnyStep, timeout: float | None) -> Deferred[Any]:
         when = (Is(change.key, revision=revision),)
@@ -291,7 +281,7 @@ class KeyCalls(ABC):
         return done.addCallback(_check_conflict, change.key, revision)
 
     def _new_jobs(self) -> NewJobs:
-        return NewJobs(self._unix_time(), self.router.random)
+        return NewJobs(self.router.unix_time(), self.router.random)
 
     async def _transact_with_jobs(
         self,

@@ -164,7 +164,7 @@ class KeyIterator(AsyncIterator[T]):
     """
 
     def __init__(self, read_page: Callable[..., Awaitable[RangePage]], scan: KeyScan, timeout: float | None) -> None:
-        self._read_page = read_page
+        self.read_page = read_page
         self.scan = scan
         self.timeout = timeout
         self._found: deque[T] = deque()
@@ -174,7 +174,7 @@ class KeyIterator(AsyncIterator[T]):
             request = self.scan.request
             if request is None:
                 raise StopAsyncIteration
-            page = await self._read_page(request, timeout=self.timeout)
+            page = await self.read_page(request, timeout=self.timeout)
             # Several tasks can use the iterator, and another one may have taken this page meanwhile.
             if self.scan.request is request:
                 self._found += self.scan.take(page)

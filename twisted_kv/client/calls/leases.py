@@ -88,7 +88,7 @@ class Lease:
         self._parts: dict[int, _Part] = {}
         # One for each shard: a group that does not answer delays no keys of others.
         self._granting: defaultdict[int, SharedWork] = defaultdict(lambda: SharedWork(clock))
-        self._timer = Timer(clock)
+        self.renewal_timer = Timer(clock)
         self._loss = Occurrence()
         self._revoked: Deferred[None] | None = None
 
@@ -140,7 +140,7 @@ class Lease:
         """Stop renewing the lease: it is lost."""
         if not self._is_ended:
             self._is_lost = self._is_ended = True
-            self._timer.stop()
+            self.renewal_timer.stop()
             self._loss.happen()
 
     def give_back(self) -> Deferred[None]:
@@ -171,7 +171,7 @@ class Lease:
             # The answer came too late to rely on it. The other shards must not lose the lease because of that.
             sent_at = await self._request(key, deadline)
         part = self._parts[shard] = _Part(key, sent_at)
-        if not self._is_ended and (not self._timer.is_running or self._is_due(part)):
+        if not self._is_ended and (not self.renewal_timer.is_running or self._is_due(part)):
             self._check()
         self._refuse_if_ended(key)
 
@@ -267,7 +267,7 @@ class Lease:
         if self.is_dropped():
             self.revoke()
             return
-        self._timer.start(min(self.ttl / RENEWALS, ends_at - now), self._check)
+        self.renewal_timer.start(min(self.ttl / RENEWALS, ends_at - now), self._check)
         for part in self._parts.values():
             if not part.is_renewing and self._is_due(part):
                 part.is_renewing = True
@@ -286,7 +286,7 @@ class Lease:
         part.renewed_at = now
 
     async def _revoke(self) -> None:
-        self._timer.stop()
+        self.renewal_timer.stop()
         self._is_ended = True
         deleted = self._delete_keys()
         # If a shard does not answer, the keys expire there. Often that is why the lease is lost.

@@ -14,13 +14,14 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 
 from twisted_kv.client.batching.pending_calls import plain_text
-from twisted_kv.client.calls.attempts import Attempts
+from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease
 from twisted_kv.client.calls.new_jobs import id_keys
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
+from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable, WrongType
 from twisted_kv.state_machine.rows import Value
 
 T = TypeVar("T")
@@ -102,7 +103,7 @@ class TransactionWrites:
 
     def _add_fence(self, held: Held, method: str, expected: str) -> None:
         self._check_running()
-        make = getattr(getattr(held, "_wrapped", held), method, None)
+        make = getattr(getattr(held, "wrapped", held), method, None)
         if make is None:
             raise WrongType(f"{expected}, not this {type(held).__name__}")
         self._fences.append(fence := make())
@@ -239,6 +240,19 @@ class Tx(TransactionWrites):
 TxFunction = Callable[[Tx], Awaitable[T]]
 
 
+def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key: str | None = None) -> Attempts:
+    """Begin a transaction. With ``key`` it is an update of this key, and then does not fail with Conflict."""
+    check_function(function)
+
+    def give_up(attempts: int) -> KVError:
+        if key is None:
+            return too_many_conflicts(attempts)
+        return Unavailable(f"other clients changed {key!r} during every attempt, until the call timed out; try again")
+
+    code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # also that of a partial
+    return Attempts(clerk, clerk.router.deadline_after(timeout), code, give_up)
+
+
 async def run_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], Any]) -> Any:
     """Run a function with one new attempt after the other, until one is valid."""
     while True:
@@ -255,6 +269,28 @@ async def run_attempts(make: Callable[[], TransactionWrites], function: Callable
         else:
             if await attempt._end(commits=True):
                 return result
+
+
+def run_blocking_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], T]) -> T:
+    """As ``run_attempts``, for attempts whose requests block."""
+    while True:
+        attempt = make()
+        try:
+            result = function(attempt)
+        except Exception:
+            if attempt._end(commits=False):
+                raise
+            continue
+        if iscoroutine(result):
+            result.close()
+            raise WrongType("the function of a blocking Clerk must not be async; twisted_kv.asyncio takes those")
+        if attempt._end(commits=True):
+            return result
+
+
+def fetch_with(tx: TransactionWrites, key: str, read_entry: Callable[..., Entry | None]) -> None:
+    """Read a key for an attempt with a blocking function, in place of the Clerk's own request."""
+    tx._attempt.fetched[key] = read_entry(key, timeout=tx._attempts.timeout())
 
 
 def store_update(tx: TransactionWrites, key: str, old: Any, function: Callable[[Any], Any]) -> Any:

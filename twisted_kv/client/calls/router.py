@@ -9,13 +9,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
-from twisted.internet.defer import Deferred, ensureDeferred, fail
+from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
 
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import PageRequest
-from twisted_kv.client.calls.leases import Lease
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease
 from twisted_kv.client.calls.range_reader import RETRY_SECONDS, RangeReader
 from twisted_kv.client.calls.transactions import (
     AnyStep,
@@ -40,6 +41,7 @@ from twisted_kv.state_machine.keys.jobs import (
     TakeJob,
     TakenJob,
 )
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limits
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.slices import finish
@@ -66,6 +68,9 @@ class Router(KeyRouter):
     Attributes:
         reader: reads ranges of keys.
         hot_keys: the keys on which transactions of this Clerk had conflicts.
+        leases: those of this Clerk. While a lease is renewed, its timer refers to it.
+        unix_time, process_name: outside a simulation, the maker of the Clerk sets them to the time of day, and to the
+            host and the process id.
     """
 
     def __init__(self, *arguments: Any) -> None:
@@ -73,7 +78,22 @@ class Router(KeyRouter):
         self._followers = FollowerPages(self.network, self.clock)
         self.reader = RangeReader(self, self.clock, self._followers)
         self.hot_keys = HotKeys(self.clock)
-        self._has_old_group_until = -inf
+        self.has_old_group_until = -inf
+        self.leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()
+        self.unix_time: Callable[[], float] = self.clock.seconds
+        self.process_name = ""
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether it renews leases, or still revokes some. A revocation can go on after the program has its result."""
+        return any(not lease.is_ended for lease in self.leases) or any(
+            call.verb == CHANGE_LEASE for call in self.calls.pending.waiting
+        )
+
+    def finish_revocations(self) -> Deferred[Any]:
+        """Fire when the keys of all ended leases are deleted, or after 2 s if the servers do not answer."""
+        revoked = DeferredList([lease.revoke() for lease in [*self.leases] if lease.is_ended], consumeErrors=True)
+        return revoked.addTimeout(RELEASE_SECONDS, self.clock).addErrback(lambda failure: failure.trap(TimeoutError))
 
     def close(self) -> None:
         self._followers.close()
@@ -192,7 +212,7 @@ class Router(KeyRouter):
 
     async def change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob | None:
         """Take or finish a job with one request; return None if the group does not know that operation."""
-        if self.clock.seconds() < self._has_old_group_until:
+        if self.clock.seconds() < self.has_old_group_until:
             return None
         try:
             return JOB_RESULTS.decode(await self.begin(CHANGE_JOB, prefix, JOB_CHANGES.encode(change), None, None))
@@ -200,5 +220,5 @@ class Router(KeyRouter):
             # For an older server it is a bad request, and a newer one waits for the feature level.
             if isinstance(error, Unavailable) and reason_of(error) is not Reason.OLD_SERVERS:
                 raise
-        self._has_old_group_until = self.clock.seconds() + OLD_GROUP_SECONDS
+        self.has_old_group_until = self.clock.seconds() + OLD_GROUP_SECONDS
         return None

@@ -55,7 +55,7 @@ class _JobLoop:
 
     def _observe(self, job: Any) -> Any:
         last = self._last = ref(job)
-        lease = getattr(job, "_wrapped", job)._lease
+        lease = getattr(job, "wrapped", job).lease
         is_dropped: Callable[[], bool] = lease.is_dropped
         lease.is_dropped = lambda: is_dropped() or self._has_skipped(last)
         return job

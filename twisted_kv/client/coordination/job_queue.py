@@ -74,7 +74,7 @@ class Job:
         self.token = token
         self._queue = queue
         self._name = name
-        self._lease = lease
+        self.lease = lease
         self._may_be_removed = False  # by this worker
         self._is_settled = False  # the end of its block has nothing left to do
         job = ref(self)
@@ -83,12 +83,12 @@ class Job:
     @property
     def is_lost(self) -> bool:
         """Whether another worker may do the job, since this one could not renew its lease."""
-        return self._lease.is_lost
+        return self.lease.is_lost
 
     @property
     def lost(self) -> Deferred[None]:
         """Fires when another worker may do the job. Each use returns a new one."""
-        return self._lease.lost
+        return self.lease.lost
 
     def finish(self) -> Deferred[None]:
         """Remove the job from the queue. Fails with LeaseLost if another worker may do it.
@@ -108,18 +108,22 @@ class Job:
             return fail(error)
         return self._give_back(delay, "the worker has given the job back")
 
+    def key_of(self, kind: str) -> str:
+        """Return one of the keys of this job, such as that of its "value"."""
+        return self._queue._key(kind, self._name)
+
     def _give_back(self, delay: float, error: str) -> Deferred[None]:
         self._is_settled = True
         if self.value is not None and self.attempt >= self._queue._attempts_max:
             steps = steps_to_fail(self._queue._prefix, self._name, self.value, self.attempt, error)
             return self._give_back_with(*steps, timeout=None)
         if not delay:
-            return self._lease.revoke()
-        worker, delayed = (self._queue._key(kind, self._name) for kind in ("worker", "delayed"))
+            return self.lease.revoke()
+        worker, delayed = (self.key_of(kind) for kind in ("worker", "delayed"))
         # The key of the worker is created anew, so that the token of this one is no longer valid.
         return self._give_back_with(Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay))
 
-    def _leave(self, error: type[BaseException] | None, text: str) -> Deferred[None]:
+    def leave_block(self, error: type[BaseException] | None, text: str) -> Deferred[None]:
         """Do what the end of the block does, given the class and the text of the exception that has ended it."""
         if self._is_settled:
             return succeed(None)
@@ -132,18 +136,18 @@ class Job:
 
     def _job_fence(self) -> Fence:
         """Return what ``Tx.finish`` demands and does."""
-        keys = [self._queue._key(kind, self._name) for kind in ("worker", "running", "value")]
+        keys = [self.key_of(kind) for kind in ("worker", "running", "value")]
         return Fence(keys[0], self.token, _LOST, tuple(map(Delete, keys)), self._on_finished_in_transaction)
 
     def _on_finished_in_transaction(self) -> None:
         self._is_settled = self._may_be_removed = True
-        if self._lease.ttl <= UNREVOKED_SECONDS_MAX:
-            self._lease.forget()
-        self._lease.revoke()
+        if self.lease.ttl <= UNREVOKED_SECONDS_MAX:
+            self.lease.forget()
+        self.lease.revoke()
 
-    def _return_unused(self) -> Deferred[None]:
+    def return_unused(self) -> Deferred[None]:
         """Give back a job that the program has not got, so that this attempt does not count."""
-        return self._give_back_with(Put(self._queue._key("running", self._name), str(self.attempt - 1)))
+        return self._give_back_with(Put(self.key_of("running"), str(self.attempt - 1)))
 
     def _give_back_with(self, *steps: Put | Delete, timeout: float | None = RELEASE_SECONDS) -> Deferred[None]:
         """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
@@ -152,25 +156,25 @@ class Job:
             with suppress(KVError):
                 await self._end_with(*steps, timeout=timeout)
 
-        return self._lease.revoke() if self._lease.is_ended or self.is_lost else ensureDeferred(give_back())
+        return self.lease.revoke() if self.lease.is_ended or self.is_lost else ensureDeferred(give_back())
 
     async def _end_with(self, *steps: Put | Delete, timeout: float | None) -> None:
         """Do the same, but raise the error of the steps."""
         try:
-            own = Is(self._queue._key("worker", self._name), created=self.token)
+            own = Is(self.key_of("worker"), created=self.token)
             await self._queue._clerk.transact([own], steps, timeout=timeout)
         except KVError:
-            await self._lease.revoke()
+            await self.lease.revoke()
             raise
         finally:
-            revoked = self._lease.revoke()
+            revoked = self.lease.revoke()
         await revoked
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        await self._leave(kind, error_text(error))
+        await self.leave_block(kind, error_text(error))
 
 
 class JobQueue:
@@ -309,7 +313,7 @@ class JobQueue:
                 continue  # the worker that has the turn may be dead
             except BaseException as error:
                 if job is not None:
-                    job._return_unused()
+                    job.return_unused()
                 if isinstance(error, Closed) or not isinstance(
                     error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable
                 ):
@@ -389,23 +393,23 @@ class JobQueue:
             await self._remove(job)
         finally:
             # Also after an error or a cancelled wait: the job would stay with this worker as long as its process lives.
-            job._lease.revoke()
+            job.lease.revoke()
 
     async def _remove(self, job: Job) -> None:
-        change = FinishJob(job._lease.number, job._name, job.token)
+        change = FinishJob(job.lease.number, job._name, job.token)
         while True:
             may_be_removed, job._may_be_removed = job._may_be_removed, True
             try:
                 finished = await self._router.change_job(self._prefix, change)
                 if isinstance(finished, FinishedJob):
-                    job._lease.forget()
+                    job.lease.forget()
                 else:
                     finished = await self._older_queue().finish(change)
             except Closed:
                 raise
             except (OutcomeUnknown, Overloaded, Unavailable) as error:
                 job._may_be_removed = may_be_removed or not error.definite
-                if job._lease.is_ended:
+                if job.lease.is_ended:
                     raise
                 await self._router.pause(GUARD_AFTER_SECONDS)
                 continue

@@ -53,25 +53,25 @@ class LiveMapping(Mapping[str, Any]):
     """A mapping that changes while it is used. Each loop sees the keys of one moment, also in other threads."""
 
     @abstractmethod
-    def _contents(self) -> PresentValues:
+    def present_values(self) -> PresentValues:
         """Return the present keys and values, which are changed later; raise the error that has ended the watch."""
 
     def read(self) -> dict[str, Any]:
         """Return the keys and values of this moment; raise the error that has ended the watch."""
-        return self._contents().copy()
+        return self.present_values().copy()
 
     def copy(self) -> dict[str, Any]:
         """Return the keys and values of this moment."""
         return self.read()
 
     def __getitem__(self, key: str) -> Any:
-        return self._contents()[key]
+        return self.present_values()[key]
 
     def __len__(self) -> int:
-        return len(self._contents())
+        return len(self.present_values())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._contents())
+        return iter(self.present_values())
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.copy()!r})"
@@ -114,7 +114,7 @@ class LiveDict(LiveMapping):
         watch.on_progress = self._publish
         ensureDeferred(self._follow()).addErrback(lambda failure: self._end(failure.value))
 
-    def _contents(self) -> PresentValues:
+    def present_values(self) -> PresentValues:
         if self._error is not None and not self.is_closed:
             raise self._error
         if not self._is_complete:

@@ -174,19 +174,19 @@ class Lock(NotAwaitable):
         self._loss = Occurrence()
         # Fires if the lock is released while it waits for others.
         self._ending: Deferred[None] | None = None
-        self._lease: Lease | None = None
+        self.lease: Lease | None = None
         self._released: Lease | None = None
         self._former_key = ""
 
     @property
     def is_lost(self) -> bool:
         """Whether somebody else may hold the lock, although it was not released."""
-        return self.token != 0 and self._lease is not None and self._lease.is_lost
+        return self.token != 0 and self.lease is not None and self.lease.is_lost
 
     @property
     def seconds_left(self) -> float:
         """For how long nobody else can hold the lock if it cannot be renewed any more; 0: it is not held."""
-        return 0.0 if not self.token or self._lease is None else self._lease.seconds_left
+        return 0.0 if not self.token or self.lease is None else self.lease.seconds_left
 
     @property
     def lost(self) -> Deferred[None]:
@@ -222,7 +222,7 @@ class Lock(NotAwaitable):
         if self._guard is not None:
             self._guard.cancel()
             self._guard = None
-        self._released, self._lease, self.token = self._lease or self._released, None, 0
+        self._released, self.lease, self.token = self.lease or self._released, None, 0
         if self._ending is not None:
             self._ending.callback(None)
         if self._released is None:
@@ -231,20 +231,20 @@ class Lock(NotAwaitable):
 
     def _lock_fence(self) -> Fence:
         """Return what ``Tx.require`` demands."""
-        lease = self._lease
+        lease = self.lease
         key = self._prefix if lease is None else self._key_of(lease)
         return Fence(key, self.token, f"this client does not hold {self._prefix!r} any more")
 
     async def _acquire(self) -> None:
         if self.is_lost:
             raise BadRequest("this lock was lost: release it before you request it again")
-        if self._lease is not None:
+        if self.lease is not None:
             raise BadRequest("this lock is held, or requested already: make one for each holder")
         ends_at = None if self._wait is None else self._clock.seconds() + self._wait
         token = revision = 0
         has_waited = False
         while not token:
-            lease = self._lease = await self._clerk.lease(self.ttl)
+            lease = self.lease = await self._clerk.lease(self.ttl)
             try:
                 if has_waited:
                     await self._router.pause(REPEAT_SECONDS)
@@ -261,12 +261,12 @@ class Lock(NotAwaitable):
                 has_waited = True
             except Exception:
                 # Others wait until its key is deleted. If this Clerk were closed before, that would be after the ttl.
-                leaving = self.release() if self._lease is lease else lease.revoke()
+                leaving = self.release() if self.lease is lease else lease.revoke()
                 # A cancellation of this wait replaces the error, since a caller may try again after an error.
                 with suppress(TimeoutError):
                     await leaving.addTimeout(RELEASE_SECONDS, self._clock)
                 raise
-            if self._lease is not lease:
+            if self.lease is not lease:
                 raise LeaseLost("this lock was released while it was requested")
         self.token = token
         guard = self._guard = ensureDeferred(self._wait_for_deletion(lease, token, revision))
@@ -275,7 +275,7 @@ class Lock(NotAwaitable):
 
     def _on_lost(self, _: None, lease: Lease, guard: Deferred[None]) -> None:
         guard.cancel()
-        if self._lease is lease:
+        if self.lease is lease:
             self._loss.happen()
 
     async def _wait_for_deletion(self, lease: Lease, token: int, revision: int) -> None:

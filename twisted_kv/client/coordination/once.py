@@ -86,9 +86,9 @@ class Once(Lock):
             await self.release()
 
     async def _finish(self) -> None:
-        if not self.token or self._lease is None:
+        if not self.token or self.lease is None:
             return
-        held = Is(self._key_of(self._lease), created=self.token)
+        held = Is(self._key_of(self.lease), created=self.token)
 
         def put() -> Deferred[Transacted]:
             left = max(DONE_SECONDS_MIN, self._within - (self._clock.seconds() - self._begun_at))
@@ -96,7 +96,7 @@ class Once(Lock):
 
         with suppress(LeaseLost):
             # During an outage the work must not be lost as long as nobody else can begin it.
-            done = await self._repeat(put, self._lease, ends_at=None, has_waited=True)
+            done = await self._repeat(put, self.lease, ends_at=None, has_waited=True)
             if done.succeeded:
                 return
         raise LeaseLost("the lock was lost before the work was stored as done, so another client may do it again")

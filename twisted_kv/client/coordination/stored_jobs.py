@@ -114,7 +114,7 @@ class StoredJobs:
         counting = [_first_keys(*range_of_kind(self._prefix, kind), 0) for kind in COUNTED_KINDS]
         (_, oldest), *counted = await self._read([_first_keys(*range_by_time(self._prefix), 1), *counting])
         keys = {kind: count for kind, (count, _) in zip(COUNTED_KINDS, counted, strict=True)}
-        return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk._unix_time())
+        return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk.router.unix_time())
 
     async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
         """Return the first jobs of a state, or of one state after the other."""
@@ -140,7 +140,7 @@ class StoredJobs:
         if not _GENERATED_ID.fullmatch(id):
             # The key of the id has expired if the job has been due for a day. Usually there are no such jobs.
             start, _ = range_by_time(self._prefix)
-            end = f"{self._prefix}value/{time_part(self._clerk._unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
+            end = f"{self._prefix}value/{time_part(self._clerk.router.unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
             async for key in self._clerk.keys(start, end=end, timeout=self._timeout):
                 if id_of(name := _name_in(key)) == id and await self._remove(name, None):
                     return True

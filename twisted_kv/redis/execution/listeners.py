@@ -110,7 +110,7 @@ class Listeners:
     async def _read_entries(self) -> list[Entry]:
         scan, entries = KeyScan("entries", PREFIX, None, None, False, None), list[Entry]()
         while scan.request is not None:
-            page = await self._background.clerk()._read_page(scan.request, timeout=READ_SECONDS)
+            page = await self._background.clerk().router.read_page(scan.request, timeout=READ_SECONDS)
             entries += [Entry(*fields) for _, fields in scan.take(page)]
         entries.sort(key=lambda entry: entry.created)
         keys = [entry.key for entry in entries]

@@ -182,5 +182,5 @@ class Sweeper:
         scan = KeyScan("keys", prefix, start, None, False, count)
         keys: list[str] = []
         while scan.request is not None:
-            keys += scan.take(await self._background.clerk()._read_page(scan.request))
+            keys += scan.take(await self._background.clerk().router.read_page(scan.request))
         return keys

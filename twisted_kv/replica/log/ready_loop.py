@@ -190,6 +190,11 @@ class Replica:
         """Number of reads that are not answered."""
         return len(self._reads)
 
+    @property
+    def confirmed_reads_waiting(self) -> int:
+        """Number of reads that only wait until their index is applied."""
+        return len(self._reads._confirmed)
+
     def status(self) -> CoreStatus:
         """Return the status of the core."""
         status: CoreStatus = self._core.status()

@@ -142,7 +142,7 @@ class ServiceChecker:
         if self._not_serving_since is None:
             self._not_serving_since = self._no_follower_reads_at = self._ticks
         # Reads with a confirmed index may wait at a follower until that is applied, but not for long.
-        follower_reads = len(replica._reads._confirmed)
+        follower_reads = replica.confirmed_reads_waiting
         if not follower_reads:
             self._no_follower_reads_at = self._ticks
         earliest = self._ticks - LIMIT_FACTOR * ELECTION_TICKS
@@ -155,7 +155,7 @@ class ServiceChecker:
 
 def waiting_calls(replica: Replica) -> int:
     """Return the number of calls that wait for their outcome at a replica."""
-    return len(replica._commands) + len(replica._reads)
+    return replica.commands_waiting + replica.reads_waiting
 
 
 def check_stopped(replica: Replica | None, report: ReportViolation, name: str) -> None:

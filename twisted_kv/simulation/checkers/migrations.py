@@ -146,7 +146,7 @@ class MigrationChecker:
         return LostWrites([*held], received, {(key, value) for index, key, value in before.writes if index >= first})
 
     def _on_served(self, gid: int, index: int, shard: int, machine: Any, name: str) -> None:
-        num = machine._shard_table.current(shard).num
+        num = machine.shard_table.current(shard).num
         if self._is_outdated(shard, num):
             self._report(ONE_OWNER, f"{name} serves copy {shard, num}, and {self._holders[shard]} has a newer one")
         self._on_whole_copy(gid, index, shard, num)
@@ -242,7 +242,7 @@ class MigrationChecker:
             self.model.skip_numbers(shard, recoveries)
 
     def _changing_shards(self, machine: Any) -> list[int]:
-        copies = [(copy.shard, copy.num) for copy in machine._shard_table if not isinstance(copy.state, Pulling)]
+        copies = [(copy.shard, copy.num) for copy in machine.shard_table if not isinstance(copy.state, Pulling)]
         return [copy[0] for copy in copies if copy not in self._frozen and not self._is_outdated(*copy)]
 
     def _on_install(self, group: _GroupHistory, value: Install, name: str) -> None:
@@ -256,7 +256,7 @@ class MigrationChecker:
         """Record the content of newly frozen copies."""
         # The public interface returns no rows of a copy that is not served.
         identity = machine.recoveries.identity
-        for copy in machine._shard_table:
+        for copy in machine.shard_table:
             if isinstance(copy.state, Leaving) and identity not in self._frozen.get((copy.shard, copy.num), {}):
                 self._frozen.setdefault((copy.shard, copy.num), {})[identity] = _row_hashes(copy.contents)
 
@@ -269,7 +269,7 @@ class MigrationChecker:
         is_lost = self.model.is_forgotten(value.shard) or self._is_outdated(value.shard, value.num)
         if (value.shard, source.num) in self._dropped and is_lost:
             return  # only lost servers had it: the group uses an older copy of its own
-        copied = _row_hashes(machine._shard_table.find(value.shard, value.num).contents)
+        copied = _row_hashes(machine.shard_table.find(value.shard, value.num).contents)
         frozen = min(versions.values(), key=lambda rows: len(copied.items() ^ rows.items()))
         wrong = sorted({row for row, _ in copied.items() ^ frozen.items()})
         if machine.recoveries.identity:  # the group was recovered, and leaves out numbers
@@ -322,7 +322,7 @@ class _GroupHistory:
     def adopt(self, machine: Any) -> None:
         """Begin with the state that a recovered group has."""
         self.configuration = machine.configuration
-        pulling = [copy for copy in machine._shard_table if isinstance(copy.state, Pulling)]
+        pulling = [copy for copy in machine.shard_table if isinstance(copy.state, Pulling)]
         self.chunks = {(copy.shard, copy.num): copy.state.chunk for copy in pulling}
 
     def set_tasks(self, position: LogPosition, tasks: Sequence[Any]) -> None:

@@ -137,7 +137,7 @@ class StorageChecker:
     def check_reader(self, name: str, snapshot: Any) -> None:
         """Check that the connection of a new snapshot cannot write."""
         try:
-            snapshot._connection.execute(_EMPTY_WRITE)
+            snapshot.connection.execute(_EMPTY_WRITE)
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode == sqlite3.SQLITE_READONLY:
                 return

@@ -341,7 +341,7 @@ class SimulatedDirectory:
         """Return the files whose commits are not synced one by one, but only at the next checkpoint of their
         write-ahead log (https://sqlite.org/pragma.html#pragma_synchronous)."""
         stores = (self._directory.log, self._directory.data)
-        files = {store._file.kind.file: store._file.connection for store in stores}
+        files = {store.file.kind.file: store.file.connection for store in stores}
         return [
             file
             for file, connection in files.items()

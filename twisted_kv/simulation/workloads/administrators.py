@@ -46,8 +46,8 @@ class CheckedControllerClerk:
         self._checker: ConfigurationChecker = cluster.checker.configurations
         self._clerk = cluster.controller_clerk(name, identity)
         # The ids of a change are visible only in the requests that the ControllerClerk sends.
-        self._leader = RecordingLeaderClient(self._clerk._controllers)
-        self._clerk._controllers = self._leader  # type: ignore[assignment]
+        self._leader = RecordingLeaderClient(self._clerk.leader_client)
+        self._clerk.leader_client = self._leader  # type: ignore[assignment]
 
     def join(self, groups: Mapping[int, Sequence[str]], *, timeout: float) -> Deferred[Configuration]:
         return self._check_change(lambda: self._clerk.join(groups, timeout=timeout))

@@ -51,7 +51,7 @@ class FencedWriter:
             tx.append(one_of(self._random, keys), mark)
             tx.finish(job)
 
-        is_committed = await self._transact(clerk, job._lease, write, job.token, tokens)
+        is_committed = await self._transact(clerk, job.lease, write, job.token, tokens)
         if clerk.is_closed:
             return bool(is_committed)
         marks = "".join((await clerk.get_many(keys, timeout=self._timeout)).values())
@@ -70,7 +70,7 @@ class FencedWriter:
             tx.put(key, str(token))
             tx.require(lock)
 
-        is_committed = await self._transact(clerk, lock._lease, write, token, tokens)
+        is_committed = await self._transact(clerk, lock.lease, write, token, tokens)
         if is_committed and before > token:
             self._violations.append(f"the holder of token {token} has written after that of {before}")
         if is_committed is False and not clerk.is_closed and await clerk.get(key, timeout=self._timeout) == str(token):
@@ -89,7 +89,7 @@ class FencedWriter:
             nonlocal frozen, newest
             await write(tx)
             if frozen:
-                lease._timer.stop()
+                lease.renewal_timer.stop()
                 seconds, frozen = frozen, 0.0
                 await deferLater(self._clock, seconds)
             if is_killed:

@@ -408,7 +408,7 @@ class ScanningClient(ClerkOwner):
         # A later page of a scan, whose first page was full.
         request = PageRequest((names[0], None), chance(self._random, 0.5), PAGE_KEYS, "items", is_continued=True)
         try:
-            page = await self._clerk._read_page(request, timeout=self._timeout)
+            page = await self._clerk.router.read_page(request, timeout=self._timeout)
         except (KVError, CancelledError):
             found = None
         else:

@@ -77,7 +77,7 @@ class QueueClient(ClerkOwner):
         clerk = self._make_clerk()
         clerk.timeout = self._timeout
         if chance(self._random, OLDER_SHARE):
-            clerk.router._has_old_group_until = inf
+            clerk.router.has_old_group_until = inf
         for _ in range(one_of(self._random, range(1, JOBS_MAX + 1))):
             if self._stopping or clerk.is_closed:
                 break
@@ -109,7 +109,7 @@ class QueueClient(ClerkOwner):
 
     async def _end(self, clerk: Clerk, job: Job) -> None:
         if chance(self._random, SPANNING_SHARE):
-            locking = clerk.transact(then=[Put(self._other_key, ""), Get(job._queue._key("value", job._name))])
+            locking = clerk.transact(then=[Put(self._other_key, ""), Get(job.key_of("value"))])
             locking.addErrback(lambda failure: failure.trap(KVError))
         if chance(self._random, 0.4):
             await self._for_a_while(job.give_back(delay=one_of(self._random, (0.0, 0.3))))

@@ -99,8 +99,8 @@ class ClientRequests:
         on_event: Callable[[AccessDenied], None] = lambda _: None,
     ) -> None:
         self._gid = gid
-        self._shard_table = shard_table
-        self._group_state = group_state
+        self.shard_table = shard_table
+        self.group_state = group_state
         self._on_event = on_event
         self.writes = self.reads = self.transactions = self.lease_changes = 0
         self.spanning = SpanningTransactions(shard_table, group_state, self._wrong_group)
@@ -113,10 +113,10 @@ class ClientRequests:
 
     def write(self, command: Write) -> Work[tuple[Outcome, ...]]:
         """Execute the operations in order; those on shards of other groups are neither executed nor recorded."""
-        configuration = self._group_state.applied.configuration
+        configuration = self.group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
-        serving, caller, full = self._shard_table.serving, command.caller, self._group_state.full
-        level = self._group_state.levels.level
+        serving, caller, full = self.shard_table.serving, command.caller, self.group_state.full
+        level = self.group_state.levels.level
         self.writes += len(command.operations)
         outcomes: list[Outcome] = []
         denied = puts = 0
@@ -158,7 +158,7 @@ class ClientRequests:
 
         Without this check, clients that wait for a moving shard would fill the log with their retries.
         """
-        shards, serving = len(self._group_state.applied.configuration.shards), self._shard_table.serving
+        shards, serving = len(self.group_state.applied.configuration.shards), self.shard_table.serving
         outcomes: list[WrongGroup] = []
         for operation in command.operations:
             shard = shard_of(operation.key, shards)
@@ -175,7 +175,7 @@ class ClientRequests:
         """Delete sessions of a client that has closed; writes that still arrive in them are refused, never executed."""
         closed = 0
         for shard, number in command.sessions:
-            copy = self._shard_table.serving.get(shard)
+            copy = self.shard_table.serving.get(shard)
             if copy is not None and copy.contents.sessions.belongs_to(number, command.caller):
                 closed += copy.contents.sessions.close(number)
         return Done(closed)
@@ -184,15 +184,15 @@ class ClientRequests:
         """Delete the sessions that the leader has found unused."""
         evicted = 0
         for shard, number, used in command.sessions:
-            copy = self._shard_table.serving.get(shard)
+            copy = self.shard_table.serving.get(shard)
             if copy is not None and copy.contents.sessions.close_unused(number, used):
                 evicted += 1
         return Done(evicted)
 
     def read(self, query: Read) -> Work[tuple[Outcome, ...]]:
         """Return the value of each key, or of the first ones if no answer can contain more."""
-        shards, serving = len(self._group_state.applied.configuration.shards), self._shard_table.serving
-        caller, users = query.caller, self._group_state.users
+        shards, serving = len(self.group_state.applied.configuration.shards), self.shard_table.serving
+        caller, users = query.caller, self.group_state.users
         self.reads += len(query.keys)
         outcomes: list[Outcome] = []
         denied = size = 0
@@ -226,10 +226,10 @@ class ClientRequests:
 
     def scan(self, query: Scan) -> Work[Scanned | WrongGroup]:
         """Return keys in ascending order, without those that the caller may not read."""
-        copy = self._shard_table.serving.get(query.shard)
+        copy = self.shard_table.serving.get(query.shard)
         if copy is None:
             return self._wrong_group(query.shard)
-        readable = [(prefix, end_of_prefix(prefix)) for prefix in self._group_state.users.readable(query.caller)]
+        readable = [(prefix, end_of_prefix(prefix)) for prefix in self.group_state.users.readable(query.caller)]
         yield from copy.contents.keys.order.sort()
         page = copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
         yield len(page.keys) * 2 * KEY_WORK + sum(map(len, page.values))
@@ -239,18 +239,18 @@ class ClientRequests:
 
     def read_range(self, query: ReadRange) -> Work[RangePage]:
         """Return keys of several shards in order, without those that the caller may not read."""
-        users = self._group_state.users
+        users = self.group_state.users
         visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
-        page = read_range(query, self._shard_table, len(self._group_state.applied.configuration.shards), visible)
+        page = read_range(query, self.shard_table, len(self.group_state.applied.configuration.shards), visible)
         for each in (page, *(page.others or ())):
             yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)
         return page
 
     def read_steps(self, query: ReadSteps) -> Work[Outcome]:
         """Execute a transaction that only reads."""
-        configuration, users = self._group_state.applied.configuration, self._group_state.users
+        configuration, users = self.group_state.applied.configuration, self.group_state.users
         shard = shard_of(query.key, len(configuration.shards))
-        copy = self._shard_table.serving.get(shard)
+        copy = self.shard_table.serving.get(shard)
         if copy is None:
             return self._wrong_group(shard)
         transaction, caller = TRANSACTIONS.decode(query.transaction), query.caller
@@ -267,11 +267,11 @@ class ClientRequests:
 
     def read_at(self, query: ReadAt) -> Work[PageAt | WrongGroup | Refused]:
         """Return keys of one shard in order, as they were at a revision."""
-        shard = shard_of(query.start, len(self._group_state.applied.configuration.shards))
-        copy, caller = self._shard_table.serving.get(shard), query.caller
+        shard = shard_of(query.start, len(self.group_state.applied.configuration.shards))
+        copy, caller = self.shard_table.serving.get(shard), query.caller
         if copy is None:
             return self._wrong_group(shard)
-        if caller and not self._group_state.users.may_read(caller, common_prefix(query.start, query.end)):
+        if caller and not self.group_state.users.may_read(caller, common_prefix(query.start, query.end)):
             self._on_event(AccessDenied(caller, "read", 1))
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
         if not query.revision and copy.contents.keys.locks.blocks_read(Footprint((), [(query.start, query.end)])):
@@ -281,7 +281,7 @@ class ClientRequests:
 
     def watch(self, query: ReadChanges) -> Work[ChangesPage]:
         """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""
-        users = self._group_state.users
+        users = self.group_state.users
         is_visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
         changes: list[ShardChange] = []
         positions: list[ShardPosition] = []
@@ -290,7 +290,7 @@ class ClientRequests:
         revisions: list[int] = []
         left = ROWS_CHUNK_BYTES
         for position in query.positions:
-            copy = self._shard_table.serving.get(position.shard)
+            copy = self.shard_table.serving.get(position.shard)
             if copy is None:
                 missing.append(position.shard)
                 continue
@@ -308,21 +308,21 @@ class ClientRequests:
 
     def sort_some(self, shards: Iterable[int]) -> bool:
         """Sort some keys of these shards, so that a later scan need not do it; return whether all are sorted."""
-        served = self._shard_table.serving.keys() & (set(shards) - self._shard_table.held)
-        count = len(self._group_state.applied.configuration.shards)
-        return not served or self._shard_table.order_of(served, count).advance()
+        served = self.shard_table.serving.keys() & (set(shards) - self.shard_table.held)
+        count = len(self.group_state.applied.configuration.shards)
+        return not served or self.shard_table.order_of(served, count).advance()
 
     def prepare_some(self, extents: Iterable[Extent]) -> bool:
         """Order the keys of some ranges for one slice, and count those that are ready; return whether all are.
 
         Held shards are left out, since nothing that uses them is logged.
         """
-        shards, left = len(self._group_state.applied.configuration.shards), SLICE_WORK
+        shards, left = len(self.group_state.applied.configuration.shards), SLICE_WORK
         for extent in extents:
             while extent.ranges:
                 needed = extent.ranges[-1]
                 shard = shard_of(needed.key, shards)
-                copy = None if shard in self._shard_table.held else self._shard_table.serving.get(shard)
+                copy = None if shard in self.shard_table.held else self.shard_table.serving.get(shard)
                 for amount in chain(() if copy is None else needed.prepare(copy.contents.keys), (STEP_WORK,)):
                     left -= amount
                     if left <= 0:
@@ -333,13 +333,13 @@ class ClientRequests:
         return True
 
     def _open_session(self, shard: int, command: Open) -> Outcome:
-        copy = self._shard_table.serving.get(shard)
+        copy = self.shard_table.serving.get(shard)
         if copy is None:
             return self._wrong_group(shard)
         return Done(copy.contents.sessions.open(command.nonce, command.caller))
 
     def _check_rights(self, operation: Operation, caller: str) -> Work[Refused | None]:
-        users = self._group_state.users
+        users = self.group_state.users
         for key in _doubtful(users.may_write, caller, keys_written, operation):
             if not users.may_write(caller, key):
                 return Refused("NotAuthorized", missing_right_text(caller, "write this key"))
@@ -352,8 +352,8 @@ class ClientRequests:
         return None
 
     def _wrong_group(self, shard: int) -> WrongGroup:
-        configuration = self._group_state.applied.configuration
-        copy = self._shard_table.current(shard)
+        configuration = self.group_state.applied.configuration
+        copy = self.shard_table.current(shard)
         if copy is not None and isinstance(copy.state, Pulling):
             gid = copy.state.source.gid
         else:
@@ -362,7 +362,7 @@ class ClientRequests:
             return WrongGroup(configuration.num, gid)
         # Other servers have the shard under the same gid: the client must ask the controllers. If they have the claim,
         # it must also try the next address, since this group may only have taken that of one of them.
-        return WrongGroup(configuration.num if self._group_state.applied.mine else 0, 0)
+        return WrongGroup(configuration.num if self.group_state.applied.mine else 0, 0)
 
 
 def _doubtful(

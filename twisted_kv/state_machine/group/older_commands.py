@@ -180,8 +180,8 @@ class OldGroupCommands:
         moves: ShardMoves,
         execute: Callable[[Any], Work[Any]],
     ) -> None:
-        self._shard_table = shard_table
-        self._group_state = group_state
+        self.shard_table = shard_table
+        self.group_state = group_state
         self._moves = moves
         self._execute = execute
         self._handlers: Mapping[type, Callable[[Any], Any]] = {OldInstall: self._install, RaiseLevel: self._raise_level}
@@ -197,7 +197,7 @@ class OldGroupCommands:
         if isinstance(value, Write):
             self._after_write([operation.key for operation in value.operations])
             return result
-        for copy in self._shard_table:
+        for copy in self.shard_table:
             copy.contents.forget_changes()
             if not self._counts or (isinstance(copy.state, Pulling) and not copy.state.chunk):
                 copy.contents.keys.revision = first_revision(copy.rows_num)
@@ -205,12 +205,12 @@ class OldGroupCommands:
 
     @property
     def _counts(self) -> bool:
-        return self._group_state.levels.old_facts.get(OLD_LEVEL, 0) >= _REVISIONS_LEVEL
+        return self.group_state.levels.old_facts.get(OLD_LEVEL, 0) >= _REVISIONS_LEVEL
 
     def _after_write(self, names: list[str]) -> None:
-        shards, counts = len(self._group_state.applied.configuration.shards), self._counts
+        shards, counts = len(self.group_state.applied.configuration.shards), self._counts
         for key, shard in zip(names, shards_of(names, shards), strict=True):
-            copy = self._shard_table.serving.get(shard)
+            copy = self.shard_table.serving.get(shard)
             if copy is None:
                 continue
             copy.contents.forget_changes()
@@ -221,10 +221,10 @@ class OldGroupCommands:
                     keys.store(key, uncounted_record(value, keys.revision))
 
     def _raise_level(self, command: RaiseLevel) -> None:
-        state, counted = self._group_state, self._counts
+        state, counted = self.group_state, self._counts
         if not raise_old_level(state.levels, command) or not self._counts:
             return
-        for copy in self._shard_table:
+        for copy in self.shard_table:
             keys, phase = copy.contents.keys, copy.state
             if isinstance(phase, Pulling) and phase.cursor.since == _WITHOUT_REVISIONS:
                 finish(copy.contents.discard_received())
@@ -234,11 +234,11 @@ class OldGroupCommands:
                 keys.revision = copy.num << COPY_BITS if is_moved else FIRST_REVISION
                 _renumber(copy, keys.revision)
         if state.recoveries.count:  # the group was recovered
-            self._shard_table.skip_numbers(state.recoveries.count)
+            self.shard_table.skip_numbers(state.recoveries.count)
         self._moves.forget_tasks()
 
     def _install(self, command: OldInstall) -> None:
-        copy, levels = self._shard_table.find(command.shard, command.num), self._group_state.levels
+        copy, levels = self.shard_table.find(command.shard, command.num), self.group_state.levels
         if copy is None:
             return
         facts = (command.cursor.converted(), command.level, command.last, command.total_bytes)
@@ -266,7 +266,7 @@ class OldGroupCommands:
             elif batch.space == OLD_ENTRY_SPACE:
                 rows = {key: record for key, record in rows.items() if record or not _is_uncounted(keys, key, first)}
             elif batch.space == REVISION_SPACE and (number := int(rows.get("first") or 0)):
-                self._group_state.levels.set_old_fact(first_fact(copy.shard), 0 if number == first else number)
+                self.group_state.levels.set_old_fact(first_fact(copy.shard), 0 if number == first else number)
             yield batch._replace(space=KEY_SPACE if batch.space == OLD_ENTRY_SPACE else batch.space, values=rows)
 
 

@@ -94,11 +94,11 @@ class GroupMachine:
         self, gid: int, on_event: Callable[[ConfigurationApplied | PhaseChanged | AccessDenied], None] = lambda _: None
     ) -> None:
         self._gid = gid
-        self._shard_table = ShardTable()
-        self._group_state = GroupState()
-        self._client_requests = ClientRequests(gid, self._shard_table, self._group_state, on_event)
-        self._moves = ShardMoves(gid, self._shard_table, self._group_state, on_event)
-        self.content_hashes = ContentHashes(self._shard_table)
+        self.shard_table = ShardTable()
+        self.group_state = GroupState()
+        self._client_requests = ClientRequests(gid, self.shard_table, self.group_state, on_event)
+        self._moves = ShardMoves(gid, self.shard_table, self.group_state, on_event)
+        self.content_hashes = ContentHashes(self.shard_table)
         self.spanning = self._client_requests.spanning
         # Type of a command or a query → its handler: those that work in slices, and those that are always short.
         self._long_handlers: Mapping[type, Callable[[Any], Work[Any]]] = {
@@ -132,7 +132,7 @@ class GroupMachine:
             SetFull: self._set_full,
             PullRows: self._moves.export_rows,
         }
-        self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._handle)
+        self._old_commands = OldGroupCommands(self.shard_table, self.group_state, self._moves, self._handle)
         self.clear()
 
     # ── IStateMachine ──────────────────────────────────────────────────────────────────────────────
@@ -153,7 +153,7 @@ class GroupMachine:
     def apply_in_slices(self, index: int, command: bytes) -> Work[Any]:
         if self.content_hashes.requests:
             self.content_hashes.before_apply(index)
-        levels = self._group_state.levels
+        levels = self.group_state.levels
         if command.startswith(OLD_MARK):
             return returning(IGNORED if levels.has_begun else self._old_commands.apply(command))
         value = GROUP_COMMANDS.decode(command)
@@ -181,49 +181,49 @@ class GroupMachine:
         return self._moves.tasks()
 
     def take_changes(self) -> Changes:
-        spaces: dict[Place, Rows] = {**self._group_state.take_changes()}
-        return Changes(self._shard_table.take_changes(spaces), ChangedRows(spaces))
+        spaces: dict[Place, Rows] = {**self.group_state.take_changes()}
+        return Changes(self.shard_table.take_changes(spaces), ChangedRows(spaces))
 
     def load(self, batches: Iterable[Batch]) -> None:
         for batch in batches:
             if batch.space in (KEY_SPACE, EXPIRY_SPACE):
-                self._shard_table.load_keys(batch)
+                self.shard_table.load_keys(batch)
                 continue
             for row in batch.rows():
                 assert row.value is not None, "deleted rows are left out"
                 if row.shard == MACHINE_SHARD:
-                    self._group_state.load(row, row.value)
+                    self.group_state.load(row, row.value)
                     if row.space == RECOVERIES_SPACE:
-                        self._shard_table.number_changes(self.recoveries.count)
+                        self.shard_table.number_changes(self.recoveries.count)
                 else:
-                    self._shard_table.load(row, row.value)
+                    self.shard_table.load(row, row.value)
         self._moves.forget_tasks()
 
     def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
-        return {(copy.shard, copy.rows_num, KEY_SPACE): copy.contents.keys.unchanged for copy in self._shard_table}
+        return {(copy.shard, copy.rows_num, KEY_SPACE): copy.contents.keys.unchanged for copy in self.shard_table}
 
     def clear(self) -> None:
-        self._group_state.clear()
-        self._shard_table.clear()
+        self.group_state.clear()
+        self.shard_table.clear()
         self.content_hashes.clear_requests()
         self._moves.forget_tasks()
 
     def free_memory(self) -> bool:
         self.content_hashes.on_tick()
         free_some()
-        return self._shard_table.free_memory()
+        return self.shard_table.free_memory()
 
     def digest(self) -> int:
-        total = self._group_state.digest()
-        for copy in self._shard_table:
+        total = self.group_state.digest()
+        for copy in self.shard_table:
             facts = f"{copy.shard}/{copy.rows_num}/{copy.row_value}/{copy.contents.digest()}"
             total = zlib.crc32(facts.encode(), total)
         return total
 
     def status(self) -> Mapping[str, Any]:
         """Describe the group in plain values (state_machine/shards/status)."""
-        owed = {name: owed.source.gid for name, owed in self._group_state.pending_drops.items()}
-        return group_status(self._shard_table, owed) | {
+        owed = {name: owed.source.gid for name, owed in self.group_state.pending_drops.items()}
+        return group_status(self.shard_table, owed) | {
             "configuration": self.configuration.num,
             "users": self.users.version,
             "cluster": self.cluster,
@@ -235,79 +235,79 @@ class GroupMachine:
     @property
     def configuration(self) -> Configuration:
         """The applied configuration."""
-        return self._group_state.applied.configuration
+        return self.group_state.applied.configuration
 
     @property
     def needs_claim(self) -> bool:
         """Whether the group was recovered, and has not got the claim of its gid since."""
-        return self._group_state.needs_claim
+        return self.group_state.needs_claim
 
     @property
     def claimed_identity(self) -> str:
         """The identity with which the group got the claim of its gid after its last recovery; "" before."""
-        return self._group_state.claimed_identity
+        return self.group_state.claimed_identity
 
     @property
     def applied(self) -> AppliedConfiguration:
         """The applied configuration, and whether this group is the one of its gid in it."""
-        return self._group_state.applied
+        return self.group_state.applied
 
     def may_be_lost(self, num: int) -> bool:
         """Return whether servers without which the group was recovered may have applied this configuration."""
-        return self._group_state.may_be_lost(num)
+        return self.group_state.may_be_lost(num)
 
     def has_shards_of(self, member: GroupEntry) -> bool:
         """Return whether this group has a shard that the applied configuration gives to this member."""
         owners = self.configuration.holders, self.configuration.sources
         return any(
             owner == ShardOwner(member.gid, member.joined, copy.num)
-            for copy in self._shard_table
+            for copy in self.shard_table
             for owner in (owners[0][copy.shard], owners[1][copy.shard])
         )
 
     @property
     def cluster(self) -> str:
         """The id of the cluster; empty before the first configuration."""
-        return self._group_state.applied.cluster
+        return self.group_state.applied.cluster
 
     @property
     def level(self) -> int:
         """The feature level: which commands the log may contain (state_machine/feature_level)."""
-        return self._group_state.levels.level
+        return self.group_state.levels.level
 
     @property
     def recoveries(self) -> Recoveries:
         """The recoveries of the group."""
-        return self._group_state.recoveries
+        return self.group_state.recoveries
 
     @property
     def servers_num(self) -> int:
         """Grows with each configuration that is applied, and each change of the controllers."""
-        return self._group_state.applied.configuration.num + self._group_state.controllers.num
+        return self.group_state.applied.configuration.num + self.group_state.controllers.num
 
     @property
     def controllers(self) -> Controllers:
         """The endpoints of the controllers, if these were changed."""
-        return self._group_state.controllers
+        return self.group_state.controllers
 
     @property
     def users(self) -> Users:
         """The users and their rights, as last received from the controllers."""
-        return self._group_state.users
+        return self.group_state.users
 
     @property
     def full(self) -> SetFull | None:
         """The command that has made the group refuse growth; None while it has room."""
-        full = self._group_state.full
+        full = self.group_state.full
         return None if full is None else full.state
 
     def memory_need(self) -> int:
         """Return an estimate of the memory that all copies need; it is no part of the replicated state."""
-        return sum([memory_need(copy.contents) for copy in self._shard_table])
+        return sum([memory_need(copy.contents) for copy in self.shard_table])
 
     def index_need(self) -> int:
         """Return the part of ``memory_need`` for the indexes of queues and locks."""
-        return sum([index_need(copy.contents) for copy in self._shard_table])
+        return sum([index_need(copy.contents) for copy in self.shard_table])
 
     @property
     def operations(self) -> Mapping[str, int]:
@@ -325,11 +325,11 @@ class GroupMachine:
     @property
     def held(self) -> frozenset[int]:
         """The shards of a long command, which may be applied in part (replica/log/proposals)."""
-        return self._shard_table.held
+        return self.shard_table.held
 
     def hold(self, shards: frozenset[int]) -> None:
         """Set ``held``. That changes the result of no command."""
-        self._shard_table.held = shards
+        self.shard_table.held = shards
 
     def uses_held(self, value: Any) -> bool:
         """Return whether a command or a query must wait until no shard is held."""
@@ -337,12 +337,12 @@ class GroupMachine:
 
     def count_leased(self, key: str, lease: int) -> int:
         """Return the number of keys that a lease has in the shard of a key."""
-        copy = self._shard_table.serving.get(shard_of(key, len(self.configuration.shards) or 1))
+        copy = self.shard_table.serving.get(shard_of(key, len(self.configuration.shards) or 1))
         return 0 if copy is None else len(copy.contents.keys.expiries.keys_of(lease))
 
     def count_due(self, shard: int, now: int) -> int:
         """Return for about how many keys of a served shard the clock would work, if it advanced to this time."""
-        return self._shard_table.serving[shard].contents.count_due(now)
+        return self.shard_table.serving[shard].contents.count_due(now)
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
         """Return the outcomes of a command if none of its shards is served here, else None: it must be logged."""
@@ -351,27 +351,27 @@ class GroupMachine:
     @property
     def copies(self) -> list[HeldShard]:
         """All copies of shards, in any state."""
-        return list(self._shard_table)
+        return list(self.shard_table)
 
     @property
     def served_copies(self) -> Iterable[HeldShard]:
         """The copies of the shards that the group serves."""
-        return self._shard_table.serving.values()
+        return self.shard_table.serving.values()
 
     @property
     def session_ages(self) -> SessionAges:
         """Which sessions are old."""
-        return self._group_state.session_ages
+        return self.group_state.session_ages
 
     def session_uses(self) -> dict[int, int]:
         """Return shard → the uses of its sessions so far, for the served shards that have any, in ascending order."""
-        tables = [(shard, copy.contents.sessions) for shard, copy in sorted(self._shard_table.serving.items())]
+        tables = [(shard, copy.contents.sessions) for shard, copy in sorted(self.shard_table.serving.items())]
         return {shard: sessions.uses for shard, sessions in tables if len(sessions)}
 
     @property
     def serving(self) -> frozenset[int]:
         """The shards that the group serves, as of the last applied command."""
-        return frozenset(self._shard_table.serving)
+        return frozenset(self.shard_table.serving)
 
     @property
     def arrivals(self) -> int:
@@ -380,12 +380,12 @@ class GroupMachine:
 
     def serves(self, shard: int) -> bool:
         """Return whether the group serves a shard."""
-        return shard in self._shard_table.serving
+        return shard in self.shard_table.serving
 
     @property
     def clock(self) -> int:
         """The clock of the group, in ms (state_machine/keys/expiry)."""
-        return self._group_state.clock
+        return self.group_state.clock
 
     def next_clock_time(self) -> int | None:
         """Return the time to which the clock should advance next, for keys or for sessions; None: it may stand."""
@@ -396,7 +396,7 @@ class GroupMachine:
 
     def next_deadline(self) -> int | None:
         """Return the time at which the next key expires; None: none does. 0: the clock should advance at once."""
-        tables = [copy.contents.keys for copy in self._shard_table.serving.values()]
+        tables = [copy.contents.keys for copy in self.shard_table.serving.values()]
         deadlines = [keys.expiries.next_deadline() for keys in tables] + [
             keys.leases.next_deadline() for keys in tables
         ]
@@ -404,17 +404,17 @@ class GroupMachine:
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
         """Return the present revision of each of these shards, NO_REVISION if it is not served here."""
-        serving = self._shard_table.serving
+        serving = self.shard_table.serving
         return tuple([serving[shard].contents.keys.revision if shard in serving else NO_REVISION for shard in shards])
 
     def changed_keys(self, shard: int, revision: int) -> Iterable[str] | None:
         """Return the keys of a shard that changed after a revision; None: not all are recorded, or not served here."""
-        copy = self._shard_table.serving.get(shard)
+        copy = self.shard_table.serving.get(shard)
         return None if copy is None else copy.contents.keys.history.keys_after(revision)
 
     def shards_with_history(self) -> Mapping[int, History]:
         """Return shard → history, of the served shards whose changes are recorded."""
-        histories = [(shard, copy.contents.keys.history) for shard, copy in self._shard_table.serving.items()]
+        histories = [(shard, copy.contents.keys.history) for shard, copy in self.shard_table.serving.items()]
         return {shard: history for shard, history in histories if history.is_kept}
 
     def observe_histories(self, on_growth: Callable[[History, int], Work[None] | None]) -> None:
@@ -427,86 +427,86 @@ class GroupMachine:
             work = on_growth(history, size)
             return None if work is None or self.held else work
 
-        self._shard_table.on_history_growth = unless_held
-        for copy in self._shard_table:
+        self.shard_table.on_history_growth = unless_held
+        for copy in self.shard_table:
             copy.contents.keys.history.on_growth = unless_held
 
     def is_frozen(self, shard: int, num: int) -> bool:
         """Return whether the group has this copy and it will never change again."""
-        copy = self._shard_table.find(shard, num)
+        copy = self.shard_table.find(shard, num)
         return copy is not None and isinstance(copy.state, Leaving)
 
     def older_copy(self, shard: int, num: int) -> int:
         """Return the number of the newest frozen copy of a shard from before configuration ``num``; 0: none."""
-        frozen = [copy.num for copy in self._shard_table if copy.shard == shard and isinstance(copy.state, Leaving)]
+        frozen = [copy.num for copy in self.shard_table if copy.shard == shard and isinstance(copy.state, Leaving)]
         return max([each for each in frozen if each < num], default=0)
 
     def shards_status(self) -> list[dict[str, Any]]:
         """Describe each shard copy in plain values (state_machine/shards/status)."""
-        return shard_statuses(self._shard_table)
+        return shard_statuses(self.shard_table)
 
     def loads(self) -> list[ShardStats]:
         """Return size and number of operations of each shard copy."""
-        return shard_stats(self._shard_table)
+        return shard_stats(self.shard_table)
 
     # ── commands that change no shard's place ──────────────────────────────────────────────────────
 
     def _adopt_users(self, command: AdoptUsers) -> Done | Refused:
-        if self._group_state.applied.cluster not in ("", command.cluster):
+        if self.group_state.applied.cluster not in ("", command.cluster):
             return refuse_cluster(self.cluster, command.cluster)
-        if command.users.version <= self._group_state.users.version:
+        if command.users.version <= self.group_state.users.version:
             return IGNORED
-        self._group_state.set_users(command.users)
+        self.group_state.set_users(command.users)
         self._moves.forget_tasks()
         return APPLIED
 
     def _adopt_controllers(self, command: AdoptControllers) -> Done | Refused:
-        if self._group_state.applied.cluster not in ("", command.cluster):
+        if self.group_state.applied.cluster not in ("", command.cluster):
             return refuse_cluster(self.cluster, command.cluster)
         if command.num <= self.controllers.num:
             return IGNORED
-        self._group_state.set_controllers(Controllers(command.num, command.endpoints))
+        self.group_state.set_controllers(Controllers(command.num, command.endpoints))
         return APPLIED
 
     def _advance_clock(self, command: AdvanceClock) -> Work[Done]:
-        if command.since != self._group_state.clock:
+        if command.since != self.group_state.clock:
             return IGNORED
-        self._group_state.advance_clock(command.now)
+        self.group_state.advance_clock(command.now)
         # A period concerns all shards, so a command for some of them leaves it to a later one.
         if self.level >= EVICTION_LEVEL and not command.shards and command.now >= self.session_ages.ends:
-            self._group_state.begin_session_period(self.session_uses())
-        serving = self._shard_table.serving
+            self.group_state.begin_session_period(self.session_uses())
+        serving = self.shard_table.serving
         for shard in sorted(serving.keys() & (command.shards or serving)):
             yield from serving[shard].contents.advance_clock(command.now)
         return APPLIED
 
     def _add_fragment(self, fragment: Fragment) -> Work[Any]:
-        command = self._group_state.fragments.add(fragment)
+        command = self.group_state.fragments.add(fragment)
         return returning(INCOMPLETE) if command is None else self._handle(GROUP_COMMANDS.decode(command))
 
     def _keep_history(self, command: KeepHistory) -> Work[Done]:
         for shard in command.shards:
-            copy = self._shard_table.serving.get(shard)
+            copy = self.shard_table.serving.get(shard)
             if copy is not None:
                 yield from copy.contents.keep_history(command.is_kept)
         return APPLIED
 
     def _raise_revisions(self, command: RaiseRevisions) -> Done:
-        for copy in self._shard_table.serving.values():
+        for copy in self.shard_table.serving.values():
             copy.contents.raise_revision(command.revision)
-        return Done(sorted(self._shard_table.serving))
+        return Done(sorted(self.shard_table.serving))
 
     def _set_full(self, command: SetFull) -> Done:
-        self._group_state.set_full(command)
+        self.group_state.set_full(command)
         return APPLIED
 
     def _set_members(self, command: SetMembers) -> SetMembers:
         if command.members.recoveries.count > self.recoveries.count:
-            self._group_state.set_recoveries(command.members.recoveries)
-            self._shard_table.number_changes(self.recoveries.count)
-            self._shard_table.skip_numbers(1)
+            self.group_state.set_recoveries(command.members.recoveries)
+            self.shard_table.number_changes(self.recoveries.count)
+            self.shard_table.skip_numbers(1)
             self._moves.stop_serving()
         return command
 
     def _raise_level(self, command: RaiseLevel) -> Done:
-        return Done(self._group_state.levels.raise_to(command.level, command.version))
+        return Done(self.group_state.levels.raise_to(command.level, command.version))

@@ -81,8 +81,8 @@ class ShardMoves:
         on_event: Callable[[ConfigurationApplied | PhaseChanged | AccessDenied], None],
     ) -> None:
         self._gid = gid
-        self._shard_table = shard_table
-        self._group_state = group_state
+        self.shard_table = shard_table
+        self.group_state = group_state
         self._on_event = on_event
         self.arrivals = 0
         self._tasks: tuple[Task, ...] | None = None
@@ -102,7 +102,7 @@ class ShardMoves:
 
     def configure(self, command: Configure) -> Outcome:
         """Apply the next configuration, unless a moving shard blocks it."""
-        present, following = self._group_state.applied.configuration, command.configuration
+        present, following = self.group_state.applied.configuration, command.configuration
         refused = self._check_history(command)
         if refused is not None:
             return refused
@@ -110,7 +110,7 @@ class ShardMoves:
             return IGNORED
         turns: list[tuple[int, HeldShard | None, int, State]] = []
         for shard, gid in enumerate(following.shards):
-            copy = self._shard_table.current(shard)
+            copy = self.shard_table.current(shard)
             num, state = (copy.num, copy.state) if copy is not None else (0, Absent())
             event = event_for(following, shard, command.mine and gid == self._gid, num, state)
             successor = next_state(state, event)
@@ -121,30 +121,30 @@ class ShardMoves:
                 turns.append((shard, copy, named, successor))
         # Nothing was changed so far: a configuration is applied as a whole or not at all.
         for shard, copy, named, successor in turns:
-            self._shard_table.set_state(shard, copy, named, successor)
-            if copy is None and self._recoveries and shard in self._shard_table.serving:
+            self.shard_table.set_state(shard, copy, named, successor)
+            if copy is None and self._recoveries and shard in self.shard_table.serving:
                 # The group was recovered. Lost servers may have begun with this shard already.
-                self._shard_table.serving[shard].contents.skip_numbers(self._recoveries)
+                self.shard_table.serving[shard].contents.skip_numbers(self._recoveries)
         applied = AppliedConfiguration(command.cluster, command.mine, following)
-        was_waiting = self._group_state.needs_claim
-        self._group_state.set_applied(applied, command.is_outdated)
-        if was_waiting and not self._group_state.needs_claim and self._group_state.levels.has_begun:
+        was_waiting = self.group_state.needs_claim
+        self.group_state.set_applied(applied, command.is_outdated)
+        if was_waiting and not self.group_state.needs_claim and self.group_state.levels.has_begun:
             # The group may have been recovered from another directory before, and have served.
-            self._shard_table.begin_generation(following.num)
-            self._group_state.set_claimed_num(following.num)
+            self.shard_table.begin_generation(following.num)
+            self.group_state.set_claimed_num(following.num)
         self._on_event(ConfigurationApplied(following.num, following.shards.count(self._gid) if command.mine else 0))
         self._report_phases([(shard, successor) for shard, _, _, successor in turns])
         self._tasks = None
-        if self._group_state.needs_claim:
+        if self.group_state.needs_claim:
             self.stop_serving()
         return APPLIED
 
     @property
     def _recoveries(self) -> int:
-        return self._group_state.recoveries.count
+        return self.group_state.recoveries.count
 
     def _is_blocked(self) -> bool:
-        return any(type(copy.state) in BLOCKING_STATES for copy in self._shard_table)
+        return any(type(copy.state) in BLOCKING_STATES for copy in self.shard_table)
 
     def stop_serving(self) -> None:
         """Serve nothing before the next configuration, because the group was recovered (replica/membership/recovery).
@@ -153,19 +153,19 @@ class ShardMoves:
         group.
         """
         turns: list[tuple[int, State]] = []
-        for shard, copy in sorted(self._shard_table.serving.items()):
+        for shard, copy in sorted(self.shard_table.serving.items()):
             successor = next_state(copy.state, Frozen() if isinstance(copy.state, Handing) else Unowned())
             assert successor is not None, "a served copy can always stop to be served"
-            self._shard_table.set_state(shard, copy, copy.num, successor)
+            self.shard_table.set_state(shard, copy, copy.num, successor)
             turns.append((shard, successor))
         self._tasks = None
         self._report_phases(turns)
 
     def _check_history(self, command: Configure) -> Refused | None:
         """Refuse the configuration of another cluster, or of controllers that lost data and created it anew."""
-        present, following = self._group_state.applied.configuration, command.configuration
-        if self._group_state.applied.cluster not in ("", command.cluster):
-            return refuse_cluster(self._group_state.applied.cluster, command.cluster)
+        present, following = self.group_state.applied.configuration, command.configuration
+        if self.group_state.applied.cluster not in ("", command.cluster):
+            return refuse_cluster(self.group_state.applied.cluster, command.cluster)
         if present.num == 0:
             return None
         if following.num == present.num and following != present:
@@ -178,7 +178,7 @@ class ShardMoves:
 
     def install(self, command: Install, batches: Iterable[Batch] | None = None) -> Work[Done]:
         """Store a chunk of a shard that another group hands over. ``batches``: in place of its runs."""
-        copy = self._shard_table.find(command.shard, command.num)
+        copy = self.shard_table.find(command.shard, command.num)
         if copy is None or not isinstance(copy.state, Pulling):
             return IGNORED
         pulling = copy.state
@@ -198,16 +198,16 @@ class ShardMoves:
             if self._recoveries:
                 # The group was recovered. Lost servers may have served this copy already.
                 copy.contents.skip_numbers(self._recoveries)
-            self._group_state.add_pending_drop(
+            self.group_state.add_pending_drop(
                 copy.shard, pulling.source.num, PendingDrop(pulling.source, pulling.endpoints)
             )
-            if self._group_state.needs_claim:
+            if self.group_state.needs_claim:
                 self.stop_serving()
         return APPLIED
 
     def freeze(self, command: Freeze) -> Done:
         """Stop serving a shard whose destination has nearly all rows."""
-        copy = self._shard_table.find(command.shard, command.num)
+        copy = self.shard_table.find(command.shard, command.num)
         if copy is None:
             return IGNORED
         keys = copy.contents.keys
@@ -217,7 +217,7 @@ class ShardMoves:
 
     def drop(self, command: Drop) -> Done | Refused:
         """Delete the copy of a shard that has arrived at its destination."""
-        copy = self._shard_table.find(command.shard, command.num)
+        copy = self.shard_table.find(command.shard, command.num)
         if copy is None:
             return APPLIED if self._has_applied(command.num) else IGNORED
         if not _is_destination(copy.state, command.taker):
@@ -231,27 +231,27 @@ class ShardMoves:
         if successor is copy.state:
             return False
         before = type(copy.state)
-        self._shard_table.set_state(copy.shard, copy, copy.num, successor)
+        self.shard_table.set_state(copy.shard, copy, copy.num, successor)
         self._tasks = None
         if type(successor) is not before:
             self._report_phases([(copy.shard, successor)])
         return True
 
     def _report_phases(self, turns: Iterable[tuple[int, State]]) -> None:
-        for event in phase_events(turns, self._group_state.applied.configuration.num):
+        for event in phase_events(turns, self.group_state.applied.configuration.num):
             self._on_event(event)
 
     def dropped(self, command: Dropped) -> Done:
         """Note that the source has deleted its copy."""
-        if (command.shard, command.num) not in self._group_state.pending_drops:
+        if (command.shard, command.num) not in self.group_state.pending_drops:
             return IGNORED
-        self._group_state.remove_pending_drop(command.shard, command.num)
+        self.group_state.remove_pending_drop(command.shard, command.num)
         self._tasks = None
         return APPLIED
 
     def export_rows(self, query: PullRows) -> PullAnswer | Refused:
         """Return the next chunk of a shard for its destination."""
-        copy = self._shard_table.find(query.shard, query.num)
+        copy = self.shard_table.find(query.shard, query.num)
         if copy is None:
             return PullAnswer("gone" if self._has_applied(query.num) else "wait")
         if not isinstance(copy.state, Handing | Leaving):
@@ -262,12 +262,12 @@ class ShardMoves:
         # A copy that fits into one chunk is frozen at once: one request then moves all of it.
         small = query.cursor == BEGINNING and copy.contents.bytes <= bytes_max
         # Old commands may follow in the log, and no change log records what they change.
-        if not frozen and (query.freeze or small or not self._group_state.levels.has_begun):
+        if not frozen and (query.freeze or small or not self.group_state.levels.has_begun):
             return PullAnswer("handing")
         if not copy.export.sort_some():
             return PullAnswer("sorting")
         batches, cursor, level = copy.export.chunk(query.cursor, bytes_max)
-        if lacks_transaction_rules(query.level, self._group_state.levels.level):
+        if lacks_transaction_rules(query.level, self.group_state.levels.level):
             # The destination waits while there are such rows. So it has none that it would have to delete.
             if any(any(batch.values.values()) for batch in batches if batch.space in _SPANNING_SPACES):
                 return PullAnswer("wait", last=True)
@@ -278,21 +278,21 @@ class ShardMoves:
 
     def _has_applied(self, num: int) -> bool:
         """Return whether configuration ``num`` is applied. If so, a missing copy with this number was deleted."""
-        return self._group_state.applied.configuration.num >= num
+        return self.group_state.applied.configuration.num >= num
 
     def _derive_tasks(self) -> Iterator[Task]:
         if self._is_blocked():
-            yield FollowUsers(self._group_state.users.version)
+            yield FollowUsers(self.group_state.users.version)
         else:
-            yield NextConfiguration(self._group_state.applied.configuration.num + 1, self._group_state.users.version)
-        for copy in self._shard_table:
+            yield NextConfiguration(self.group_state.applied.configuration.num + 1, self.group_state.users.version)
+        for copy in self.shard_table:
             state = copy.state
             if isinstance(state, Pulling):
                 facts = (state.chunk, state.cursor, state.needs_freeze)
                 yield Pull(copy.shard, copy.num, state.source, state.endpoints, *facts)
             elif isinstance(state, Handing):
                 yield HandOver(copy.shard, copy.num, state.taker)
-        for (shard, num), owed in sorted(self._group_state.pending_drops.items()):
+        for (shard, num), owed in sorted(self.group_state.pending_drops.items()):
             yield AskDrop(shard, num, owed.source, owed.endpoints)
         if self._recoveries and (taken := tuple(self._taken_copies())):
             yield DropTaken(taken)
@@ -300,10 +300,10 @@ class ShardMoves:
     def _taken_copies(self) -> Iterator[TakenCopy]:
         """Yield the frozen copies that lost servers may have handed over, except those of a shard that comes back: it
         can turn out to be lost."""
-        for copy in self._shard_table:
-            state, current = copy.state, self._shard_table.current(copy.shard)
+        for copy in self.shard_table:
+            state, current = copy.state, self.shard_table.current(copy.shard)
             comes_back = current is not None and isinstance(current.state, Pulling)
-            if isinstance(state, Leaving) and self._group_state.may_be_lost(state.taker.num) and not comes_back:
+            if isinstance(state, Leaving) and self.group_state.may_be_lost(state.taker.num) and not comes_back:
                 yield TakenCopy(copy.shard, copy.num, state.taker)
 
 

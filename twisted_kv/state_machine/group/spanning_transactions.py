@@ -79,8 +79,8 @@ class SpanningTransactions:
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
-        self._shard_table = shard_table
-        self._group_state = group_state
+        self.shard_table = shard_table
+        self.group_state = group_state
         self._not_served = wrong_group
         self._steps: Mapping[type, Callable[[Any], Work[Outcome]]] = {
             LockPart: self._lock,
@@ -102,7 +102,7 @@ class SpanningTransactions:
         The session and the row are checked before the grouping of the shards, which may have changed since the first
         attempt.
         """
-        home, digest = self._shard_table.serving[shard].contents, request_digest(operation)
+        home, digest = self.shard_table.serving[shard].contents, request_digest(operation)
         id_, rows = (shard, operation.session, operation.sequence), home.keys.homed.rows
         settled = home.recall(operation, digest, caller)
         # Overloaded would promise that the transaction has no effect.
@@ -218,12 +218,12 @@ class SpanningTransactions:
             return tables
         tokens = []
         for shard in shards:
-            lock = self._shard_table.serving[shard].contents.keys.locks.rows.get(step.id)
+            lock = self.shard_table.serving[shard].contents.keys.locks.rows.get(step.id)
             if lock is None:
                 return None
             tokens.append((shard, lock.token))
         holds, results = yield from try_part(part, tables, self._value_bytes_max, step.caller, self._level)
-        if self._group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
+        if self.group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
             for place, steps in enumerate((part.then, part.otherwise)):
                 branch = Transaction((), steps)
                 effect = yield from execute_spanning(branch, tables, self._value_bytes_max, step.caller, self._level)
@@ -234,7 +234,7 @@ class SpanningTransactions:
     def _refuse_growth(
         self, transaction: Transaction, effect: Effect, tables: Mapping[str, KeyTable]
     ) -> Refused | None:
-        full = self._group_state.full
+        full = self.group_state.full
         if full is None or not full.refuses_changes(transaction, effect.changed, lambda key: tables[key].record(key)):
             return None
         return full.refusal
@@ -297,8 +297,8 @@ class SpanningTransactions:
 
     def is_locked(self, access: Access, shards: Collection[int], own: TransactionId | None = None) -> bool:
         """Return whether a call in these shards must wait for a lock or a hold. ``own``: its transaction."""
-        serving = self._shard_table.serving
-        if not self._shard_table.held.isdisjoint(shards):
+        serving = self.shard_table.serving
+        if not self.shard_table.held.isdisjoint(shards):
             return True
         for shard in shards:
             locks = serving[shard].contents.keys.locks if shard in serving else None
@@ -308,7 +308,7 @@ class SpanningTransactions:
 
     def needs_lock(self, id_: TransactionId, shards: Collection[int]) -> bool:
         """Return whether a LockPart could have an effect: all its shards are served here, and one lacks its lock."""
-        serving, is_missing = self._shard_table.serving, False
+        serving, is_missing = self.shard_table.serving, False
         for shard in shards:
             if shard not in serving:
                 return False
@@ -324,7 +324,7 @@ class SpanningTransactions:
 
     def access_of(self, lock: AskHome) -> Access:
         """Return what one of ``locks`` covers."""
-        return self._shard_table.serving[lock.shard].contents.keys.locks.part_of(lock.id)[1]
+        return self.shard_table.serving[lock.shard].contents.keys.locks.part_of(lock.id)[1]
 
     def are_open(self, ids: Iterable[TransactionId]) -> bool:
         """Return whether all these transactions are open, in a home that is served here."""
@@ -337,28 +337,28 @@ class SpanningTransactions:
 
     def homed(self) -> list[tuple[TransactionId, Begun | Decided]]:
         """Return the transactions whose home is served here, with their rows."""
-        return [item for copy in self._shard_table.serving.values() for item in copy.contents.keys.homed.rows.items()]
+        return [item for copy in self.shard_table.serving.values() for item in copy.contents.keys.homed.rows.items()]
 
     def locks(self) -> Iterator[AskHome]:
         """Yield the locks in the served shards."""
-        for shard, copy in self._shard_table.serving.items():
+        for shard, copy in self.shard_table.serving.items():
             for id_, lock in copy.contents.keys.locks.rows.items():
                 yield AskHome(id_, shard, lock.token)
 
     @property
     def has_locks(self) -> bool:
         """Whether any complete copy has a lock, also one that is not served any more."""
-        return any(copy.contents.keys.locks.rows for copy in self._shard_table if not isinstance(copy.state, Pulling))
+        return any(copy.contents.keys.locks.rows for copy in self.shard_table if not isinstance(copy.state, Pulling))
 
     # ── shards ─────────────────────────────────────────────────────────────────────────────────────
 
     @property
     def _value_bytes_max(self) -> int:
-        return self._group_state.applied.configuration.value_bytes_max
+        return self.group_state.applied.configuration.value_bytes_max
 
     @property
     def _level(self) -> int:
-        return self._group_state.levels.level
+        return self.group_state.levels.level
 
     def shards_of(self, transaction: Transaction) -> Work[dict[str, int]]:
         """Return the shard of each key of a spanning transaction."""
@@ -366,7 +366,7 @@ class SpanningTransactions:
         shards: dict[str, int] = {}
         for first in range(0, len(parts), _HASHED_AT_ONCE):
             keys = [part.key for part in parts[first : first + _HASHED_AT_ONCE]]
-            shards.update(zip(keys, shards_of(keys, len(self._group_state.applied.configuration.shards)), strict=True))
+            shards.update(zip(keys, shards_of(keys, len(self.group_state.applied.configuration.shards)), strict=True))
             yield len(keys) * PASS_WORK
         return shards
 
@@ -374,13 +374,13 @@ class SpanningTransactions:
         return replace(self._not_served(shard), shard=shard)
 
     def _served(self, shard: int) -> Shard | None:
-        copy = self._shard_table.serving.get(shard)
+        copy = self.shard_table.serving.get(shard)
         return None if copy is None else copy.contents
 
     def _tables_of(self, transaction: Transaction) -> Work[dict[str, KeyTable] | WrongGroup]:
         """Return the table of each key of a transaction, or the outcome for a shard that is not served here."""
         shards = yield from self.shards_of(transaction)
-        serving = self._shard_table.serving
+        serving = self.shard_table.serving
         tables: dict[str, KeyTable] = {}
         for key, shard in shards.items():
             if shard not in serving:
@@ -390,7 +390,7 @@ class SpanningTransactions:
 
     def _store(self, effect: Effect) -> Work[None]:
         """Store the changes of several shards, each with one revision."""
-        count = len(self._group_state.applied.configuration.shards)
+        count = len(self.group_state.applied.configuration.shards)
         changed: dict[int, MutableMapping[str, Value | None]] = {}
         ends: dict[int, MutableMapping[str, End]] = {}
         for key, record in effect.changed.items():
@@ -403,7 +403,7 @@ class SpanningTransactions:
                 ends[shard][key] = effect.ends[key]
             yield 2 * KEY_WORK
         for shard, records in changed.items():
-            yield from self._shard_table.serving[shard].contents.change_keys(records, ends[shard])
+            yield from self.shard_table.serving[shard].contents.change_keys(records, ends[shard])
 
 
 def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level: int) -> Work[bool]:

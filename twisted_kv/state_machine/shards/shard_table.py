@@ -304,7 +304,7 @@ class ContentHashes:
     """
 
     def __init__(self, shard_table: ShardTable) -> None:
-        self._shard_table = shard_table
+        self.shard_table = shard_table
         self._idle_ticks = 0
         self._is_active = False
         self.requests: dict[int, tuple[ContentHash, ...] | None] = {}
@@ -313,7 +313,7 @@ class ContentHashes:
         """Hash more keys, until so much work is done. Returns whether all keys are hashed."""
         self._idle_ticks, self._is_active = 0, True
         left = work_max
-        for copy in self._shard_table:
+        for copy in self.shard_table:
             job = copy.contents.get_hash_job()
             while job.content is None:
                 if left <= 0:
@@ -326,10 +326,10 @@ class ContentHashes:
 
         While shards are held, the state belongs to no index, so there are none either.
         """
-        if self._shard_table.held:
+        if self.shard_table.held:
             return None
         found: list[ContentHash] = []
-        for copy in self._shard_table:
+        for copy in self.shard_table:
             content = copy.contents.content
             if content is None:
                 return None
@@ -369,7 +369,7 @@ class ContentHashes:
     def forget(self) -> None:
         """Forget all hashes and requests, so that writes no longer update them."""
         self.clear_requests()
-        for copy in self._shard_table:
+        for copy in self.shard_table:
             copy.contents.forget_hash()
 
     def clear_requests(self) -> None:
