@@ -35,12 +35,12 @@ COMPILED = {
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_handlers",
     "twisted_kv/replica/log": "fair_queue log_writer peer_messages pending proposals ready_loop",
-    "twisted_kv/scheduling": "callers deadlines fast_deferred",
+    "twisted_kv/scheduling": "callers deadlines twisted_internals",
     "twisted_kv/state_machine": "key_shards operations parted_dict sessions",
     "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",
     "twisted_kv/state_machine/keys": "key_order key_table records transaction_checks transaction_execution",
     "twisted_kv/state_machine/shards": "change_log content_hash shard shard_table",
-    "twisted_kv/transport": "banana broker connection dispatcher early_write fast_codec jelly",
+    "twisted_kv/transport": "banana broker connection dispatcher fast_codec jelly",
 }
 """Folder → modules. Others define message types, whose annotations msgspec reads, or are used rarely."""
 TYPE_CHECKER = ["--follow-imports=silent", "--ignore-missing-imports", "--no-warn-unused-ignores"]

@@ -66,6 +66,14 @@ ENTRY_POINTS = (
 )
 
 
+OF_PYTHON = {"_replace", "_asdict", "_fields", "_exit", "_getframe", "_xoptions", "_get_running_loop"}
+"""Documented names that begin with an underscore."""
+OF_SORTEDCONTAINERS = {
+    f"twisted_kv.state_machine.{module}": {"_lists"}
+    for module in ("keys.creation_order", "keys.key_order", "large_dict")
+}
+
+
 def module_name(path: Path) -> str:
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
@@ -87,12 +95,15 @@ class Source(NamedTuple):
         classes: names of the classes that it defines.
         calls: names of called functions, with their lines.
         names: all names of variables and attributes.
+        defined, private_uses: as ``private_names`` returns them.
     """
 
     imports: frozenset[str]
     classes: tuple[str, ...]
     calls: tuple[tuple[str, int], ...]
     names: frozenset[str]
+    defined: set[str]
+    private_uses: set[str]
 
 
 def name_in(called: ast.expr) -> str:
@@ -100,6 +111,22 @@ def name_in(called: ast.expr) -> str:
     if isinstance(called, ast.Attribute) and isinstance(called.value, ast.Name):
         return f"{called.value.id}.{called.attr}"
     return called.id if isinstance(called, ast.Name) else ""
+
+
+def private_names(nodes: list[ast.AST]) -> tuple[set[str], set[str]]:
+    """Return the names that a module defines, and the private ones that it uses of other objects than ``self``."""
+    defined, used = set(), set()
+    for node in nodes:
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name) | ast.Name(name, ast.Store()):
+                defined.add(name)
+            case ast.Attribute(ast.Name("self" | "cls") | ast.Call(ast.Name("super")), name, context):
+                defined.update([name] if isinstance(context, ast.Store) else [])
+            case ast.Attribute(_, name) | ast.Call(ast.Name("getattr" | "hasattr"), [_, ast.Constant(str(name)), *_]):
+                used.add(name)
+            case ast.ImportFrom(_, names):
+                used.update(alias.name for alias in names)
+    return defined, {name for name in used if name.startswith("_") and not name.endswith("__")}
 
 
 @cache
@@ -111,6 +138,7 @@ def source_of(module: str) -> Source:
         tuple(node.name for node in tree.body if isinstance(node, ast.ClassDef)),
         tuple((name_in(node.func), node.lineno) for node in nodes if isinstance(node, ast.Call)),
         frozenset(getattr(node, "id", getattr(node, "attr", "")) for node in nodes),
+        *private_names(nodes),
     )
 
 
@@ -187,6 +215,16 @@ def test_no_two_classes_have_the_same_name() -> None:
         and not any(all({row_of(each), package_of(each)} & kind for each in found) for kind in counterparts)
     }
     assert repeated == {"Options", *PUBLIC_TWICE}
+
+
+def test_no_package_uses_a_private_name_of_another_one() -> None:
+    """A subclass may use what it inherits. Types are not inferred, so a name that both packages define passes."""
+    known = {package_of(module): set(OF_PYTHON) for module in MODULES}
+    for module in MODULES:
+        known[package_of(module)] |= source_of(module).defined
+    foreign = {module: source_of(module).private_uses - known[package_of(module)] for module in MODULES}
+    del foreign["twisted_kv.scheduling.twisted_internals"]
+    assert {module: names for module, names in foreign.items() if names} == OF_SORTEDCONTAINERS
 
 
 def test_former_names_only_import() -> None:

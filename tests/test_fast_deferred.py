@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from twisted.internet.defer import AlreadyCalledError, Deferred, fail, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 STEPS = ["value", "none", "raise", "failure", "fired", "failed", "unfired", "add", "pause", "recover", "wait", "await"]
 

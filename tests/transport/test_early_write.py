@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.protocol import Protocol
 from twisted.internet.tcp import Connection
 
-from twisted_kv.transport.early_write import writer
+from twisted_kv.scheduling.twisted_internals import early_writer
 
 
 class FakeReactor:
@@ -61,7 +61,7 @@ def read(other):
 def test_messages_are_written_at_once(pair):
     """So that the followers save an entry at the same time as the leader."""
     transport, other, reactor = pair
-    send = writer(transport)
+    send = early_writer(transport)
     send(b"one")
     send(b"two")
     assert read(other) == b"onetwo"
@@ -70,7 +70,7 @@ def test_messages_are_written_at_once(pair):
 
 def test_the_rest_of_a_large_message_is_written_later_in_order(pair):
     transport, other, reactor = pair
-    send = writer(transport)
+    send = early_writer(transport)
     large = bytes(range(256)) * 8192
     send(large)
     assert reactor.writers, "it is larger than the socket's buffer"
@@ -89,7 +89,7 @@ def test_the_rest_of_a_large_message_is_written_later_in_order(pair):
 def test_a_message_waits_for_earlier_unwritten_ones(pair):
     transport, other, reactor = pair
     transport.write(b"first ")
-    writer(transport)(b"second")
+    early_writer(transport)(b"second")
     assert read(other) == b""
     reactor.turn()
     assert read(other) == b"first second"
@@ -98,7 +98,7 @@ def test_a_message_waits_for_earlier_unwritten_ones(pair):
 def test_write_errors_are_left_to_the_reactor(pair):
     transport, other, reactor = pair
     other.close()
-    send = writer(transport)
+    send = early_writer(transport)
     send(b"x")
     assert reactor.writers == [transport]
     transport.connected = 0
@@ -109,7 +109,7 @@ def test_nothing_is_written_after_close(pair):
     transport, other, reactor = pair
     transport.write(b"last words")
     transport.loseConnection()
-    writer(transport)(b" and one more")
+    early_writer(transport)(b" and one more")
     assert read(other) == b""
     while reactor.writers and not transport.disconnected:
         reactor.turn()
@@ -122,7 +122,7 @@ def test_connections_after_start_tls_use_the_normal_write(pair, monkeypatch):
     written = []
     monkeypatch.setattr(transport, "TLS", True, raising=False)
     monkeypatch.setattr(transport, "write", written.append)
-    writer(transport)(b"secret")
+    early_writer(transport)(b"secret")
     assert (read(other), written) == (b"", [b"secret"])
 
 
@@ -132,11 +132,11 @@ def test_other_transports_use_their_own_write():
             raise AssertionError
 
     other = Other()
-    assert writer(other) == other.write
+    assert early_writer(other) == other.write
 
 
 def test_a_transport_without_the_private_attributes_uses_its_own_write(pair):
     """Another release of Twisted may lack the private attributes that are used."""
     transport, _, _ = pair
     del transport._tempDataBuffer
-    assert writer(transport) == transport.write
+    assert early_writer(transport) == transport.write

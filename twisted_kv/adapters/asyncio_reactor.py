@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import sys
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -24,6 +23,7 @@ from twisted.internet.defer import Deferred
 from twisted_kv.adapters import client_log
 from twisted_kv.adapters.deferred import Clerk, clients_without_controllers
 from twisted_kv.adapters.steady_clock import seconds_since_boot
+from twisted_kv.scheduling.twisted_internals import cancel_loop_timer, with_tls_clock
 from twisted_kv.scheduling.undelayed_call import UndelayedCall
 from twisted_kv.transport.resolver import Resolver
 
@@ -170,10 +170,10 @@ class LoopReactor(AsyncioSelectorReactor):
         """Do nothing: threads wake the loop by ``call_soon_threadsafe``."""
 
     def connectTCP(self, host: str, port: int, factory: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().connectTCP(host, port, self._with_own_clock(factory), *args, **kwargs)
+        return super().connectTCP(host, port, with_tls_clock(factory, self), *args, **kwargs)
 
     def connectUNIX(self, address: Any, factory: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().connectUNIX(address, self._with_own_clock(factory), *args, **kwargs)  # type: ignore[no-untyped-call]
+        return super().connectUNIX(address, with_tls_clock(factory, self), *args, **kwargs)  # type: ignore[no-untyped-call]
 
     def crash(self) -> None:
         """Stop the reactor, but not the loop, which belongs to the program."""
@@ -184,20 +184,4 @@ class LoopReactor(AsyncioSelectorReactor):
         self._advance_generator()
         self.fireSystemEvent("shutdown")
         self._resolver.close()
-        timer: Any = getattr(self, "_timerHandle", None)  # private to Twisted; without it one harmless timer is left
-        if timer is not None:
-            timer.cancel()
-
-    def _with_own_clock(self, factory: Any) -> Any:
-        """Return the factory, after making TLS inside it use this reactor's clock.
-
-        Twisted's endpoints give TLS the clock of the global reactor, which may never run, and small writes would wait
-        for it.
-        """
-        tls: Any = sys.modules.get("twisted.protocols.tls")
-        inner: Any = factory if tls is not None else None
-        while inner is not None:
-            if isinstance(inner, tls.TLSMemoryBIOFactory):
-                inner._clock = self
-            inner = getattr(inner, "_wrappedFactory", None) or getattr(inner, "wrappedFactory", None)
-        return factory
+        cancel_loop_timer(self)

@@ -14,7 +14,9 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
+from twisted.logger import LogEvent, formatEvent, globalLogPublisher
+
+from twisted_kv.scheduling.twisted_internals import has_log_begun
 
 Deliver = Callable[[Callable[[], object]], object]
 
@@ -38,8 +40,7 @@ def add_loop(loop: AbstractEventLoop, deliver: Deliver = lambda handle: handle()
 
 def _observe(event: LogEvent) -> None:
     loop = _get_running_loop()
-    # The attribute is private to Twisted: it is None as soon as the program has begun Twisted's log.
-    if loop is None or loop not in _loops or getattr(globalLogBeginner, "_temporaryObserver", None) is None:
+    if loop is None or loop not in _loops or has_log_begun():
         return
     source = event.get("log_namespace") or ""
     if source.startswith("twisted_kv."):

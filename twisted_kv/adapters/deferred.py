@@ -17,7 +17,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from twisted.internet.defer import Deferred, DeferredList
-from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
+from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 from twisted.python.runtime import seconds as wall_clock
 
 from twisted_kv.adapters.steady_clock import seconds_since_boot, use_steady_clock
@@ -26,6 +26,7 @@ from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
+from twisted_kv.scheduling.twisted_internals import has_log_begun
 from twisted_kv.settings.client_environment import find_controllers, find_credentials
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
@@ -219,8 +220,7 @@ def _warn_unless_started(reactor: Any, network: PBNetwork) -> None:
 
 def _show_unless_logged(event: LogEvent) -> None:
     """Write a warning that a guarantee is given up to standard error, if the program has not set up logging."""
-    # The attribute is private to Twisted: it is None as soon as the program has begun Twisted's log.
-    if event.get("event") not in GUARANTEES_GIVEN_UP or getattr(globalLogBeginner, "_temporaryObserver", None) is None:
+    if event.get("event") not in GUARANTEES_GIVEN_UP or has_log_begun():
         return
     # Events of asyncio and blocking clients are passed to this logger (adapters/client_log).
     handlers = [*logging.getLogger("twisted_kv").handlers, *logging.getLogger().handlers]

@@ -53,7 +53,7 @@ from twisted_kv.etcd.messages import Fields
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.scheduling.tasks import Occurrence, Timer
-from twisted_kv.transport.early_write import writer
+from twisted_kv.scheduling.twisted_internals import early_writer
 from twisted_kv.transport.rate_limit import client_network
 
 CALLS_MAX: Final = 1000
@@ -136,7 +136,7 @@ class GrpcConnection(protocol.Protocol):
 
     def connectionMade(self) -> None:
         self.place = client_network(self.transport.getPeer())
-        self._send = writer(self.transport.transport)
+        self._send = early_writer(self.transport.transport)
         self.transport.registerProducer(self, True)
         self.write_soon()
 

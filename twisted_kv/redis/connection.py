@@ -34,7 +34,7 @@ from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, Shaped, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import RedisClient, RedisListener
-from twisted_kv.transport.early_write import writer
+from twisted_kv.scheduling.twisted_internals import early_writer
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
@@ -90,7 +90,7 @@ class RedisConnection(Protocol):
         self.client = RedisClient(listener, listener.accepted, *addresses, self._push, self.cut, self._update_reading)
         if not listener.access.is_enabled:
             self.client.login = self.client.certified = listener.access.certified(transport)
-        self._write = writer(transport)
+        self._write = early_writer(transport)
         if hasattr(self.client.peer, "port"):
             transport.setTcpNoDelay(True)
             transport.setTcpKeepAlive(True)

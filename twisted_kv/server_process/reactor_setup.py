@@ -9,13 +9,13 @@ from typing import Any, Final
 from twisted.internet.base import ReactorBase
 
 from twisted_kv.adapters.steady_clock import use_steady_clock
+from twisted_kv.scheduling.twisted_internals import can_poll, poll
 from twisted_kv.scheduling.undelayed_call import UndelayedCall
 
 QUIET_POLLS: Final = 8
 """Requests count as arriving alone when so many polls in a row have found only one connection ready."""
 CHAINED_SECONDS_MAX: Final = 0.002
 """A call without a delay also ends a slice of long work, and then the connections must be served."""
-_USED_BY_POLL: Final = ("_poller", "_selectables", "_doReadOrWrite")
 
 
 def prepare_reactor(reactor: Any) -> None:
@@ -26,8 +26,7 @@ def prepare_reactor(reactor: Any) -> None:
         loop = ServerLoop(reactor)
         reactor.callLater, reactor.runUntilCurrent, reactor.timeout = loop.call_later, loop.run, loop.timeout
         reactor.stop, reactor.getDelayedCalls = loop.stop, loop.delayed_calls
-        # These names are private to Twisted. Without one of them, its own method is used.
-        if type(reactor).__name__ == "EPollReactor" and all(hasattr(reactor, name) for name in _USED_BY_POLL):
+        if can_poll(reactor):
             reactor.doIteration = loop.poll
 
 
@@ -62,14 +61,9 @@ class ServerLoop:
         return [*self._timers(), *[call for call in self._running + self._calls if call.is_due]]
 
     def poll(self, timeout: float | None) -> None:
-        """Replaces ``doIteration``, which sets up a context of Twisted's old log for each event."""
-        reactor = self._reactor
-        events = reactor._poller.poll(-1 if timeout is None else timeout, len(reactor._selectables))
-        if events:
-            self._quiet_polls = self._quiet_polls + 1 if len(events) == 1 else 0
-        for descriptor, event in events:
-            if (selectable := reactor._selectables.get(descriptor)) is not None:  # else an earlier event has closed it
-                reactor._doReadOrWrite(selectable, descriptor, event)
+        """Replaces ``doIteration``."""
+        if ready := poll(self._reactor, timeout):
+            self._quiet_polls = self._quiet_polls + 1 if ready == 1 else 0
 
     def run(self) -> None:
         """Replaces ``runUntilCurrent``."""

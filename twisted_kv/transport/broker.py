@@ -10,7 +10,7 @@ Differences from Twisted's broker:
 - Only plain values are transferred, never classes or objects (transport/jelly).
 - callRemote never raises: the Deferred fails, and nothing remains in the table of pending calls.
 - An answer that is too large becomes an error. Twisted's broker would close the connection or never answer.
-- Data are written to the socket at once (transport/early_write).
+- Data are written to the socket at once (``early_writer``).
 - Unread answers are counted and limited, and no further requests are read from a client that does not read.
 - Pending calls are limited in number and bytes; others are answered with Overloaded.
 - Errors caused by clients are logged at a limited rate.
@@ -31,11 +31,10 @@ from twisted_kv.constants import MIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, Overloaded, ValueTooLarge, WrongType
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.twisted_internals import FastDeferred, early_writer
 from twisted_kv.transport import fast_codec
 from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolViolation, encode
 from twisted_kv.transport.chunks import PING
-from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.jelly import Jelly, PlainOnly, PlainValue, from_jelly, to_jelly
 from twisted_kv.transport.rate_limited_log import escape
 from twisted_kv.transport.wire_errors import error_to_send, from_wire, internal_error, to_wire
@@ -158,7 +157,7 @@ class LimitedBroker(pb.Broker):
         for switch in ("setTcpNoDelay", "setTcpKeepAlive"):
             getattr(self.transport, switch, lambda on: None)(True)
         self.transport.registerProducer(self, True)
-        self._write = writer(self.transport)
+        self._write = early_writer(self.transport)
         pb.Broker.connectionMade(self)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer
 from twisted_kv.scheduling.callers import Caller
-from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 
 class LocalCalls:

@@ -24,7 +24,7 @@ from twisted_kv.constants import LOCK_HELD_SECONDS, SESSION_RESULTS_MAX
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import Random
 from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.outcomes import Refused
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value

@@ -26,7 +26,7 @@ from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.execution.waiters import IUserStore
 from twisted_kv.redis.replies import Reply, translated
-from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 MOVES_MAX: Final = 4
 """Commands go into another queue after so many conflicts. One that is too slow to share a batch must take a turn."""

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.consensus.types import NOBODY, NodeID, Ticket
 from twisted_kv.replica.stats import Stats
-from twisted_kv.scheduling.fast_deferred import FastDeferred
+from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 
 class Overwritten(Exception):

@@ -46,8 +46,8 @@ from twisted_kv.replica.log.proposals import Hold, Proposals
 from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.scheduling.callers import Caller
-from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.scheduling.tasks import Periodic
+from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import STEP_WORK, Work, returning

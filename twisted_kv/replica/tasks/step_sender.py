@@ -18,8 +18,8 @@ from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
 from twisted_kv.replica.tasks.old_owners import newest_member
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
-from twisted_kv.scheduling.fast_deferred import FastDeferred
 from twisted_kv.scheduling.tasks import RunningTasks
+from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.commands import Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, CommitStep, CommitSteps, Decide, Forget, LockPart
 from twisted_kv.state_machine.configuration import Configuration

@@ -1,0 +1,150 @@
+"""Every use of a private name of Twisted, so that a new release of Twisted needs one review.
+
+Where a name is missing, Twisted's own behaviour applies. tests/test_twisted_internals.py fails in that case.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from twisted.internet import defer
+from twisted.internet.defer import Deferred
+from twisted.internet.tcp import Connection
+from twisted.logger import globalLogBeginner
+from twisted.python.failure import Failure
+
+_KINDS: Final[list[type]] = getattr(defer, "_DEFERRED_SUBCLASSES", [])
+_IS_FAST: Final = bool(_KINDS) and all(
+    hasattr(Deferred(), name) for name in ("_callbacks", "_canceller", "_runCallbacks", "_runningCallbacks")
+)
+
+
+class FastDeferred(Deferred[Any]):
+    """A Deferred for the results that every call needs, whose callbacks can run in compiled code (setup.py).
+
+    It runs callbacks itself as long as their results are plain values. Twisted does the rest.
+    """
+
+    def callback(self, result: Any) -> None:
+        if self.called or self.paused or self.debug or not _IS_FAST or isinstance(result, Failure):
+            Deferred.callback(self, result)
+            return
+        self.called = self._runningCallbacks = True
+        self._canceller = None
+        self.result = result
+        callbacks: list[Any] = self._callbacks
+        while callbacks:
+            function, arguments, keywords = callbacks[0][0]
+            if not callable(function):  # another Deferred waits for this one
+                break
+            del callbacks[0]
+            try:
+                # Python would copy the keywords even if there are none.
+                result = function(result, *arguments, **keywords) if keywords else function(result, *arguments)
+            except BaseException:
+                result = Failure()  # type: ignore[no-untyped-call]
+            if result is not None and (type(result) in _KINDS or isinstance(result, Failure)):
+                callbacks.insert(0, ((_second, (result,), {}), None))
+                break
+            self.result = result
+        self._runningCallbacks = False
+        if callbacks:
+            # If a callback has paused it, Twisted would run the next ones all the same, but would not begin with them.
+            callbacks.insert(0, ((self._pause_again, (self.paused,), {}), None))
+            self.paused = 0
+            self._runCallbacks()
+
+    def _pause_again(self, result: Any, paused: int) -> Any:
+        self.paused = paused
+        return result
+
+
+def _second(_: Any, result: Any) -> Any:
+    return result
+
+
+def early_writer(transport: Any) -> Callable[[bytes], None]:
+    """Return the function to write to a transport: ``write``, unless it is a socket whose state can be checked.
+
+    It writes to the socket at once if nothing is queued, whereas ``write`` waits for the next turn of the reactor. So
+    the followers receive an entry before the leader syncs its own log (Raft thesis §10.2.1), and each message needs
+    fewer system calls.
+    """
+    write: Callable[[bytes], None] = transport.write
+    if hasattr(transport, "_aggregator"):
+        return _tls_writer(transport)
+    if not isinstance(transport, Connection) or not hasattr(transport, "_tempDataBuffer"):
+        return write
+
+    def send(data: bytes) -> None:
+        # Not if data are queued, which must be sent first, nor after ``startTLS``.
+        if transport.connected and not (
+            transport._tempDataBuffer or transport.dataBuffer or transport.disconnecting or transport.TLS
+        ):
+            try:
+                taken = transport.socket.send(data)
+            except OSError:
+                taken = 0
+            if taken == len(data):
+                return
+            data = data[taken:]
+        # Also after a lost connection, which the reactor reports later.
+        write(data)
+
+    return send
+
+
+def _tls_writer(transport: Any) -> Callable[[bytes], None]:
+    """Twisted's TLS collects data for one turn, and the socket below it waits for a further one."""
+    flush, encrypt = transport._aggregator.flush, type(transport).write
+    transport.transport.write = early_writer(transport.transport)
+
+    def send(data: bytes) -> None:
+        flush()
+        encrypt(transport, data)
+
+    return send
+
+
+def can_poll(reactor: Any) -> bool:
+    """Return whether ``poll`` can replace the ``doIteration`` of this reactor."""
+    names = ("_poller", "_selectables", "_doReadOrWrite")
+    return type(reactor).__name__ == "EPollReactor" and all(hasattr(reactor, name) for name in names)
+
+
+def poll(reactor: Any, timeout: float | None) -> int:
+    """Serve the connections that are ready, without a context of Twisted's old log for each; return their number."""
+    events = reactor._poller.poll(-1 if timeout is None else timeout, len(reactor._selectables))
+    for descriptor, event in events:
+        if (selectable := reactor._selectables.get(descriptor)) is not None:  # else an earlier event has closed it
+            reactor._doReadOrWrite(selectable, descriptor, event)
+    return len(events)
+
+
+def has_log_begun() -> bool:
+    """Return whether the program has begun Twisted's log."""
+    return getattr(globalLogBeginner, "_temporaryObserver", None) is None
+
+
+def cancel_loop_timer(reactor: Any) -> None:
+    """Remove the timer of a reactor for asyncio from its event loop."""
+    timer: Any = getattr(reactor, "_timerHandle", None)
+    if timer is not None:
+        timer.cancel()
+
+
+def with_tls_clock(factory: Any, clock: Any) -> Any:
+    """Return the factory of a connection, after making TLS inside it use this clock.
+
+    Twisted's endpoints give TLS the clock of the global reactor, which may never run, and small writes would wait
+    for it.
+    """
+    tls: Any = sys.modules.get("twisted.protocols.tls")
+    inner: Any = factory if tls is not None else None
+    while inner is not None:
+        if isinstance(inner, tls.TLSMemoryBIOFactory):
+            inner._clock = clock
+        inner = getattr(inner, "_wrappedFactory", None) or getattr(inner, "wrappedFactory", None)
+    return factory
