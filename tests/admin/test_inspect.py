@@ -273,7 +273,7 @@ def test_the_text_of_a_report(tmp_path: Path, capfd: pytest.CaptureFixture[str])
 
 
 def test_a_problem_gives_exit_status_1(tmp_path: Path) -> None:
-    from twisted_kv.cli import command_runner, options
+    from twisted_kv.cli import command_runner
 
     (tmp_path / LOG.file).write_text("nothing")
 
@@ -285,11 +285,11 @@ def test_a_problem_gives_exit_status_1(tmp_path: Path) -> None:
             return int(ended.value)
         raise AssertionError
 
-    original, options.run = options.run, run
+    original, command_runner.run = command_runner.run, run
     try:
         ended = CliRunner().invoke(cli, ["inspect", "--json", str(tmp_path)], standalone_mode=False)
     finally:
-        options.run = original
+        command_runner.run = original
     assert ended.return_value == command_runner.ExitStatus.NO
     assert json.loads(ended.output)["problems"]
 

@@ -251,7 +251,7 @@ def test_without_the_libraries_json_is_served(monkeypatch: pytest.MonkeyPatch, m
     assert server.http._factory.acceptableProtocols() == [b"http/1.1"]
     server.close()
     server.listen = lambda factory: succeed(server)  # type: ignore[attr-defined]
-    monkeypatch.setattr("twisted_kv.etcd.server.server_endpoint", lambda *_: server)
+    monkeypatch.setattr("twisted_kv.transport.endpoints.server_endpoint", lambda *_: server)
     with capturedLogs() as logged:
         EtcdServer("tcp:1", server.clock, None, "default", server.http.access).listen()
     assert formatEvent(logged[-1]).endswith("pip install 'twisted-kv[grpc]'")

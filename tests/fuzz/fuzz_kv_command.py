@@ -19,7 +19,7 @@ from fuzz_targets import Target, Verdict
 from fuzz_values import TEXTS, mutate, one_of, up_to, weighted
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.cli import all_commands, options
+from twisted_kv.cli import all_commands, command_runner
 from twisted_kv.cli.command_runner import ExitStatus, report_result
 from twisted_kv.cli.options import CONTROLLERS_VARIABLE
 
@@ -126,11 +126,11 @@ class CommandLine(Target):
 
     @contextmanager
     def _replaced_streams(self, stdin: bytes, controllers: bytes | None) -> Iterator[Any]:
-        streams, run, here = (sys.stdin, sys.stdout, sys.stderr), options.run, os.getcwd()
+        streams, run, here = (sys.stdin, sys.stdout, sys.stderr), command_runner.run, os.getcwd()
         sys.stdin = io.TextIOWrapper(io.BytesIO(stdin), encoding="utf-8")
         sys.stdout = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
         sys.stderr = io.TextIOWrapper(io.BytesIO(), encoding="utf-8", errors="backslashreplace", write_through=True)
-        options.run = self._run
+        command_runner.run = self._run
         os.environ.pop(CONTROLLERS_VARIABLE, None)
         if controllers is not None:
             os.environb[CONTROLLERS_VARIABLE.encode()] = controllers
@@ -140,7 +140,7 @@ class CommandLine(Target):
         finally:
             os.chdir(here)
             os.environ.pop(CONTROLLERS_VARIABLE, None)
-            options.run = run
+            command_runner.run = run
             sys.stdin, sys.stdout, sys.stderr = streams
 
     def _run(self, command: Callable[[Any], Any], endless: bool = False) -> int:

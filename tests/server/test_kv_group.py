@@ -26,6 +26,7 @@ class FakeParts:
         self.machine = GroupMachine(7)
         self.plain: dict[str, Any] = {}
         self.peers = {2: "tcp:b:1"}
+        self.router = self
 
     def listen(
         self, endpoint: str, handlers: object, plain: dict[str, Any], authenticate: object = None
