@@ -9,7 +9,7 @@ import pytest
 from sent_requests import requests_of
 from twisted.internet.defer import fail
 
-from twisted_kv import BadRequest, KeyTooLong, WrongType
+from twisted_kv import BadRequest, KeyTooLong, Unavailable, WrongType
 from twisted_kv.client.calls import prefix_deletion
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
@@ -38,6 +38,18 @@ def test_a_prefix_is_deleted_in_all_shards(cluster: SimulatedCluster, monkeypatc
             cluster.run(clerk.delete_prefix(refused))  # type: ignore[arg-type]
     assert cluster.run(clerk.delete_prefix("", everything=True)) == len(others)
     assert cluster.run(clerk.count()) == 0
+
+
+def test_an_error_after_some_keys_were_deleted_is_not_definite() -> None:
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as cluster:
+        clerk = cluster.clerk()
+        cluster.run(clerk.put_many({f"a/{n}": "" for n in range(20)}))
+        cluster.kill(cluster.leader(101))
+        cluster.pass_time(5)
+        for is_definite in (False, True):  # the second call finds nothing in the group that answers
+            with pytest.raises(Unavailable) as raised:
+                cluster.run(clerk.delete_prefix("a/", timeout=2))
+            assert raised.value.definite == is_definite
 
 
 def test_a_prefix_with_a_tag_is_deleted_by_one_request(cluster: SimulatedCluster) -> None:

@@ -224,7 +224,8 @@ class Clerk(KeyCalls):
         """Delete all keys that begin with ``prefix``, without reading them. Fires with their number.
 
         The keys of each shard are deleted at one moment, so the call is atomic if the prefix contains a whole tag.
-        Otherwise a failed call may have deleted the keys of some shards; it can be repeated.
+        Otherwise a failed call may have deleted the keys of some shards, and its error is then not ``definite``.
+        The call can be repeated.
 
         Args:
             everything: allows the empty prefix, which deletes all keys of the store, also those of locks and queues.

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from itertools import count
-from typing import Final
+from typing import Any, Final
 
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.router import Router
 from twisted_kv.constants import KEY_BYTES_MAX
-from twisted_kv.errors import BadRequest
+from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
@@ -31,15 +31,28 @@ _FIRST_KEY, _LAST_KEY = "\0", "\U0010ffff" * (KEY_BYTES_MAX // 4)
 
 
 async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: float | None = None) -> int:
-    """Return the number of deleted keys. If a group fails, the others go on, and then its error is raised."""
-    router, deleted = clerk.router, 0
+    """Return the number of deleted keys.
+
+    If a group fails, the others go on, and then its error is raised. That is ``definite`` only if no key was deleted.
+    """
+    router, deleted, is_unknown = clerk.router, 0, False
     scans = [KeyScan("keys", prefix, None, None, False, None) for prefix in prefixes]  # this also checks them
 
+    async def add(deleting: Awaitable[Any]) -> None:
+        nonlocal deleted, is_unknown
+        try:
+            found = await deleting
+        except OutcomeUnknown:
+            is_unknown = True
+            raise
+        deleted += sum(found) if isinstance(found, tuple) else found
+
     async def delete_in_group(parts: list[tuple[str, Step]]) -> None:
-        nonlocal deleted
         for key, step in parts:  # one after the other, so that the group serves other calls in between
-            (found,) = await delete_ranges(router, key, (step,), timeout)
-            deleted += found
+            await add(delete_ranges(router, key, (step,), timeout))
+
+    def delete_key(key: str) -> Deferred[None]:
+        return ensureDeferred(add(clerk.delete(key, timeout=timeout)))
 
     shard_count = await router.count_shards(router.deadline_after(timeout))
     by_group: dict[int, list[tuple[str, Step]]] = {}
@@ -48,14 +61,17 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
         for key in key_of_each_shard(prefix, shard_count):
             by_group.setdefault(router.gid_of(key), []).append((key, step))
     try:
-        await wait_for_all([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
-    except BadRequest:  # an older leader deletes only ranges with a tag
-        for scan in scans:
-            while scan.request is not None:
-                page = scan.take(await router.read_page(scan.request, timeout=timeout))
-                deleted += sum((await for_each_key(page, lambda key: clerk.delete(key, timeout=timeout))).values())
-    if any(map(_LAST_KEY.startswith, prefixes)):  # no range contains this key
-        deleted += await clerk.delete(_LAST_KEY, timeout=timeout)
+        try:
+            await wait_for_all([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
+        except BadRequest:  # an older leader deletes only ranges with a tag
+            for scan in scans:
+                while scan.request is not None:
+                    await for_each_key(scan.take(await router.read_page(scan.request, timeout=timeout)), delete_key)
+        if any(map(_LAST_KEY.startswith, prefixes)):  # no range contains this key
+            await delete_key(_LAST_KEY)
+    except KVError as error:
+        error.definite = error.definite and not (deleted or is_unknown)  # type: ignore[misc]
+        raise
     return deleted
 
 
