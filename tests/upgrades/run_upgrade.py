@@ -69,10 +69,14 @@ class Application:
         assert self.process.poll() in (None, 0), f"the {self.name} application has failed"
         return [line.split()[1] for line in self._output.read_text().splitlines() if line.startswith(kind)]
 
-    def wait_for_more(self) -> None:
-        goals = {kind: len(self.acknowledged(kind)) + CHANGES_PER_STEP for kind in ("transfer", "member", "done")}
-        for kind, goal in (goals | {"holding": 1}).items():
-            wait_until(lambda k=kind, g=goal: len(self.acknowledged(k)) >= g, f"{self.name} has reported {kind}")
+
+def wait_for_more(applications: list[Application]) -> None:
+    """Wait until each application holds its lock, and has made more changes of each kind from now on."""
+    kinds = ("transfer", "member", "done")
+    goals = {(each, kind): len(each.acknowledged(kind)) + CHANGES_PER_STEP for each in applications for kind in kinds}
+    for (each, kind), goal in (goals | {(each, "holding"): 1 for each in applications}).items():
+        what = f"{each.name} has reported {kind}"
+        wait_until(lambda e=each, k=kind, g=goal: len(e.acknowledged(k)) >= g, what, poll_seconds=0.1)
 
 
 def main() -> None:
@@ -121,14 +125,12 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
     report(f"four hosts of {commit} run {placed}")
 
     for number, version, signum in SHORT_RESTARTS if IS_SHORT else RESTARTS:
-        for application in applications:
-            application.wait_for_more()
+        wait_for_more(applications)
         assert levels() == {LEVELS[commit]}
         use("new")
         hosts.kv("host", "maintain", hosts.address(number), status=1)  # it waits for the feature level
         hosts.kill(number, signum=signum)
-        for application in applications:
-            application.wait_for_more()
+        wait_for_more(applications)
         use(version)
         hosts.restart(number, *listener(number))
         hosts.admin = number
@@ -136,8 +138,7 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         report(f"host {number} got {signum.name}, and runs the {version} version")
     wait_until(lambda: levels() == {FEATURE_LEVEL}, "the feature level has risen")
     report(f"all servers have feature level {FEATURE_LEVEL}")
-    for application in applications:
-        application.wait_for_more()
+    wait_for_more(applications)
     refused = change_stream_with_group(file, new=addresses[0], old=addresses[-1])
     assert refused == (3 if commit == LEVEL_1 else 0)
     report(f"the old listener in reserve has kept a consumer group, and {refused} of its changes were refused")
@@ -155,8 +156,8 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         hosts.kv("host", "maintain", hosts.address(number), "--end")
         report(f"host {number} was restarted in a maintenance")
 
+    wait_for_more(applications)
     for application in applications:
-        application.wait_for_more()
         assert [*clerk.keys(f"lock/{{{application.name}}}/")], "it still holds its lock"
         application.process.communicate(timeout=LIMIT_SECONDS)
     counts = check_data(clerk, file, addresses, applications)
