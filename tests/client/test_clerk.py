@@ -732,7 +732,6 @@ FAULTS = [
 ]
 
 
-@pytest.mark.long
 @settings(max_examples=300, deadline=None)
 @given(
     kinds=st.lists(st.sampled_from(FAULTS), min_size=1, max_size=5, unique=True),

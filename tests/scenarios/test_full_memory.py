@@ -171,7 +171,6 @@ def test_a_group_is_still_full_after_all_have_restarted():
 # ── members of different sizes ─────────────────────────────────────────────────────────────────────
 
 
-@pytest.mark.long
 def test_a_small_member_stays_out_until_the_data_fit(consensus):
     with limited_cluster(members=3, consensus=consensus) as cluster:
         small = cluster.leader(100)
