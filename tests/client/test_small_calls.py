@@ -42,10 +42,9 @@ def test_a_prefix_is_deleted_in_all_shards(cluster: SimulatedCluster, monkeypatc
 
 def test_an_error_after_some_keys_were_deleted_is_not_definite() -> None:
     with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as cluster:
-        clerk = cluster.clerk()
-        cluster.run(clerk.put_many({f"a/{n}": "" for n in range(20)}))
+        cluster.run(cluster.clerk().put_many({f"a/{n}": "" for n in range(20)}))
         cluster.kill(cluster.leader(101))
-        cluster.pass_time(5)
+        clerk = cluster.clerk()  # it has no connection on which a request could have arrived
         for is_definite in (False, True):  # the second call finds nothing in the group that answers
             with pytest.raises(Unavailable) as raised:
                 cluster.run(clerk.delete_prefix("a/", timeout=2))
