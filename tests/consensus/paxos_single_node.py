@@ -25,11 +25,11 @@ class Node(BaseNode):
 
     @property
     def others(self) -> tuple[int, ...]:
-        return self.core._state.others
+        return self.core.state.others
 
     def pre_promise_answer(self, peer: int, granted: bool = True, ballot: int = 0, chosen: int = 0) -> PrePromiseAnswer:
         """Return a peer's answer to the current pre-vote."""
-        return PrePromiseAnswer(peer, self.status.node, ballot, self.core._state.role.ballot, granted, chosen)
+        return PrePromiseAnswer(peer, self.status.node, ballot, self.core.state.role.ballot, granted, chosen)
 
     def campaign(self) -> list[Any]:
         """Win the pre-vote; return the requests for promises."""

@@ -21,7 +21,7 @@ class Node(BaseNode):
     def campaign(self) -> list[Any]:
         """Win the pre-vote; return the vote requests."""
         self.time_out()
-        voters = sorted(voter for voter in self.core._state.others)
+        voters = sorted(voter for voter in self.core.state.others)
         sent = []
         for voter in voters[: (len(voters) + 1) // 2]:
             term = self.status.term
@@ -32,7 +32,7 @@ class Node(BaseNode):
         """Win an election; return the first appends."""
         self.campaign()
         sent = []
-        for voter in self.core._state.others:
+        for voter in self.core.state.others:
             if self.status.role is not Role.LEADER:
                 sent += self.step(VoteAnswer(voter, self.status.node, self.status.term, True))
         assert self.status.role is Role.LEADER

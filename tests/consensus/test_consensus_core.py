@@ -55,7 +55,7 @@ def test_only_a_leader_without_other_voters_needs_no_round_for_a_read(kind):
     assert node.core.lone_read_index() == node.status.commit > 0
     one_of_three = kind()
     one_of_three.lead()
-    one_of_three.core._state.commit = one_of_three.status.last
+    one_of_three.core.state.commit = one_of_three.status.last
     one_of_three.settle()
     assert one_of_three.status.up_to_date
     assert one_of_three.core.lone_read_index() is None

@@ -157,7 +157,7 @@ def test_hazard_06_the_timer_runs_after_any_end_of_leadership_in_paxos(end):
     else:
         node.step(end)
     assert node.status.role is Role.FOLLOWER
-    state = node.core._state
+    state = node.core.state
     assert state.elapsed < state.timeout
     state.disk_problem = state.fetching = None
     assert select(PrePromiseRequest, node.time_out())
@@ -229,7 +229,7 @@ def test_hazard_15_saves_of_an_earlier_ballot_do_not_count_in_a_later_one():
     node.core.propose(b"a")
     ready = node.core.ready()
     node.core.step(BallotRefused(2, 1, 5002))
-    state = node.core._state
+    state = node.core.state
     state.elapsed = state.timeout
     node.core.tick()
     node.core.step(node.pre_promise_answer(2))
@@ -248,7 +248,7 @@ def test_hazard_15_a_slot_saved_in_an_earlier_ballot_does_not_count_in_this_one(
     node = leading()
     node.core.propose(b"a")
     ready = node.core.ready()
-    state = node.core._state
+    state = node.core.state
     node.core.step(BallotRefused(2, 1, 5002))
     state.elapsed = state.timeout
     node.core.tick()

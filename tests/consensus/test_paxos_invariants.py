@@ -29,7 +29,7 @@ def test_promises_are_kept():
     """Paxos Made Simple §2.2."""
     watch, node = PaxosInvariants(), holding(1, 0)
     watch.observe([node.core])
-    node.core._state.ballot = 2
+    node.core.state.ballot = 2
     with violated("Promises Bind"):
         watch.observe([node.core])
 
@@ -47,7 +47,7 @@ def test_a_ballot_has_one_proposer():
     """§2.4."""
     node = Node()
     node.lead()
-    node.core._state.ballot = 1002
+    node.core.state.ballot = 1002
     with violated("One Proposer"):
         PaxosInvariants().observe([node.core])
 
@@ -79,7 +79,7 @@ def test_one_value_is_chosen():
 
 def test_a_node_has_all_entries_that_it_calls_chosen():
     node = holding(1, 0)
-    node.core._state.commit = 1
+    node.core.state.commit = 1
     with violated("One Value Chosen"):
         PaxosInvariants().observe([node.core])
 
@@ -87,7 +87,7 @@ def test_a_node_has_all_entries_that_it_calls_chosen():
 def test_the_commit_index_never_decreases():
     watch, node = PaxosInvariants(), holding(1, 1, Entry(1, 1003))
     watch.observe([node.core])
-    node.core._state.commit = 0
+    node.core.state.commit = 0
     with violated("One Value Chosen"):
         watch.observe([node.core])
 

@@ -103,7 +103,7 @@ def test_slots_are_decided_in_any_order_and_applied_in_order():
     put(node, b"a", b"b")
     ballot = node.status.term
     node.step(Accepted(2, 1, ballot, (3,), 0))
-    assert list(node.core._state.role.undecided) == [2] and node.status.commit == 1
+    assert list(node.core.state.role.undecided) == [2] and node.status.commit == 1
     node.step(Accepted(3, 1, ballot, (2,), 0))
     assert [entry.commands for entry in node.readies[-1].committed] == [(b"a",), (b"b",)]
 

@@ -54,7 +54,7 @@ def leading(voters=VOTERS, disk=None):
     """Return a leader whose no-op is committed and acknowledged by all."""
     node = Node(voters=voters, disk=disk or restored())
     node.lead()
-    node.ack(*node.core._state.others)
+    node.ack(*node.core.state.others)
     return node
 
 
@@ -124,19 +124,19 @@ def test_hazard_02_compaction_snapshot_and_restart_keep_term_and_vote():
     node.core.compact(2)
     node.step(SnapshotOffer(2, 1, 6, 9, 5), SnapshotInstalled(9, 5))
     assert not [ready for ready in node.readies if ready.hard_state]
-    assert (node.status.term, node.core._state.vote) == (6, 3)
+    assert (node.status.term, node.core.state.vote) == (6, 3)
     again = Node(disk=Restored(HardState(6, 3), Position(9, 5)))
-    assert (again.status.term, again.core._state.vote) == (6, 3)
+    assert (again.status.term, again.core.state.vote) == (6, 3)
 
 
 def test_hazard_03_a_pre_vote_changes_nothing_and_its_answer_has_the_requested_term():
     """Neither term nor vote changes, on either side."""
     node = Node(disk=restored(1, term=5, vote=2))
     assert node.step(PreVoteRequest(3, 1, 9, 7, 4)) == [PreVoteAnswer(1, 3, 5, 9, True)]
-    assert (node.status.term, node.core._state.vote) == (5, 2)
+    assert (node.status.term, node.core.state.vote) == (5, 2)
     assert not [ready for ready in node.readies if ready.must_save]
     node.time_out()
-    assert (node.status.term, node.core._state.vote) == (5, 2)
+    assert (node.status.term, node.core.state.vote) == (5, 2)
     assert not [ready for ready in node.readies if ready.must_save]
 
 
@@ -210,7 +210,7 @@ def test_hazard_06_the_timer_runs_after_any_end_of_leadership(end):
     else:
         node.step(end)
     assert node.status.role is Role.FOLLOWER
-    state = node.core._state
+    state = node.core.state
     assert state.elapsed < state.timeout
     state.disk_problem = None
     assert select(PreVoteRequest, node.time_out())
@@ -220,7 +220,7 @@ def test_hazard_06_a_full_timeout_follows_a_failed_candidacy():
     """A node that has just lost must not campaign again before others can."""
     node = Node()
     node.campaign()
-    node.core._state.elapsed = node.core._state.timeout - 1
+    node.core.state.elapsed = node.core.state.timeout - 1
     node.step(NewerTerm(2, 1, 9))
     assert node.tick(node.settings.election_ticks - 1) == []
     assert select(PreVoteRequest, node.time_out())
@@ -320,9 +320,9 @@ def test_hazard_13_a_late_refusal_does_not_move_the_leader_back():
     node.core.propose(b"a")
     node.settle()
     node.ack(2)
-    before = node.core._state.role.peers[2].next
+    before = node.core.state.role.peers[2].next
     assert not select(Append, node.step(AppendRefused(2, 1, node.status.term, 1, 0, 0)), to=2)
-    assert node.core._state.role.peers[2].next == before
+    assert node.core.state.role.peers[2].next == before
 
 
 def test_hazard_14_answers_to_an_earlier_leadership_change_nothing():

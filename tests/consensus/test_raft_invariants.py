@@ -71,7 +71,7 @@ def test_the_commit_index_never_decreases():
     watch, node = RaftInvariants(), Node(disk=restored(1))
     node.step(Heartbeat(3, 1, 1, 1, 0))
     watch.observe([node.core])
-    node.core._state.commit = 0
+    node.core.state.commit = 0
     with violated("State Machine Safety"):
         watch.observe([node.core])
 

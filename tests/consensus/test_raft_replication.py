@@ -65,7 +65,7 @@ def test_no_answer_is_sent_before_its_term_is_saved():
 def leading(settings=None, disk=None, voters=VOTERS):
     node = Node(settings=settings, disk=disk or restored(), voters=voters)
     node.lead()
-    node.ack(*node.core._state.others)
+    node.ack(*node.core.state.others)
     return node
 
 
@@ -145,7 +145,7 @@ def test_the_window_is_limited_in_bytes():
     for _ in range(10):
         node.core.propose(b"x" * 1000)
         node.settle()
-    peer = node.core._state.role.peers[3]
+    peer = node.core.state.role.peers[3]
     assert 3000 <= peer._in_flight_bytes < 3000 + 1100
 
 

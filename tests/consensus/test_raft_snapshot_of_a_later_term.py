@@ -47,7 +47,7 @@ class Schedule:
     def elect(self, node, *voters):
         self.connect(node, *voters)
         for voter in voters:
-            self.cores[voter]._state.elapsed = 8  # an election timeout without a leader
+            self.cores[voter].state.elapsed = 8  # an election timeout without a leader
         while self.cores[node].status().role is not Role.LEADER:
             self.tick(node, 1)
         self.check()

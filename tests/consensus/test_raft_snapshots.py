@@ -75,9 +75,9 @@ def test_a_full_window_below_the_boundary_leads_to_an_offer():
     node = Node(settings=None)
     node.lead()
     node.ack(2, 3)
-    node.core._state.role.peers[3].on_unreachable()
+    node.core.state.role.peers[3].on_unreachable()
     node.step(HeartbeatAck(3, 1, node.status.term, 0))
-    peer = node.core._state.role.peers[3]
+    peer = node.core.state.role.peers[3]
     peer.on_ack(1, 0)
     peer.on_sent(2, 1 << 30)
     for _ in range(3):
@@ -157,7 +157,7 @@ def test_a_node_that_fetches_a_snapshot_does_not_campaign():
 def test_hazard_02_a_snapshot_of_a_later_term_raises_the_term():
     node = Node(disk=restored(term=4, vote=3))
     node.step(SnapshotOffer(2, 1, 4, 10, 2), SnapshotInstalled(10, 2))
-    assert node.readies[-1].hard_state is None and node.core._state.vote == 3
+    assert node.readies[-1].hard_state is None and node.core.state.vote == 3
     node.step(SnapshotInstalled(20, 6))
     assert node.readies[-1].hard_state == HardState(6, 0)
 

@@ -200,5 +200,5 @@ class Servers:
 
 def _fingerprint(member: Any) -> Fingerprint:
     replica = member.replica
-    status, state = replica.status(), replica._core._state
+    status, state = replica.status(), replica._core.state
     return Fingerprint(status.term, status.leader, status.commit, status.applied, state.log.last, state.vote)

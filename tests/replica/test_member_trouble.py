@@ -135,7 +135,7 @@ def test_a_save_on_a_full_disk_abandons_an_installation(make_group, consensus):
     group.network.cut.clear()
     group.advance(0.5)
     if consensus == "raft":  # forces a save; Paxos saves entries during an installation anyway
-        replica._core._state.term += 1
+        replica._core.state.term += 1
     group.put(5)
     group.advance(20)
     assert refused

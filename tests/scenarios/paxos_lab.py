@@ -86,7 +86,7 @@ class Lab(PaxosGroup):
 
     def started_count(self, host: Host) -> int:
         """Return how many instances have a value at a host, decided or not."""
-        state = host.bare_core._state
+        state = host.bare_core.state
         waiting = sum(len(entry.commands) for entry in state.slots.entries_from(host.machine.index + 1))
         return len(host.applied) + waiting + (len(state.role.batch) if host.leads else 0)
 

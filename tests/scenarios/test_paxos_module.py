@@ -51,7 +51,7 @@ def test_basic_out_of_order_instances():
         lab.begin(0, instance, b"%d" % instance)
         lab.wait_decided(instance, 3)
     leader = lab.leader
-    role, first = leader.bare_core._state.role, leader.bare_core.slots.last + 1
+    role, first = leader.bare_core.state.role, leader.bare_core.slots.last + 1
     rules = drop_messages(
         lab, lambda message: type(message) is Accept and any(entry.index < first + 2 for entry in message.entries)
     )
@@ -309,7 +309,7 @@ def test_a_new_leader_adopts_values_that_others_accepted():
     world.crash(old)
     world.heal()
     undecided.clear()
-    world.run_until(lambda: not has_active_leader(other.bare_core._state))
+    world.run_until(lambda: not has_active_leader(other.bare_core.state))
     while empty.status.role is not Role.CANDIDATE:
         empty.tick()
     assert world.run_until(lambda: other.applied == empty.applied == [b"a", b"b", b"c"], 300)

@@ -81,7 +81,7 @@ class PaxosSetup(CoreSetup):
     def win_pre_vote(self):
         """Let node 2 answer that it would promise."""
         self.tick(20)
-        self.receive(PrePromiseAnswer(2, 1, 0, self.core._state.role.ballot, True, 0))
+        self.receive(PrePromiseAnswer(2, 1, 0, self.core.state.role.ballot, True, 0))
         return self.core.status().term
 
     def lead(self, *entries):

@@ -70,9 +70,9 @@ class CheckedCore:
         """Let the core win an election."""
         self.node.step(VoteRequest(2, 1, 1, 0, 0, False))
         self.drain()
-        election.start_election(self.node._state, transfer=True)
+        election.start_election(self.node.state, transfer=True)
         self.drain()
-        self.core.step(VoteAnswer(2, 1, self.node._state.term, True))
+        self.core.step(VoteAnswer(2, 1, self.node.state.term, True))
         self.drain()
         assert self.node.status().role.value == "leader"
         return self
@@ -88,7 +88,7 @@ class CheckedCore:
     def tick(self, count=1, answers=False):
         for _ in range(count):
             if answers:
-                self.core.step(HeartbeatAck(2, 1, self.node._state.term, 0))
+                self.core.step(HeartbeatAck(2, 1, self.node.state.term, 0))
             self.clock.advance(TICK)
             self.core.tick()
         return self

@@ -54,8 +54,8 @@ def nodes_with_messages(core: CoreAdapter) -> list[tuple[Node, frozenset[object]
 def with_ticks(node: Node, elapsed: int, silent: int) -> Node:
     """Return the node with other tick counters."""
     core = thaw(node.core)
-    core._state.elapsed = elapsed
-    role = core._state.role
+    core.state.elapsed = elapsed
+    role = core.state.role
     if role.public_role is Role.LEADER:
         for peer in role.peers.values():
             peer.silent_ticks = silent
@@ -74,7 +74,7 @@ def test_fields_with_ticks_have_no_effect(
 
     tried = 0
     for node, mail in nodes_with_messages[::3]:
-        leads = thaw(node.core)._state.role.public_role is Role.LEADER
+        leads = thaw(node.core).state.role.public_role is Role.LEADER
         for message in mail:
             fresh = outcome(node, "step", message)
             for ticks in (1, ELECTION_TICKS - 1):
@@ -118,9 +118,9 @@ def test_proposals_in_flight_affect_only_what_is_sent_again() -> None:
         proposed = {entry for it in mail if isinstance(it, Accept) for entry in it.entries}
         for node in model.nodes(state):
             core = thaw(node.core)
-            if core._state.role.public_role is not Role.LEADER:
+            if core.state.role.public_role is not Role.LEADER:
                 continue
-            for peer in core._state.role.peers.values():
+            for peer in core.state.role.peers.values():
                 peer._in_flight.append((1, 10))
                 peer._place = (1, 1)
             busy = node._replace(core=freeze(core, {}))

@@ -78,7 +78,7 @@ def test_a_vote_without_a_save() -> None:
     class Forgets(RaftNode):
         def advance(self, ready: Ready) -> None:
             super().advance(ready)
-            self._saved = HardState(self._state.term, self._state.vote)
+            self._saved = HardState(self.state.term, self.state.vote)
 
         def ready(self) -> Ready | None:
             ready = super().ready()

@@ -96,7 +96,7 @@ def test_an_exception_is_a_violation() -> None:
 def test_a_core_that_always_has_another_ready_is_detected() -> None:
     def advance(self: Any, ready: Ready) -> None:
         RaftNode.advance(self, ready)
-        if self._state.term:
+        if self.state.term:
             self._saved = HardState(99)
 
     runner = with_methods(advance=advance)
@@ -113,7 +113,7 @@ def test_a_core_that_always_has_another_ready_is_detected() -> None:
 )
 def test_saving_an_older_term_or_another_vote_is_detected(before: HardState, state: HardState, wrong: str) -> None:
     def step(self: Any, message: Any) -> None:
-        self._state.term, self._state.vote = state.term, state.vote
+        self.state.term, self.state.vote = state.term, state.vote
 
     runner = with_methods(step=step)
     found = runner.react(runner.start(1, Disk(before)), ("step", REQUEST), False).violation

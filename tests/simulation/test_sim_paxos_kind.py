@@ -152,7 +152,7 @@ def two_values_chosen(checker):
 def decreasing_ballot(checker):
     watched = core(checker, 1, ballot=3001)
     watched.step(None)
-    watched._core._state.ballot = 1001
+    watched._core.state.ballot = 1001
     watched.step(None)
 
 

@@ -36,7 +36,7 @@ class Core(Generic[S]):
     """
 
     def __init__(self, state: S, saved: HardState, send_after_save: frozenset[type]) -> None:
-        self._state = state
+        self.state = state
         self._saved = saved
         self._send_after_save = send_after_save
         self._reported: SoftState | None = None
@@ -81,7 +81,7 @@ class Core(Generic[S]):
 
     def propose(self, command: bytes) -> Ticket:
         """Add a command to the next entry, which ends when it is full or at the next ``ready``."""
-        state, role = self._state, self._state.role
+        state, role = self.state, self.state.role
         if not isinstance(role, LeaderBase):
             raise NotLeader(state.leader)
         if role.transfer is not None:
@@ -93,13 +93,13 @@ class Core(Generic[S]):
         return Ticket(state.current_term, state.last + 1, len(role.batch) - 1)
 
     def read(self, token: int) -> None:
-        role = self._state.role
+        role = self.state.role
         if not isinstance(role, LeaderBase):
-            raise NotLeader(self._state.leader)
+            raise NotLeader(self.state.leader)
         role.reads.add(token)
 
     def lone_read_index(self) -> int | None:
-        state = self._state
+        state = self.state
         is_alone = not state.others and isinstance(state.role, LeaderBase)
         return state.commit if is_alone and self._has_applied_earlier_terms() else None
 
@@ -107,7 +107,7 @@ class Core(Generic[S]):
 
     def ready(self) -> Ready | None:
         assert self._outstanding is None, "call advance() for the last Ready first"
-        state = self._state
+        state = self.state
         if isinstance(state.role, LeaderBase):
             self._end_batch(state.role)
             self._replicate(state.role)
@@ -150,15 +150,15 @@ class Core(Generic[S]):
 
     def finish_applying(self, index: int) -> None:
         self._is_applying = False
-        self._state.applied = max(self._state.applied, index)
+        self.state.applied = max(self.state.applied, index)
 
     def campaign_soon(self) -> None:
         """End the election timeout, so that this node campaigns at the next tick."""
-        self._state.elapsed = self._state.timeout
+        self.state.elapsed = self.state.timeout
 
     def status(self) -> CoreStatus:
         """Return the status; for Paxos, ``term`` is the ballot."""
-        state, role = self._state, self._state.role
+        state, role = self.state, self.state.role
         ticks = state.settings.election_ticks
         peers: tuple[PeerStatus, ...] = ()
         if isinstance(role, LeaderBase):
@@ -184,7 +184,7 @@ class Core(Generic[S]):
         )
 
     def _changed_soft_state(self) -> SoftState | None:
-        state, reported = self._state, self._reported
+        state, reported = self.state, self._reported
         role = state.role.public_role
         if (
             reported is not None
@@ -197,10 +197,10 @@ class Core(Generic[S]):
 
     def _split_outbox(self) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
         """Return the messages that may be sent before the save, and those that must wait for it."""
-        outbox = self._state.outbox
+        outbox = self.state.outbox
         if not outbox:
             return (), ()
-        self._state.outbox = []
+        self.state.outbox = []
         if not self._is_promise_saved():
             return (), tuple(outbox)
         late_types = self._send_after_save
@@ -208,7 +208,7 @@ class Core(Generic[S]):
         return early, tuple([message for message in outbox if type(message) in late_types])
 
     def _next_committed(self) -> tuple[Entry, ...]:
-        state = self._state
+        state = self.state
         if state.commit <= state.applied or self._is_applying:
             return ()
         return self._get_entries(state.applied + 1, state.commit, state.settings.committed_bytes_max)

@@ -61,15 +61,15 @@ class PaxosNode(Core[State]):
     @property
     def slots(self) -> Slots:
         """The accepted entries, read-only for callers."""
-        return self._state.slots
+        return self.state.slots
 
     @property
     def min_needed_slot(self) -> int:
         """No member needs slots below this one."""
-        return self._state.min_needed_slot
+        return self.state.min_needed_slot
 
     def tick(self) -> None:
-        state, role = self._state, self._state.role
+        state, role = self.state, self.state.role
         if isinstance(role, Leader):
             leadership.cancel_transfer_if_late(state, role)
             if leadership.keeps_quorum(state, role):
@@ -82,23 +82,23 @@ class PaxosNode(Core[State]):
         learner.tick_missing_entries(state)
 
     def step(self, message: Any) -> None:
-        dispatch.step(self._state, message)
+        dispatch.step(self.state, message)
 
     def compact(self, index: int) -> None:
         """Delete entries up to ``index``; do nothing if they are deleted already."""
-        assert index <= self._state.applied, "only applied entries can be compacted"
-        slots = self._state.slots
+        assert index <= self.state.applied, "only applied entries can be compacted"
+        slots = self.state.slots
         if index > slots.boundary.index:
             entry = slots.get(index)
             assert entry is not None, "applied entries stay until they are compacted"
             slots.compact(Position(index, entry.term))
 
     def _end_batch(self, role: Leader) -> None:
-        proposer.propose_batch(self._state, role)
+        proposer.propose_batch(self.state, role)
 
     def _replicate(self, role: Leader) -> None:
-        proposer.start_read_round(self._state, role)
-        proposer.send_proposals(self._state, role)
+        proposer.start_read_round(self.state, role)
+        proposer.send_proposals(self.state, role)
 
     def _take_unsaved(self) -> tuple[HardState | None, int | None, tuple[Entry, ...]]:
         """Return what to save: the hard state on a new ballot, and sometimes together with new entries.
@@ -107,17 +107,17 @@ class PaxosNode(Core[State]):
         It is also saved as soon as it has reached the slot that a node needs to campaign, or to go on alone: all may
         restart, and one of them be lost.
         """
-        state, saved, entries = self._state, self._saved.vote, self._state.slots.take_unsaved()
+        state, saved, entries = self.state, self._saved.vote, self.state.slots.take_unsaved()
         has_reached = saved < state.needed.index <= state.commit or saved < state.epoch_start <= state.commit
         saves_commit = has_reached or (bool(entries) and state.commit >= saved + COMMIT_SAVE_INTERVAL_SLOTS)
         hard_state = None if self._is_promise_saved() and not saves_commit else HardState(state.ballot, state.commit)
         return hard_state, None, entries
 
     def _is_promise_saved(self) -> bool:
-        return self._state.ballot == self._saved.term
+        return self.state.ballot == self._saved.term
 
     def _on_saved(self, ready: Ready) -> None:
-        state, role = self._state, self._state.role
+        state, role = self.state, self.state.role
         if isinstance(role, Leader):
             own = tuple([entry.index for entry in ready.entries if entry.term == state.ballot])
             if own:
@@ -127,14 +127,14 @@ class PaxosNode(Core[State]):
             election.add_promise(state, role, state.node)
 
     def _has_applied_earlier_terms(self) -> bool:
-        state, role = self._state, self._state.role
+        state, role = self.state, self.state.role
         # Other nodes do not know the barrier, but the leader proposes all slots up to it at once.
         return state.applied >= (
             role.barrier if isinstance(role, Leader) else max(state.known_commit, state.accepted_up_to)
         )
 
     def restored(self, index: int) -> Restored:
-        state, slots = self._state, self._state.slots
+        state, slots = self.state, self.state.slots
         # What was chosen after the end of this epoch does not count, and only applying the entries shows where that is.
         chosen = min(state.commit, index, max(state.applied, state.epoch_start))
         entries = tuple([entry for entry in slots.entries_from(1) if entry.index <= index])
@@ -142,4 +142,4 @@ class PaxosNode(Core[State]):
         return Restored(HardState(state.ballot, chosen), slots.boundary, entries, unsaved_from=unsaved_from)
 
     def _get_entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        return self._state.slots.get_entries(first, last, bytes_max)
+        return self.state.slots.get_entries(first, last, bytes_max)

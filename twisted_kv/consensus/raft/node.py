@@ -61,10 +61,10 @@ class RaftNode(Core[State]):
     @property
     def log(self) -> Log:
         """The log, read-only for callers."""
-        return self._state.log
+        return self.state.log
 
     def tick(self) -> None:
-        state, role = self._state, self._state.role
+        state, role = self.state, self.state.role
         if isinstance(role, Leader):
             leadership.cancel_transfer_if_late(state, role)
             if leadership.keeps_quorum(state, role):
@@ -75,33 +75,33 @@ class RaftNode(Core[State]):
             election.start_pre_vote(state)
 
     def step(self, message: Any) -> None:
-        dispatch.step(self._state, message)
+        dispatch.step(self.state, message)
 
     def compact(self, index: int) -> None:
         """Delete entries up to ``index``; do nothing if they are deleted already."""
-        assert index <= self._state.applied, "only applied entries can be compacted"
-        log = self._state.log
+        assert index <= self.state.applied, "only applied entries can be compacted"
+        log = self.state.log
         index = min(index, log.saved)
         if index > log.boundary.index:
             log.compact(index)
 
     def _end_batch(self, role: Leader) -> None:
-        replication.append_batch(self._state, role)
+        replication.append_batch(self.state, role)
 
     def _replicate(self, role: Leader) -> None:
-        replication.start_read_round(self._state, role)
-        replication.send_appends(self._state, role)
+        replication.start_read_round(self.state, role)
+        replication.send_appends(self.state, role)
 
     def _take_unsaved(self) -> tuple[HardState | None, int | None, tuple[Entry, ...]]:
-        state = self._state
+        state = self.state
         return None if self._is_promise_saved() else HardState(state.term, state.vote), *state.log.take_unsaved()
 
     def _is_promise_saved(self) -> bool:
-        state, saved = self._state, self._saved
+        state, saved = self.state, self._saved
         return state.term == saved.term and state.vote == saved.vote
 
     def _on_saved(self, ready: Ready) -> None:
-        state, role = self._state, self._state.role
+        state, role = self.state, self.state.role
         state.log.mark_saved()
         if isinstance(role, Leader):
             replication.advance_commit(state, role)
@@ -109,13 +109,13 @@ class RaftNode(Core[State]):
             election.add_vote(state, role, state.node)
 
     def _has_applied_earlier_terms(self) -> bool:
-        state = self._state
+        state = self.state
         return state.applied >= state.known_commit and state.log.term_at(state.applied) == state.term
 
     def restored(self, index: int) -> Restored:
-        log = self._state.log
+        log = self.state.log
         entries = log.get_entries(log.first, min(index, log.saved), ALL_BYTES)[0] if index >= log.first else ()
         return Restored(self._saved, log.boundary, entries)
 
     def _get_entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        return self._state.log.get_entries(first, last, bytes_max)[0]
+        return self.state.log.get_entries(first, last, bytes_max)[0]

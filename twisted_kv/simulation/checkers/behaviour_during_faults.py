@@ -62,7 +62,7 @@ class ServiceChecker:
         name: str,
         kind: CoreKind = RAFT,
     ) -> None:
-        self._state = core._state
+        self._state = core.state
         self._term_of = kind.term
         self._answers = kind.messages["answers to entries"] + kind.messages["heartbeats answered"]
         self._clock = clock

@@ -37,7 +37,7 @@ class CoreCoverage:
 
     def __init__(self, coverage: Coverage, node: Any, gid: int, name: str) -> None:
         self._coverage = coverage
-        self._state = node._state
+        self._state = node.state
         self._gid = gid
         self._name = name
         self._terms_led: set[int] = set()

@@ -85,7 +85,7 @@ class RaftInvariants:
             InvariantViolated: with the name of the property.
         """
         for node in nodes:
-            state = node._state
+            state = node.state
             seen = self._seen.get(state.node)
             if seen is None or seen.node is not node:
                 seen = self._seen[state.node] = _LastRaftCheck(node)
