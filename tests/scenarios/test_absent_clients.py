@@ -106,10 +106,10 @@ def test_killed_programs_do_not_fill_a_group(monkeypatch):
 
 def test_the_session_of_an_open_transaction_is_not_evicted(monkeypatch):
     monkeypatch.setattr(session_eviction.SessionEviction, "_is_memory_short", lambda self: True)
+    monkeypatch.setattr(session_eviction, "CHECK_SECONDS", 0.05)
     with limited_cluster() as cluster:
         clerk, values = cluster.clerk(), {next(cluster.keys_in(gid)): "v" for gid in (100, 101)}
         machine = cluster._open_cluster.machine("g100-1")
-        monkeypatch.setattr(session_eviction, "CHECK_SECONDS", 0.05)
         cluster.pass_time(2)
         cluster.pause("g101-1")
         writing = cluster.start(clerk.put_many(values, atomic=True))

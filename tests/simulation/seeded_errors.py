@@ -42,6 +42,10 @@ TICK = 0.05
 class FakeReplica:
     """A replica with a given number of waiting calls."""
 
+    commands_waiting = property(lambda self: len(self._commands))
+    reads_waiting = property(lambda self: len(self._reads))
+    confirmed_reads_waiting = property(lambda self: len(self._reads._confirmed))
+
     def __init__(self, is_leader=True, commands=0, reads=0, stopped=False):
         self.is_leader = is_leader
         self._commands = [None] * commands

@@ -133,7 +133,7 @@ def test_a_connection_that_is_not_closed_is_reported(harness: NetworkSetup, monk
 @pytest.mark.pure
 def test_a_timer_that_is_not_cancelled_is_reported(harness: NetworkSetup, monkeypatch):
     harness.asked()
-    monkeypatch.setattr(connection.Connection, "_stop_timer", lambda self: None)
+    monkeypatch.setattr(connection.Timer, "stop", lambda self: None)
     left = harness.close(harness.client)
     assert left
     assert all(line.startswith("the transport of c waits until") for line in left)
