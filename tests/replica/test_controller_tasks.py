@@ -5,7 +5,7 @@ from random import Random
 from task_fakes import FakeLeader
 from twisted.internet.task import Clock
 
-from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
+from twisted_kv.replica.assembly import ControllerTasks
 from twisted_kv.replica.tasks.reconciler import Reconciler
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
 from twisted_kv.state_machine.leader_tasks import InitCluster

@@ -8,7 +8,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
-from twisted_kv.transport.call_outcome import CallOutcome
+from twisted_kv.transport.connection import CallOutcome
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from random import Random
+from typing import Any
 
 from twisted.python.failure import Failure
 
@@ -27,10 +29,12 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
-from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
+from twisted_kv.replica.tasks.reconciler import Tasks
+from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.leader_tasks import InitCluster
 
 
 def assemble_controller(
@@ -127,3 +131,26 @@ def assemble_group(
 
     member: Member = Member(parts, make_service, failed)
     return member
+
+
+class ControllerTasks(Tasks):
+    """The only task of a controller: create the cluster."""
+
+    def __init__(
+        self, replica: Replica, random: Random, shards: int = SHARDS_DEFAULT, value_bytes_max: int = VALUE_BYTES_DEFAULT
+    ) -> None:
+        self._replica = replica
+        self._random = random
+        self._shards = shards
+        self._value_bytes_max = value_bytes_max
+
+    @property
+    def work(self) -> Mapping[type, Callable[[Any], Any]]:
+        return {InitCluster: self.create_cluster}
+
+    async def create_cluster(self, _: InitCluster) -> None:
+        """Choose the id of the new cluster."""
+        cluster = f"{self._random.getrandbits(128):032x}"
+        await self._replica.submit(
+            CONTROLLER_COMMANDS.encode(CreateCluster(cluster, self._shards, self._value_bytes_max))
+        )
