@@ -172,17 +172,10 @@ class NewLease(Coroutine[Any, Any, Lease]):
         await self._entered.revoke()
 
 
-class Lock(locks.NotAwaitable):
-    """Holds a name from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
+class LockProperties:
+    """What the locks for asyncio and for threads read of the lock of the Deferred client, once there is one."""
 
-    Args:
-        make: returns the lock of the Deferred client; called in the event loop.
-    """
-
-    def __init__(self, make: Callable[[], locks.Lock]) -> None:
-        self._make = make
-        self.wrapped: locks.Lock | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
+    wrapped: locks.Lock | None = None
 
     @property
     def token(self) -> int:
@@ -198,6 +191,18 @@ class Lock(locks.NotAwaitable):
     def is_lost(self) -> bool:
         """Whether somebody else may hold the lock, although it was not released."""
         return self.wrapped is not None and self.wrapped.is_lost
+
+
+class Lock(LockProperties, locks.NotAwaitable):
+    """Holds a name from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
+
+    Args:
+        make: returns the lock of the Deferred client; called in the event loop.
+    """
+
+    def __init__(self, make: Callable[[], locks.Lock]) -> None:
+        self._make = make
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
     def lost(self) -> asyncio.Future[None]:

@@ -11,7 +11,7 @@ from typing import Any, Protocol, Self, TypeVar, cast, overload
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
 
-from twisted_kv.adapters.asyncio_coordination import keep_in
+from twisted_kv.adapters.asyncio_coordination import LockProperties, keep_in
 from twisted_kv.client.calls import leases
 from twisted_kv.client.coordination import locks, once
 from twisted_kv.client.coordination.watched_changes import Change
@@ -181,7 +181,7 @@ class Lease(OfClient):
         self.revoke()
 
 
-class Lock(OfClient):
+class Lock(OfClient, LockProperties):
     """Holds a name from ``acquire`` to ``release``: ``with clerk.lock("deploy") as lock``.
 
     Args:
@@ -195,23 +195,7 @@ class Lock(OfClient):
         super().__init__(background, None)
         self.lost = threading.Event()
         self._make = make
-        self.wrapped: locks.Lock | None = None
         self._next_loss: Deferred[None] | None = None
-
-    @property
-    def token(self) -> int:
-        """Grows from holder to holder, so that a resource can refuse an earlier one; 0: not held."""
-        return 0 if self.wrapped is None else self.wrapped.token
-
-    @property
-    def seconds_left(self) -> float:
-        """For how long nobody else can hold the lock if it cannot be renewed any more; 0: it is not held."""
-        return 0.0 if self.wrapped is None else self.wrapped.seconds_left
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether somebody else may hold the lock, although it was not released."""
-        return self.wrapped is not None and self.wrapped.is_lost
 
     def acquire(self) -> None:
         """Wait for the lock. Raises LockHeld when the time to wait is over."""
