@@ -311,6 +311,12 @@ class SocketServer:
 # ── killable processes ─────────────────────────────────────────────────────────────────────────────
 
 
+def _take_away(call: Any) -> None:
+    """Cancel a call of a killed process, which may cancel it again when an attempt to connect fails after its end."""
+    call.cancel()
+    call.cancel = lambda: None
+
+
 class KillableReactor:
     """The reactor as one server process sees it. After ``kill`` it calls nothing of that process."""
 
@@ -326,7 +332,7 @@ class KillableReactor:
     def callLater(self, delay: float, work: Callable[..., Any], *args: Any, **kwargs: Any) -> IDelayedCall:
         call: IDelayedCall = self._reactor.callLater(delay, self._run, work, args, kwargs)
         if self.killed:
-            call.cancel()
+            _take_away(call)
         return call
 
     def listenTCP(self, port: int, factory: Any, *args: Any, **kwargs: Any) -> Any:
@@ -342,7 +348,7 @@ class KillableReactor:
         self.killed = True
         for call in self._reactor.getDelayedCalls():
             if getattr(call.func, "__self__", None) is self:
-                call.cancel()
+                _take_away(call)
         for protocol in self._protocols:
             transport = protocol.transport
             if transport is not None and not transport.disconnected:
