@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 import pytest_twisted
+from local_groups import LocalGroups
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.admin import local_cluster as cluster
-from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports, twistd
+from twisted_kv.admin.local_cluster import Child, free_ports, twistd
 
 
 class Reactor:
@@ -45,7 +46,7 @@ def test_a_free_port_is_not_chosen_for_another_program() -> None:
 def test_the_command_lines_of_the_servers(tmp_path: Path) -> None:
     """Each server is a twistd process with its own options."""
     reactor = Reactor()
-    cluster = LocalCluster(reactor, tmp_path)
+    cluster = LocalGroups(reactor, tmp_path)
     cluster.start_controllers(3)
     cluster.start_group(100, 3)
     assert len(reactor.commands) == 6
@@ -64,7 +65,7 @@ def test_the_command_lines_of_the_servers(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("consensus", "kinds"), [("paxos", "paxos paxos paxos"), ("mixed", "paxos raft paxos")])
 def test_clusters_with_paxos_or_both_algorithms(consensus: str, kinds: str, tmp_path: Path) -> None:
     reactor = Reactor()
-    cluster = LocalCluster(reactor, tmp_path, consensus)
+    cluster = LocalGroups(reactor, tmp_path, consensus)
     cluster.start_controllers(1)
     cluster.start_group(100, 1)
     cluster.start_group(101, 1)
@@ -77,7 +78,7 @@ def test_every_command_line_can_be_parsed(tmp_path: Path) -> None:
     from twisted_kv.server.group import Options as GroupOptions
 
     reactor = Reactor()
-    cluster = LocalCluster(reactor, tmp_path)
+    cluster = LocalGroups(reactor, tmp_path)
     cluster.start_controllers(3)
     cluster.start_group(100, 3)
     for command in reactor.commands:
@@ -85,11 +86,11 @@ def test_every_command_line_can_be_parsed(tmp_path: Path) -> None:
         options.parseOptions(command[command.index("--pidfile=") + 2 :])
 
 
-def sleeper(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, program: str) -> tuple[LocalCluster, Child]:
+def sleeper(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, program: str) -> tuple[LocalGroups, Child]:
     from twisted.internet import reactor
 
     monkeypatch.setattr(cluster, "twistd", lambda: [sys.executable, "-c", program])
-    made = LocalCluster(reactor, tmp_path)
+    made = LocalGroups(reactor, tmp_path)
     child = Child("sleeper", "tcp:127.0.0.1:1", [])
     made.controllers = [child]
     made.spawn(child)

@@ -35,10 +35,13 @@ from twisted.internet.threads import deferToThread
 from twisted.internet.utils import getProcessOutputAndValue
 
 from twisted_kv import ControllerClerk
-from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports
+from twisted_kv.admin.local_cluster import Child, free_ports
 from twisted_kv.cluster_status.query import member_status, query_all
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.network import PBNetwork
+
+sys.path.append(str(Path(__file__).resolve().parent.parent))  # this script runs without pytest
+from local_groups import LocalGroups
 
 GIDS = (100, 101)
 SIZE = 3
@@ -118,7 +121,7 @@ etcd3.client.__defaults__ = ("127.0.0.1", int(os.environ["PYTHON_ETCD_HTTP_URL"]
 """A plugin of pytest: some tests would use whatever listens on port 2379."""
 
 
-class EtcdCluster(LocalCluster):
+class EtcdCluster(LocalGroups):
     """A cluster whose servers all have the option --etcd.
 
     Attributes:

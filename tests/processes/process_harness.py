@@ -8,13 +8,14 @@ import os
 import signal
 
 import pytest_twisted
+from local_groups import LocalGroups
 from real_processes import run_kv
 from twisted.internet.defer import CancelledError, ensureDeferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
 from twisted_kv import Clerk, ControllerClerk, KVError, OutcomeUnknown
-from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports
+from twisted_kv.admin.local_cluster import Child, free_ports
 
 TEST_SECONDS = 600.0
 TIMEOUT_SECONDS = 120.0
@@ -64,7 +65,7 @@ class ProcessHarness:
         from twisted.internet import reactor
 
         self.reactor = reactor
-        self.cluster = LocalCluster(reactor, path, consensus)
+        self.cluster = LocalGroups(reactor, path, consensus)
         self.cluster.start_controllers(controllers)
         for gid in gids:
             self.cluster.start_group(gid, members)
@@ -203,7 +204,7 @@ class NodeHarness(ProcessHarness):
         from twisted.internet import reactor
 
         self.reactor = reactor
-        self.cluster = LocalCluster(reactor, path)
+        self.cluster = LocalGroups(reactor, path)
         [port] = free_ports(1)
         listen = f"tcp:{port}:interface=127.0.0.1"
         command = ["kv-node", "--data", str(path / "node"), "--listen", listen, *arguments]

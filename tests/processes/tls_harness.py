@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from datetime import timedelta
 from pathlib import Path
 
+from local_groups import LocalGroups
 from process_harness import TIMEOUT_SECONDS, ProcessHarness, Writer
 from twisted.internet.defer import ensureDeferred
 from twisted.spread import banana
@@ -16,7 +17,6 @@ from twisted.spread import banana
 from twisted_kv import Clerk, ControllerClerk, Credentials, NotAuthorized
 from twisted_kv.admin import certs
 from twisted_kv.admin.certs import HOSTS, Authority
-from twisted_kv.admin.local_cluster import LocalCluster
 from twisted_kv.credentials import load_security, make_login
 from twisted_kv.interfaces import CallNotAuthorized, NotSent
 from twisted_kv.transport import scram
@@ -38,8 +38,8 @@ RateLimitedLogger.__init__.__defaults__ = (LOG_BURST, 0.5)
 LOG_BURST = 100
 
 
-class TlsCluster(LocalCluster):
-    """A LocalCluster whose servers use TLS."""
+class TlsCluster(LocalGroups):
+    """A LocalGroups whose servers use TLS."""
 
     def __init__(self, reactor, directory, folder):
         super().__init__(reactor, directory)

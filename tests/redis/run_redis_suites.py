@@ -33,10 +33,13 @@ from twisted.internet.task import deferLater, react
 from twisted.internet.threads import deferToThread
 
 from twisted_kv import ControllerClerk
-from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports
+from twisted_kv.admin.local_cluster import Child, free_ports
 from twisted_kv.cluster_status.query import member_status, query_all
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.network import PBNetwork
+
+sys.path.append(str(Path(__file__).resolve().parent.parent))  # this script runs without pytest
+from local_groups import LocalGroups
 
 HERE = Path(__file__).resolve().parent
 GIDS = (100, 101)
@@ -122,7 +125,7 @@ SUITES = {
 OWN = "runtest"
 
 
-class Cluster(LocalCluster):
+class Cluster(LocalGroups):
     """A cluster whose first controller has the option --redis."""
 
     def __init__(self, reactor: Any, directory: Path, port: int) -> None:

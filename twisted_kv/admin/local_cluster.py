@@ -1,4 +1,4 @@
-"""Starts and stops a cluster of twistd processes on loopback, for the demo and for tests."""
+"""Starts and stops a cluster of twistd processes on loopback, for the demo."""
 
 from __future__ import annotations
 
@@ -69,40 +69,13 @@ class Child(ProcessProtocol):
 
 
 class LocalCluster:
-    """Servers on free ports of loopback.
+    """Hosts on free ports of loopback. ``directory`` is for their data and logs."""
 
-    Args:
-        directory: for their data and logs.
-        consensus: "raft" or "paxos" for all of them, or "mixed": the first group by Raft, everything else by Paxos.
-    """
-
-    def __init__(self, reactor: Any, directory: Path, consensus: str = "raft") -> None:
+    def __init__(self, reactor: Any, directory: Path) -> None:
         self._reactor = reactor
-        self._consensus = consensus
         self.directory = directory
-        self.controllers: list[Child] = []
-        self.groups: dict[int, list[Child]] = {}
         self.hosts: list[Child] = []
-
-    @property
-    def controller_endpoints(self) -> list[str]:
-        """Client endpoints of the controllers."""
-        return [child.endpoint for child in self.controllers]
-
-    def endpoints(self, gid: int) -> list[str]:
-        """Return the client endpoints of a group."""
-        return [child.endpoint for child in self.groups[gid]]
-
-    def start_controllers(self, count: int) -> None:
-        """Start the controllers; called once, before the groups."""
-        self.controllers = self._children("controller", "kv-controller", count, self._consensus_option("paxos"))
-
-    def start_group(self, gid: int, count: int) -> None:
-        """Start the servers of a group, which is not joined yet."""
-        extra = ["--gid", str(gid), *self._consensus_option("paxos" if self.groups else "raft")]
-        for endpoint in self.controller_endpoints:
-            extra += ["--controller", endpoint]
-        self.groups[gid] = self._children(f"group-{gid}", "kv-group", count, extra)
+        self._started: dict[Child, None] = {}
 
     def start_host(self, *options: str) -> Child:
         """Start a further kv-host without TLS. It waits for a cluster unless the options contain a token."""
@@ -116,21 +89,20 @@ class LocalCluster:
         """Start a kv-node with the directory of this name."""
         [port] = free_ports(1)
         arguments = ["kv-node", "--data", str(self.directory / name), "--listen", f"tcp:{port}:interface=127.0.0.1"]
-        self.controllers.append(Child(name, f"tcp:127.0.0.1:{port}", arguments))
-        self.spawn(self.controllers[-1])
-        return self.controllers[-1]
+        self.spawn(node := Child(name, f"tcp:127.0.0.1:{port}", arguments))
+        return node
 
     def spawn(self, child: Child) -> None:
         """Start a server, or start it again."""
         with open(self.directory / f"{child.name}.log", "ab") as log, open(os.devnull, "rb") as nothing:
             command = [*twistd(), "--nodaemon", "--pidfile=", *child.arguments]
             fds = {0: nothing.fileno(), 1: log.fileno(), 2: log.fileno()}
-            child.running = True
+            child.running, self._started[child] = True, None
             self._reactor.spawnProcess(child, command[0], command, env=dict(os.environ), childFDs=fds)
 
     async def stop(self) -> None:
         """Stop all servers with SIGTERM, and with SIGKILL after STOP_SECONDS."""
-        children = [child for group in [self.hosts, self.controllers, *self.groups.values()] for child in group]
+        children = [*self._started]
         for child in children:
             child.kill(signal.SIGTERM)
 
@@ -142,26 +114,6 @@ class LocalCluster:
         await DeferredList([child.gone() for child in children])
         if late.active():
             late.cancel()
-
-    def _consensus_option(self, mixed: str) -> list[str]:
-        """Return the option for servers that use ``mixed`` in a mixed cluster; none for the default."""
-        kind = mixed if self._consensus == MIXED else self._consensus
-        return [] if kind == "raft" else ["--consensus", kind]
-
-    def _children(self, name: str, service: str, count: int, extra: Sequence[str]) -> list[Child]:
-        ports = free_ports(count)
-        peers = [f"{node}=tcp:127.0.0.1:{port}" for node, port in enumerate(ports, 1)]
-        children = []
-        for node, port in enumerate(ports, 1):
-            server = f"{name}-{node}"
-            arguments = [service, "--node", str(node), "--data", str(self.directory / server)]
-            arguments += ["--listen", f"tcp:{port}:interface=127.0.0.1", *extra]
-            for peer in peers:
-                arguments += ["--peer", peer]
-            children.append(Child(server, f"tcp:127.0.0.1:{port}", arguments))
-        for child in children:
-            self.spawn(child)
-        return children
 
 
 def free_ports(count: int) -> list[int]:
