@@ -58,3 +58,18 @@ def test_garbage_is_collected_before_memory_counts_as_short():
     del connection
     ProcessMemory().free_after_trim(1 << 60)
     assert left() is None
+
+
+def test_waiting_for_a_core_during_a_collection_does_not_delay_the_next_one(monkeypatch):
+    now, collected_at = [0.0], []
+
+    def collect():
+        collected_at.append(now[0])
+        now[0] += 10
+
+    monkeypatch.setattr("gc.collect", collect)
+    monkeypatch.setattr("twisted_kv.memory.process_memory.thread_time", lambda: 0.0)
+    memory = ProcessMemory(now=lambda: now[0])
+    for _ in range(2):
+        memory.free_after_trim(1 << 60)
+    assert collected_at == [0, 10]

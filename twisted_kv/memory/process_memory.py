@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from time import thread_time
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
@@ -125,9 +126,11 @@ class ProcessMemory:
         free, begun = self.limit_and_free()[1], self.now()
         if free >= wanted_bytes or begun < self._next_trim:
             return free
+        # In processor time: a process that has to wait for a core must not collect less often for that.
+        used = thread_time()
         gc.collect()
         return_free_memory()
-        self._next_trim = begun + max(TRIM_SECONDS, (self.now() - begun) / TRIM_SHARE)
+        self._next_trim = begun + max(TRIM_SECONDS, (thread_time() - used) / TRIM_SHARE)
         return self.limit_and_free()[1]
 
     def limit_and_free(self) -> tuple[int, int]:
