@@ -1,4 +1,6 @@
-"""Runs the benchmarks of the manual on both builds of the checked-out commit, and writes the results into it.
+"""Runs the benchmarks of the manual on the checked-out commit, and writes the results into it.
+
+They measure the package as pip installs it by default. One of them compares the compiled build with it, by turns.
 
 To add a benchmark, give it a line in PROGRAMS, and put ``<!-- measured: NAME -->`` and ``<!-- end -->`` on two lines of
 docs/internals/benchmarks.md. The program must take ``--out DIRECTORY``, and write its tables by
@@ -14,7 +16,6 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -25,11 +26,13 @@ from benchmarks.shared import published_text
 from benchmarks.shared.child_processes import ROOT, Failed
 from benchmarks.shared.command_line import Interrupted
 from benchmarks.shared.machine import describe_machine
-from benchmarks.shared.published_text import COMPILED, PURE, Turn
+from benchmarks.shared.published_text import Turn
 
 PACKAGE_SOURCES: Final = ("twisted_kv", "twisted", "setup.py", "pyproject.toml")
 PAGES: Final = ("README.md", "docs/internals/benchmarks.md")
 PLOT: Final = "docs/internals/benchmark.svg"
+COMPILED: Final = "compiled-build"
+"""The folder of that build, within the installation of the pure package."""
 
 
 @dataclass(frozen=True)
@@ -40,71 +43,51 @@ class Program:
         name: of its marker in the page.
         command: the name of a benchmark and its options.
         tiny: options that ``--tiny`` appends.
-        builds: build → further options for it. The builds take turns, ``rounds`` times.
+        tables: how many of its tables are published.
     """
 
     name: str
     command: str
     tiny: str
-    builds: dict[str, str]
-    rounds: int = 1
+    tables: int = 1
 
 
-BOTH: Final = {COMPILED: "", PURE: ""}
-COMPARISON: Final = "throughput --rounds 1 --seconds 1.5 --warmup 0.5 --keys 10000"
-SHORT: Final = "--seconds 0.7 --warmup 0.3"
+COMPARISON: Final = "throughput --rounds 3 --seconds 1.5 --warmup 0.5 --keys 10000"
+SHORT: Final = "--rounds 1 --seconds 0.7 --warmup 0.3"
 TINY_TURNS: Final = "--rounds 1 --seconds 0"
 PROGRAMS: Final = (
-    Program(
-        "throughput",
-        f"{COMPARISON} --clients 1,64",
-        f"{SHORT} --keys 100",
-        {COMPILED: "--peers ours,paxos,grpc,etcd", PURE: "--peers ours,grpc"},
-        rounds=3,
-    ),
-    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS, BOTH),
-    Program("job-queue", "job-queue --rounds 3 --seconds 1.5", f"{TINY_TURNS} --workers 2", {COMPILED: ""}),
-    Program("round-trips", "round-trips", "", {PURE: ""}),
-    Program("new-client", "new-client --rounds 11", TINY_TURNS, {PURE: ""}),
+    Program("throughput", f"{COMPARISON} --clients 1,64 --peers ours,paxos,grpc,etcd", f"{SHORT} --keys 100"),
+    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS),
+    Program("new-client", "new-client --rounds 5", TINY_TURNS),
+    Program("data-calls", f"{COMPARISON} --data-calls --peers ours,etcd", SHORT),
+    Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2"),
+    Program("job-queue", "job-queue --rounds 3 --seconds 1.5", f"{TINY_TURNS} --workers 2"),
+    Program("neighbours", "neighbours", "--keys 1000 --values 1 --transactions 1 --quiet 0.2", tables=2),
+    Program("bulk", "bulk", "--keys 1000 --pause 0", tables=2),
+    Program("failover", "failover --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1"),
     Program(
         "groups",
         "groups --groups 1,2,4 --rounds 2 --warmup 2 --seconds 5",
         "--groups 1 --rounds 1 --warmup 0 --seconds 1",
-        {COMPILED: ""},
     ),
-    Program("data-calls", f"{COMPARISON} --data-calls", SHORT, {COMPILED: "--peers ours,etcd", PURE: "--peers ours"}),
-    Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", f"{TINY_TURNS} --keys 99", BOTH),
-    Program("floor", "redis-floor --rounds 5 --seconds 0.3", TINY_TURNS, {COMPILED: ""}),
-    Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2", {COMPILED: ""}),
-    Program("celery", "celery-tasks --rounds 4 --seconds 1.5", TINY_TURNS, {COMPILED: ""}),
-    Program("collections", "redis-collections --rounds 3", "--rounds 1 --members 2000 --commands 20", {COMPILED: ""}),
-    Program("failover", "failover --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1", {COMPILED: ""}),
-    Program("many-keys", "many-keys --keys 1000000", "--keys 1000", {COMPILED: ""}),
+    Program("many-keys", "many-keys --keys 1000000", "--keys 1000"),
     Program(
         "shard-move",
         "shard-move --kill none --keys 300000 --share 0.25 --quiet 3 --saturation 2",
         "--keys 2000 --quiet 1 --saturation 1",
-        {COMPILED: ""},
     ),
-    Program(
-        "idle-move",
-        "shard-move --kill none --keys 300000 --share 0.002 --quiet 1 --saturation 1",
-        "--keys 2000",
-        {COMPILED: ""},
-    ),
-    Program("hosts", "hosts", "--replicas 1 --idle 1", {PURE: ""}),
-    Program("mapreduce", "mapreduce --rounds 1 --texts 300", "--texts 2", {COMPILED: ""}),
+    Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", f"{TINY_TURNS} --keys 99"),
+    Program("collections", "redis-collections --rounds 3", "--rounds 1 --members 2000 --commands 20"),
+    Program("celery", "celery-tasks --rounds 4 --seconds 1.5", TINY_TURNS),
+    Program("mapreduce", "mapreduce --rounds 1 --texts 300", "--texts 2"),
+    Program("compiled", f"batches --against {COMPILED}", TINY_TURNS),
 )
 
 
-def turns_of(programs: Sequence[Program], results: Path, is_tiny: bool) -> Iterator[Turn]:
-    """Yield all runs of programs in their order. A run with other options has another directory."""
-    for program in programs:
-        for number in range(1 if is_tiny else program.rounds):
-            for build, options in program.builds.items():
-                words = f"{program.command} {options} {program.tiny if is_tiny else ''}".split()
-                directory = results / f"{program.name}-{build}-{number + 1}-{_digest(' '.join(words))}"
-                yield Turn(program.name, build, number, tuple(words), directory)
+def turn_of(program: Program, results: Path, is_tiny: bool) -> Turn:
+    """Return the run of a program. A run with other options has another directory."""
+    words = f"{program.command} {program.tiny if is_tiny else ''}".split()
+    return Turn(program.name, tuple(words), results / f"{program.name}-{_digest(' '.join(words))}", program.tables)
 
 
 def run_turn(turn: Turn, installation: Path) -> bool:
@@ -112,7 +95,7 @@ def run_turn(turn: Turn, installation: Path) -> bool:
     finished = turn.directory / "finished"
     if finished.exists():
         return True
-    click.echo(f"{turn.name}, {turn.build}, round {turn.round + 1} … ", nl=False)
+    click.echo(f"{turn.name} … ", nl=False)
     turn.directory.mkdir(parents=True, exist_ok=True)
     words = [sys.executable, "-m", "benchmarks", *turn.words, f"--out={turn.directory}"]
     environment, started = os.environ | {"PYTHONPATH": str(installation)}, time.monotonic()
@@ -133,22 +116,22 @@ def run_turn(turn: Turn, installation: Path) -> bool:
     return True
 
 
-def install(build: str, target: Path) -> None:
+def install(target: Path, is_compiled: bool) -> None:
     """Install the package of the commit without its dependencies, unless that was done before, and add benchmarks/.
 
     Raises:
         Failed: pip has failed.
     """
     if not target.exists():
-        click.echo(f"installing the {build} package in {target} …")
+        click.echo(f"installing the package in {target} …")
         source, unfinished = target.with_suffix(".source"), target.with_suffix(".unfinished")
         for directory in (source, unfinished):
             shutil.rmtree(directory, ignore_errors=True)
         _git("checkout-index", "--all", f"--prefix={source}/")
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", f"--target={unfinished}", str(source)]
-        setting = {"TWISTED_KV_COMPILED": "required" if build == COMPILED else "0"}
+        setting = {"TWISTED_KV_COMPILED": "required" if is_compiled else "0"}
         if subprocess.run(pip, env=os.environ | setting, check=False).returncode != 0:
-            raise Failed(f"pip could not install the {build} package; its output is above")
+            raise Failed(f"pip could not install the package in {target}; its output is above")
         unfinished.rename(target)
         shutil.rmtree(source)
     shutil.rmtree(target / "benchmarks", ignore_errors=True)
@@ -176,9 +159,9 @@ def publish(work: Path, prepare: bool, tiny: bool) -> None:
         raise Failed(f"the figures must be those of a commit; commit or undo these changes first:\n{changed}")
     # A commit that changes only other files can use the same installations and results.
     work /= _digest(_git("ls-tree", "HEAD", *PACKAGE_SOURCES) + sys.version)
-    installations = {COMPILED: work / (PURE if tiny else COMPILED), PURE: work / PURE}
-    for installation in sorted(set(installations.values())):
-        install(installation.name, installation)
+    installation = work / ("tiny-package" if tiny else "package")
+    install(installation, is_compiled=False)
+    install(installation / COMPILED, is_compiled=not tiny)
     if prepare:
         return
     results = work / ("tiny" if tiny else "results")
@@ -190,15 +173,15 @@ def publish(work: Path, prepare: bool, tiny: bool) -> None:
             raise Failed(f"{results} is in memory, where a sync costs nothing: give --work a directory on a disk")
         commit = f"commit {_git('rev-parse', '--short=8', 'HEAD')}, measured on {time.strftime('%Y-%m-%d')}"
         description.write_text(json.dumps([commit, *machine.lines()]))
-    turns = list(turns_of(PROGRAMS, results, tiny))
-    if failed := {turn.name for turn in turns if not run_turn(turn, installations[turn.build])}:
+    turns = [turn_of(program, results, tiny) for program in PROGRAMS]
+    if failed := {turn.name for turn in turns if not run_turn(turn, installation)}:
         raise Failed(f"{', '.join(sorted(failed))} failed, so no page was changed; the same command goes on from here")
     pages = results if tiny else ROOT
     (pages / PLOT).parent.mkdir(parents=True, exist_ok=True)
     sections = published_text.sections(turns, json.loads(description.read_text()))
     for page in PAGES:
         (pages / page).write_text(published_text.fill((ROOT / page).read_text(), sections))
-    published_text.draw(turns, pages / PLOT)
+    published_text.draw(turns[0], pages / PLOT)
     click.echo(f"wrote {', '.join([*PAGES, PLOT])} in {pages}")
 
 

@@ -63,7 +63,18 @@ def command(
     out: Path | None,
     keep: bool,
 ) -> int:
-    """Compare twisted-kv with other stores, in one run on this machine.
+    """Compare twisted-kv with other stores, in one run on this machine. These systems can take part:
+
+    \b
+    ours       three kv-group servers and a controller; a put is on a majority's disks
+    paxos      the same with --consensus paxos
+    grpc       the same as ours, with --etcd and the load of etcd
+    etcd       three members; a put is on a majority's disks
+    pysyncobj  three replicas with a journal file; a put is in a majority's memory
+    redis      one server with appendfsync always
+    fsync      a process that appends and syncs, which is an upper bound
+    fdatasync  the same, overwriting a file
+    echo       one call of Perspective Broker that stores nothing, which is a bound for one put per call
 
     Results go to a directory: table.txt, table.md, results.json, plot.svg, plot.png, and the logs of all processes.
     """

@@ -24,7 +24,6 @@ from benchmarks.throughput import PEERS, command
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 RUN = [sys.executable, "-m", "benchmarks", "throughput"]
-DOCUMENT = (ROOT / "docs" / "internals" / "benchmarks.md").read_text()
 
 
 def still_running(out: Path) -> list[str]:
@@ -160,7 +159,7 @@ def test_bad_options(arguments: list[str]) -> None:
     assert CliRunner().invoke(command, arguments).exit_code == 2
 
 
-def test_every_option_is_explained_by_the_command_and_every_system_by_the_document() -> None:
+def test_the_command_explains_every_option_and_every_system() -> None:
     for parameter in command.params:
         assert isinstance(parameter, click.Option) and parameter.help, parameter.name
-    assert re.findall(r"^\| `(\w+)` \|", DOCUMENT.partition("| system |")[2], re.M) == list(PEERS)
+    assert re.findall(r"^ *(\w+)  ", command.help or "", re.M) == list(PEERS)
