@@ -149,7 +149,7 @@ def table(samples: Sequence[Sample], megabytes: float) -> Table:
         ("appends, wrong", [f"{each.moved['appends']:,}, {each.moved['appends_wrong']}" for each in samples]),
         ("failed calls", [", ".join(f"{n} {k}" for k, n in each.moved["errors"].items()) or "0" for each in samples]),
     ]
-    head = ("killed leader", *(each.killed for each in samples))
+    head = ("a shard moves", *(f"leader killed: {each.killed}" for each in samples))
     return Table(head, [(title, *cells) for title, cells in rows])
 
 
