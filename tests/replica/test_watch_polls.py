@@ -10,6 +10,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
+from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
 from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
 from twisted_kv.state_machine.slices import finish, returning
@@ -18,7 +19,7 @@ from twisted_kv.state_machine.slices import finish, returning
 class FakeGroup:
     """Shards with revisions. The key "k" changes in every tenth revision, "other" in the rest."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         self.clock = Clock()
         self.present = {1: 5, 2: 5}
         self.beginning = 0
@@ -31,6 +32,7 @@ class FakeGroup:
             lambda work: succeed(finish(work)),
             lambda query: returning(self.answer(query)),
             self.stopped.append,
+            limits,
         )
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
@@ -107,6 +109,17 @@ def test_changes_of_other_keys_cost_nothing(group: FakeGroup) -> None:
     group.clock.advance(WATCH_HELD_SECONDS)
     page = waiting.result
     assert isinstance(page, ChangesPage) and page.positions == (ShardPosition(1, 10),)
+
+
+def test_the_positions_of_a_quiet_watch_are_renewed_before_a_short_history_drops_them() -> None:
+    """Otherwise the watch would begin anew with the present state after a change of the leader."""
+    group = FakeGroup(HistoryLimits(seconds=20))
+    waiting = group.watch(ShardPosition(1, 6))
+    group.change(1, 4)
+    group.clock.advance(9.9)
+    assert not waiting.called
+    group.clock.advance(0.1)
+    assert waiting.result.positions == (ShardPosition(1, 10),)
 
 
 def test_requests_for_other_shards_cost_nothing(group: FakeGroup, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -44,7 +44,7 @@ class WatchHandlers(Handlers):
     def __init__(self, context: HandlerContext, machine: GroupMachine, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         super().__init__(context)
         self._machine = machine
-        self._polls = WatchPolls(machine, self._clock, self._run_job, self._read_changes, self._stop_history)
+        self._polls = WatchPolls(machine, self._clock, self._run_job, self._read_changes, self._stop_history, limits)
         self._trimmer = HistoryTrimmer(machine.shards_with_history, self._run_job, self._clock, limits)
         machine.observe_histories(self._trimmer.on_growth)
         self._long_polls.observe(self._on_change)
@@ -100,6 +100,7 @@ class WatchHandlers(Handlers):
 
 HELD_MAX: Final = 50_000
 """More are answered at once: held requests use memory."""
+HELD_SECONDS_MIN: Final = 5.0
 HISTORY_KEPT_SECONDS: Final = 600.0
 ANSWERS_PER_TURN: Final = 100
 """If a change, or the loss of the leadership, concerns very many clients, the other answers are sent in later turns of
@@ -153,6 +154,8 @@ class WatchPolls:
         run: does work while no entry is applied; fires with None if that is impossible.
         read: answers a request from the applied state; None: this member does not lead.
         stop_history: called with shards that nobody watches any more.
+        limits: a request is held for at most half the time for which changes are kept. Its answer renews the positions
+            of its client, from which the next leader must be able to continue.
     """
 
     def __init__(
@@ -162,7 +165,9 @@ class WatchPolls:
         run: Callable[[Work[Any]], Deferred[Any]],
         read: Callable[[ReadChanges], Work[ChangesPage | None]],
         stop_history: Callable[[tuple[int, ...]], None],
+        limits: HistoryLimits = DEFAULT_LIMITS,
     ) -> None:
+        self._held_seconds = min(WATCH_HELD_SECONDS, max(HELD_SECONDS_MIN, limits.seconds / 2))
         self._machine = machine
         self._clock = clock
         self._run = run
@@ -211,7 +216,7 @@ class WatchPolls:
                 self._by_shard.setdefault(shard, {})[self._held[shards]] = None
             self._revisions.update(zip(shards, self._machine.revisions(shards), strict=True))
         poll.held, poll.ahead = self._held[shards], self._ahead(query.positions)
-        seconds = query.seconds if 0 < query.seconds < WATCH_HELD_SECONDS else WATCH_HELD_SECONDS
+        seconds = query.seconds if 0 < query.seconds < self._held_seconds else self._held_seconds
         poll.timeout = self._clock.callLater(seconds, self._answer_late, poll)
         poll.held.add(poll)
         self._count += 1
