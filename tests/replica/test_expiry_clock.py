@@ -23,12 +23,16 @@ class FakeGroup:
         self.clock = 0
         self.level, self.serving, self.held = PIECES_LEVEL, frozenset([0]), frozenset()
         self.deadlines = list(deadlines)
+        self.ends_of_periods: list[int] = []
         self.logged: list[AdvanceClock] = []
         self.delay: Deferred[None] | None = None
         self.error: Exception | None = None
 
-    def next_clock_time(self) -> int | None:
+    def next_deadline(self) -> int | None:
         return min(self.deadlines, default=None)
+
+    def next_clock_time(self) -> int | None:
+        return min([*self.deadlines, *self.ends_of_periods], default=None)
 
     def count_due(self, shard: int, now: int) -> int:
         return sum(deadline <= now for deadline in self.deadlines)
@@ -128,3 +132,11 @@ def test_a_command_that_fails_is_tried_again(time: Clock, error: Exception) -> N
     group.error = None
     time.advance(CHECK_SECONDS)
     assert group.logged == [AdvanceClock(0, 1500)]
+
+
+def test_sessions_alone_need_one_entry_a_minute_from_the_start() -> None:
+    group, time = FakeGroup(), Clock()
+    group.ends_of_periods = [30 * 60_000]
+    ExpiryClock(group, group, time).start()
+    time.pump([CHECK_SECONDS] * 250)
+    assert [each.now for each in group.logged] == [LOGGED_MS_MAX, 2 * LOGGED_MS_MAX]

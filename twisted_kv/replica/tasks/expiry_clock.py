@@ -26,8 +26,8 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 CHECK_SECONDS: Final = 0.5
 SHARE_LOGGED: Final = 8
 """The clock advances at the next deadline, and before that after this share of the time until then, but not more often
-than every LOGGED_MS_MIN and at least every LOGGED_MS_MAX: what is not logged is lost if all members restart. A new
-leader begins with LOGGED_MS_MIN and doubles it, so keys expire even if the group never runs for long."""
+than every LOGGED_MS_MIN and at least every LOGGED_MS_MAX: what is not logged is lost if all members restart. If keys
+expire, a new leader begins with LOGGED_MS_MIN and doubles it, so that they do even if the group never runs for long."""
 LOGGED_MS_MIN: Final = 1000
 LOGGED_MS_MAX: Final = 60_000
 
@@ -56,8 +56,9 @@ class ExpiryClock(Periodic):
         if deadline is None:
             return
         now = self._now()
-        interval = min(self._interval, max(LOGGED_MS_MIN, (deadline - self._time) // SHARE_LOGGED))
-        if now >= min(deadline, self._time + interval):
+        interval = min(LOGGED_MS_MAX, max(LOGGED_MS_MIN, (deadline - self._time) // SHARE_LOGGED))
+        is_due = now >= min(deadline, self._time + interval)
+        if is_due or (now >= self._time + self._interval and self._machine.next_deadline() is not None):
             self._log(now)
 
     def _now(self) -> int:
