@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -234,15 +235,21 @@ def test_service_and_worker_continue_after_the_store_has_paused(kv_store: RealSt
         async with twisted_kv.asyncio.Clerk(timeout=1) as clerk, asyncio.timeout(120):
             service = asyncio.create_task(recipes["run_service"](clerk, "one", serve))
             assert await events.get() == "leads"
-            done: asyncio.Queue[str] = asyncio.Queue()
+            done: list[str] = []
+            stop = threading.Event()
 
-            async def do(value: str) -> None:
-                if done.empty():
+            def do(value: str) -> None:
+                if not done:
                     kv_store.pause()
-                done.put_nowait(value)
+                done.append(value)
+
+            def work() -> None:
+                with twisted_kv.blocking.Clerk(timeout=1) as own:
+                    recipes["work_on"](own, "mail", do, stop)
 
             await clerk.queue("mail").put("job", timeout=120)
-            worker = asyncio.create_task(recipes["work_on"](clerk, "mail", do))
+            worker = asyncio.create_task(asyncio.to_thread(work))
+            worker.add_done_callback(lambda _: stop.set())  # also after a failure of this test
             assert await events.get() == "stopped"
             await asyncio.sleep(7)
             kv_store.resume()
@@ -250,9 +257,9 @@ def test_service_and_worker_continue_after_the_store_has_paused(kv_store: RealSt
             await clerk.queue("mail").put("later", timeout=120)
             while await clerk.count("queue/{mail}/value/", timeout=120):
                 await asyncio.sleep(0.1)
-            assert {done.get_nowait() for _ in range(done.qsize())} == {"job", "later"}
-            for task in (service, worker):
-                assert task.cancel()
+            assert {*done} == {"job", "later"}
+            assert service.cancel() and not worker.done()
+            stop.set()
             await asyncio.wait([service, worker])
 
     asyncio.run(main())

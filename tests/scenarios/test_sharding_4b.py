@@ -29,7 +29,7 @@ from lab_cluster import (
     stop_and_check,
 )
 
-from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.calls.router import Router
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall
 from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.state_machine.configuration import shard_of
@@ -94,11 +94,11 @@ async def test_rejection_5a(lab: LabCluster) -> None:
 @contextmanager
 def clients_without_cluster_name() -> Iterator[None]:
     """Make clerks send no cluster name, like those of the first release."""
-    Clerk.cluster = property(lambda clerk: "", lambda clerk, cluster: None)
+    Router.cluster = property(lambda router: "", lambda router, cluster: None)
     try:
         yield
     finally:
-        Clerk.cluster = ""  # for the clerks created in the meantime
+        Router.cluster = ""  # for the clerks created in the meantime
 
 
 @pytest.mark.quick
