@@ -238,6 +238,16 @@ def test_a_home_directory_in_credentials_is_expanded(tmp_path: Path, monkeypatch
     assert credentials is not None and credentials.key == str(tmp_path / "client-web.key")
 
 
+def test_credentials_that_are_ignored_are_named(monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
+    """Otherwise somebody who tries the rights of an application on a host would see those of an administrator."""
+    monkeypatch.setattr("twisted_kv.hosts.host_directory.read_access", lambda data: (["tcp:a:1"], None))
+    options_with_both = ConnectionOptions().with_options({"data": "kv", "credentials_file": "shop.toml"})
+    assert options_with_both.with_options({"data": "other"}).endpoints == ["tcp:a:1"]
+    assert capfd.readouterr().err == ""
+    assert options_with_both.endpoints == ["tcp:a:1"]
+    assert "acts as an administrator, and ignores shop.toml" in capfd.readouterr().err
+
+
 def test_errors_in_a_list_of_endpoints_are_reported() -> None:
     for argument, words in (
         ("7=tcp:a:1,tcp:b:1,tcp:a:1", "tcp:a:1 is listed twice"),

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final
 import click
 
 from twisted_kv import Credentials
+from twisted_kv.cli.command_runner import write_error
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.constants import (
     CALL_TIMEOUT_SECONDS,
@@ -79,6 +80,11 @@ class ConnectionOptions:
         if self.data is not None:
             from twisted_kv.hosts.host_directory import read_access
 
+            if self.credentials_file is not None:
+                write_error(
+                    f"warning: this command acts as an administrator, and ignores {self.credentials_file}, because "
+                    "--data or TWISTED_KV_DATA is set too"
+                )
             return read_access(self.data)
         file = self.credentials_file
         return ((), None) if file is None else client_environment.read_credentials_file(file)

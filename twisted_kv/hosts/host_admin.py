@@ -118,7 +118,9 @@ class HostAdmin:
         overview = await self.overview()
         servers = [each for host in overview.hosts for each in host.servers if each.role != "unneeded"]
         if (server := next((each for each in servers if each.name == name.strip()), None)) is None:
-            raise BadRequest(f"no host has a server {name!r}: host list shows their names, such as group-1-2")
+            raise BadRequest(
+                f"no host has a server {name!r}; it may have been replaced already: host list shows the present ones"
+            )
         hosted = {each.node: each.endpoint for each in servers if each.gid == server.gid}
 
         async def ask(action: Any, **fields: Any) -> MembersReport:
