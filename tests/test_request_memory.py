@@ -68,8 +68,7 @@ def test_waiting_for_a_core_during_a_collection_does_not_delay_the_next_one(monk
         now[0] += 10
 
     monkeypatch.setattr("gc.collect", collect)
-    monkeypatch.setattr("twisted_kv.memory.process_memory.thread_time", lambda: 0.0)
-    memory = ProcessMemory(now=lambda: now[0])
+    memory = ProcessMemory(now=lambda: now[0], processor_seconds=lambda: 0.0)
     for _ in range(2):
         memory.free_after_trim(1 << 60)
     assert collected_at == [0, 10]

@@ -126,10 +126,10 @@ class Disk:
         return bool(record.flags & (CREATED | EMPTIED))
 
     def _on_W(self, record: Record) -> None:
-        self._add("W", self.file(record), at=record.at, content=record.payload)
+        self._add("W", self._file(record), at=record.at, content=record.payload)
 
     def _on_T(self, record: Record) -> None:
-        self._add("T", self.file(record), at=record.at)
+        self._add("T", self._file(record), at=record.at)
 
     def _on_U(self, record: Record) -> None:
         path = record.payload.decode()

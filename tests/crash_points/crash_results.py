@@ -35,7 +35,7 @@ class Results:
     """
 
     def __init__(self, file: Path, options: Mapping[str, Any]) -> None:
-        self.file = file
+        self._file = file
         self._key = json.dumps([program_digest(), sorted(options.items())])
         self.found: dict[Task, Points | Failures] = {}
         lines = file.read_text().splitlines(keepends=True) if file.exists() else []
@@ -51,7 +51,7 @@ class Results:
         self.found[task] = found
         workload, call = task
         line = {"of": self._key, "workload": workload, "call": None if call is None else call.name}
-        with self.file.open("a") as file:
+        with self._file.open("a") as file:
             file.write(json.dumps(line | {"found": vars(found)}) + "\n")
 
 

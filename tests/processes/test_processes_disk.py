@@ -39,21 +39,21 @@ class Shim:
 
     def syncs(self, child):
         """Return the start and end of every sync of a server's log, in nanoseconds of the monotonic clock."""
-        lines = self.file(child, "syncs").read_text().splitlines()
+        lines = self._file(child, "syncs").read_text().splitlines()
         fields = [line.split(maxsplit=2) for line in lines]
         return [(int(begin), int(end)) for begin, end, file in fields if file == LOG]
 
     def fail_syncs(self, child):
-        self.file(child, "eio").touch()
+        self._file(child, "eio").touch()
 
     def hang_syncs(self, child):
-        self.file(child, "hung").touch()
+        self._file(child, "hung").touch()
 
     def fill_disk(self, child):
-        self.file(child, "full").touch()
+        self._file(child, "full").touch()
 
     def free_disk(self, child):
-        self.file(child, "full").unlink()
+        self._file(child, "full").unlink()
 
     def _file(self, child, suffix):
         return self.directory / f"{child.transport.pid}.{suffix}"

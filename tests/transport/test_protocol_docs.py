@@ -30,7 +30,9 @@ def verbs_in(module):
 
 
 def docstring_of(module):
-    return " ".join(ast.get_docstring(ast.parse(Path(module.__file__).read_text())).split())
+    """From the source, since a compiled module has none."""
+    source = Path(module.__file__).with_name(f"{module.__name__.rpartition('.')[2]}.py")
+    return " ".join(ast.get_docstring(ast.parse(source.read_text())).split())
 
 
 def test_the_list_of_callers_has_every_verb_once():

@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from time import thread_time
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
@@ -95,15 +94,21 @@ class ProcessMemory:
         given_bytes: replaces the limit that is found; None: nothing does.
         root: the directory that contains ``proc`` and ``sys``.
         now: returns the time.
+        processor_seconds: returns the processor time that this thread has used; None: the time stands for it.
 
     Attributes:
         share_bytes: a further limit, which a host sets for its servers.
     """
 
     def __init__(
-        self, given_bytes: int | None = None, root: Path = Path("/"), now: Callable[[], float] = lambda: 0.0
+        self,
+        given_bytes: int | None = None,
+        root: Path = Path("/"),
+        now: Callable[[], float] = lambda: 0.0,
+        processor_seconds: Callable[[], float] | None = None,
     ) -> None:
         self.now = now
+        self._processor_seconds = processor_seconds or now
         self._given_bytes = given_bytes
         self.share_bytes = 1 << 62
         self._root = root
@@ -127,10 +132,10 @@ class ProcessMemory:
         if free >= wanted_bytes or begun < self._next_trim:
             return free
         # In processor time: a process that has to wait for a core must not collect less often for that.
-        used = thread_time()
+        used = self._processor_seconds()
         gc.collect()
         return_free_memory()
-        self._next_trim = begun + max(TRIM_SECONDS, (thread_time() - used) / TRIM_SHARE)
+        self._next_trim = begun + max(TRIM_SECONDS, (self._processor_seconds() - used) / TRIM_SHARE)
         return self.limit_and_free()[1]
 
     def limit_and_free(self) -> tuple[int, int]:

@@ -32,7 +32,9 @@ def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, 
 
     prepare_reactor(reactor)
     make = partial(make_server, options.settings, reactor)
-    request_memory.memory = ProcessMemory(options.settings.memory_max, now=time.monotonic)
+    request_memory.memory = ProcessMemory(
+        options.settings.memory_max, now=time.monotonic, processor_seconds=time.thread_time
+    )
     return ServerService(f"kv-{options.kind}", reactor, make, before_start=freeze_gc, observer=options.observer())
 
 

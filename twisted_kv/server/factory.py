@@ -167,7 +167,7 @@ def make_group_member(
         memory: of a server whose host changes its limit while it runs.
     """
     check_resource_limits()
-    memory = memory or ProcessMemory(settings.memory_max, now=reactor.seconds)
+    memory = memory or ProcessMemory(settings.memory_max, now=reactor.seconds, processor_seconds=time.thread_time)
     on_event = event_logger({"kind": "group", "gid": settings.gid, "node": settings.node}, reactor, refusal_counters)
     machine = GroupMachine(settings.gid, on_event)
     history_bytes = _fit(settings.history_bytes, HISTORY_BYTES_DEFAULT, memory, HISTORY_DIVISOR)

@@ -86,7 +86,7 @@ def main(command: str) -> None:
     given = settings_from(kind, first, {})
     controllers: Any = [*given.controllers]
     servers: list[ListeningServer] = []
-    monitor, memory = ServerMonitor(reactor), ProcessMemory(now=time.monotonic)
+    monitor, memory = ServerMonitor(reactor), ProcessMemory(now=time.monotonic, processor_seconds=time.thread_time)
     memory.share_bytes = given.memory_max or memory.share_bytes
     request_memory.memory = memory
     metrics = _MetricsPipe(monitor, given.data, reactor)
