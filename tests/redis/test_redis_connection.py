@@ -53,6 +53,18 @@ def test_the_connection_with_most_waiting_bytes_is_cut(server: SimulatedRedis, m
     assert server.factory.waiting_bytes == 0
 
 
+def test_one_of_many_equal_requests_arrives_while_the_others_are_cut(server: SimulatedRedis, monkeypatch) -> None:
+    monkeypatch.setattr(connection, "WAITING_BYTES_MAX", 10_000)
+    request = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$9000\r\n" + bytes(9000) + b"\r\n"
+    first = server.connect()
+    first.protocol.dataReceived(request[:-100])
+    for other in [server.connect() for _ in range(3)]:
+        other.protocol.dataReceived(request[:4000])
+        assert not other.transport.connected
+    first.protocol.dataReceived(request[-100:])
+    assert len(first.received(1)) == 1
+
+
 def test_with_little_memory_clients_wait_until_others_have_read(server: SimulatedRedis, free_memory) -> None:
     server.connect().ask(["SET", "a", bytes(2_000_000)])
     free_memory(0)

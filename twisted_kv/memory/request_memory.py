@@ -4,7 +4,7 @@ Each kind of buffer has a fixed limit, which suits a large machine. Together the
 full server have left. There is one guard for the whole process, since all buffers take from the same memory.
 
 Beyond 8 MiB, a kind of buffer gets at most a quarter of the free memory. When that is short, a Clerk repeats its
-request. The client of Redis with the most unexecuted requests is disconnected, commands wait while others have many
+request. Clients of Redis with the most unexecuted requests are disconnected, commands wait while others have many
 unread replies, and a client that has not read for a second is disconnected. Scripts run one at a time while less than
 192 MiB are free, and fail if their process has more than 96 MiB and more than is free. A large request of etcd is
 refused, and a large range fails with code 8.

@@ -42,6 +42,7 @@ AHEAD_BYTES: Final = 1 * MIB
 """With so many bytes of requests that wait for the store, no more are read."""
 WAITING_BYTES_MAX = 256 * MIB
 """Of the requests of all connections that are not executed yet, and again of the replies that are not read."""
+SPARED_BYTES_MAX: Final = 3 * MIB
 UNREAD_SECONDS: Final = 1.0
 """While unread replies hold up other clients, a client is cut if it has not read its own for so long."""
 UNAUTHENTICATED_BYTES_MAX: Final = 2 * AHEAD_BYTES
@@ -82,6 +83,11 @@ class RedisConnection(Protocol):
         self._giving_up: IDelayedCall | None = None
         self._writable: Deferred[None] | None = None
         self.size = 0
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether it waits for the rest of a request."""
+        return not self._is_serving and self._parser.size > 0
 
     def connectionMade(self) -> None:
         listener, transport = self._listener, self.transport
@@ -348,9 +354,14 @@ class RedisFactory(Factory):
         self.listener.clients.pop(connection.client.id, None)
 
     def cut_largest(self) -> None:
-        """Cut the connection with the most requests that wait."""
+        """Cut the connection with the most requests that wait, but let one client finish a request of ordinary size.
+
+        Among many clients with equal requests, the largest is always the one whose request is almost complete.
+        """
         waiting = [each for each in self._connections.values() if each.size] or [*self._connections.values()]
-        largest = max(waiting, key=lambda each: (not each.client.is_cut_last, each.size))
+        receiving = [each for each in waiting if each.is_receiving and each.size <= SPARED_BYTES_MAX]
+        spared = max(receiving, key=lambda each: each.size, default=None)
+        largest = max(waiting, key=lambda each: (not each.client.is_cut_last, each is not spared, each.size))
         text = "Cut the Redis client {peer}: {bytes} bytes of its requests are waiting"
         self.logger.warn(text, event="redis_cut", peer=str(largest.client.peer), bytes=largest.size)
         largest.cut()
