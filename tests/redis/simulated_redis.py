@@ -51,7 +51,7 @@ class Connection:
 
     async def wait(self) -> list[Any]:
         """Return the replies when the server has nothing more to do."""
-        while self.protocol._is_serving and self.protocol._writable is None:
+        while self.protocol.is_serving and self.protocol._writable is None:
             await self._cluster.sleep(0.002)
         return self._take_replies()
 

@@ -62,6 +62,7 @@ def test_one_of_many_equal_requests_arrives_while_the_others_are_cut(server: Sim
         other.protocol.dataReceived(request[:4000])
         assert not other.transport.connected
     first.protocol.dataReceived(request[-100:])
+    server.connect().protocol.dataReceived(request[:4000])  # while the first is executed
     assert len(first.received(1)) == 1
 
 
@@ -109,7 +110,7 @@ def test_a_server_that_stops_sends_no_errors_for_waiting_commands(server: Simula
     client.send("INCR key")
     server.close()
     server.cluster.pass_time(1)
-    assert not client.protocol._is_serving and not sent_at_once
+    assert not client.protocol.is_serving and not sent_at_once
 
 
 def test_a_client_that_closes_its_sending_half_gets_its_replies(client: Connection) -> None:

@@ -98,7 +98,7 @@ def test_a_long_script_wins_against_writers_and_delays_no_others(listeners: list
     waits, written = [], []
 
     async def repeat(connection: Connection, request: str, notes: list[float]) -> None:
-        while client.protocol._is_serving:
+        while client.protocol.is_serving:
             began = cluster.now
             connection.send(request)
             if type((await connection.wait())[0]) is int:

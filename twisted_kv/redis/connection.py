@@ -75,7 +75,7 @@ class RedisConnection(Protocol):
         self._listener = connections.listener
         self._parser = RequestParser()
         self._requests: deque[Request] = deque()
-        self._has_received = self._is_serving = self._is_lost = False
+        self._has_received = self.is_serving = self._is_lost = False
         self._is_reading = True
         self._unread_bytes = 0
         self._serving: Deferred[None] | None = None
@@ -87,7 +87,7 @@ class RedisConnection(Protocol):
     @property
     def is_receiving(self) -> bool:
         """Whether it waits for the rest of a request."""
-        return not self._is_serving and self._parser.size > 0
+        return not self.is_serving and self._parser.size > 0
 
     def connectionMade(self) -> None:
         listener, transport = self._listener, self.transport
@@ -114,7 +114,7 @@ class RedisConnection(Protocol):
 
     def readConnectionLost(self) -> None:
         """The client sends no more. Commands that have arrived are still executed, unless it has given up."""
-        if not self._is_serving:
+        if not self.is_serving:
             self._leave()
         elif not self.client.has_ended:
             self.client.has_ended = True
@@ -140,10 +140,10 @@ class RedisConnection(Protocol):
         self._has_received = True
         self._active_at = self._listener.clock.seconds()
         self._parser.feed(data)
-        if self._is_serving:
+        if self.is_serving:
             self._count_size()
         else:
-            self._is_serving = True
+            self.is_serving = True
             self._serving = ensureDeferred(self._serve())
 
     def pauseProducing(self) -> None:
@@ -178,7 +178,7 @@ class RedisConnection(Protocol):
         client.is_leaving = True
         if client.waiter is not None:
             self._listener.shared.waiters.interrupt(client.waiter, CancelledError())
-        elif not self._is_serving:
+        elif not self.is_serving:
             self._leave()
 
     def _push(self, reply: Reply) -> None:
@@ -203,7 +203,7 @@ class RedisConnection(Protocol):
             if not isinstance(error, (KVError, CancelledError)):
                 self._connections.logger.failure("Bug in a command of a Redis client", Failure(), event="redis_broke")
             self.client.is_leaving = True
-        self._is_serving = False
+        self.is_serving = False
         if self._giving_up is not None:
             self._giving_up.cancel()
             self._giving_up = None
@@ -283,10 +283,10 @@ class RedisConnection(Protocol):
     def _count_size(self) -> None:
         """Update ``size``, enforce its limits, and decide whether more is read."""
         client = self.client
-        if client.is_leaving or (self._is_lost and not self._is_serving):
+        if client.is_leaving or (self._is_lost and not self.is_serving):
             self._parser, client.multi = RequestParser(), None
             client.unsubscribe_all()
-        if self._is_lost and not self._is_serving:
+        if self._is_lost and not self.is_serving:
             self._connections.remove(self)
         size = self._parser.size + (0 if client.multi is None else client.multi.size)
         self._connections.waiting_bytes += size - self.size
@@ -301,7 +301,7 @@ class RedisConnection(Protocol):
 
     def _update_reading(self) -> None:
         """The connection of a waiter is always read. Otherwise a member could be popped for a client that has gone."""
-        waits_for_store = self._is_serving and self._writable is None and self.client.waiter is None
+        waits_for_store = self.is_serving and self._writable is None and self.client.waiter is None
         is_reading = not waits_for_store or self._parser.size < AHEAD_BYTES
         if is_reading != self._is_reading:
             self._is_reading = is_reading
@@ -354,14 +354,19 @@ class RedisFactory(Factory):
         self.listener.clients.pop(connection.client.id, None)
 
     def cut_largest(self) -> None:
-        """Cut the connection with the most requests that wait, but let one client finish a request of ordinary size.
+        """Cut the connection with the most requests that wait, but let requests of ordinary size finish.
 
-        Among many clients with equal requests, the largest is always the one whose request is almost complete.
+        Among many clients with equal requests, the largest are always those whose requests are being executed, or
+        are almost complete. So the former are cut last, and one of the latter just before them.
         """
         waiting = [each for each in self._connections.values() if each.size] or [*self._connections.values()]
-        receiving = [each for each in waiting if each.is_receiving and each.size <= SPARED_BYTES_MAX]
-        spared = max(receiving, key=lambda each: each.size, default=None)
-        largest = max(waiting, key=lambda each: (not each.client.is_cut_last, each is not spared, each.size))
+        ordinary = sorted([each for each in waiting if each.size <= SPARED_BYTES_MAX], key=lambda each: each.size)
+        executing = {each for each in ordinary if each.is_serving}
+        foremost = [each for each in ordinary if each.is_receiving][-1:]
+        largest = max(
+            waiting,
+            key=lambda each: (not each.client.is_cut_last, each not in executing, each not in foremost, each.size),
+        )
         text = "Cut the Redis client {peer}: {bytes} bytes of its requests are waiting"
         self.logger.warn(text, event="redis_cut", peer=str(largest.client.peer), bytes=largest.size)
         largest.cut()
