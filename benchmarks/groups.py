@@ -13,7 +13,7 @@ from statistics import median
 
 import click
 
-from benchmarks.overload import KEYS, FloodPlan, fill, run_load
+from benchmarks.flood import KEYS, FloodPlan, fill, run_load
 from benchmarks.shared.command_line import counts
 from benchmarks.shared.cpu_quota import Quotas
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
