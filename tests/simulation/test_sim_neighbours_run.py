@@ -10,7 +10,7 @@ from twisted_kv.consensus.types import Entry, Ready
 from twisted_kv.replica.log.work_queue import WorkQueue, in_turns
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
-from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, _taking_time
+from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, taking_time
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.slices import SLICE_WORK
@@ -52,7 +52,7 @@ def test_counted_work_keeps_its_host_busy_slice_by_slice(has_queue):
         clock.callLater(0, lambda: ensureDeferred(in_turns(work, clock)).chainDeferred(done))
     for each in (clock, other):
         each.callLater(0.5, lambda: served.append(world.clock.seconds()))
-    with _taking_time(world.clock, 1):
+    with taking_time(world.clock, 1):
         assert world.run_until(lambda: done.called, 10.0)
     assert served == [0.5, 1.0] and 3.0 <= clock.seconds() < 3.01
 

@@ -54,6 +54,7 @@ SERIALIZABLE: Final = "serializable"
 FAILURE_STAYS: Final = "a failure stays where it is"
 LIGHT_CALLS: Final = "light calls go on"
 LARGE_WORK_ENDS: Final = "large work ends"
+ALL_ADVANCE: Final = "every party advances"
 DECIDED: Final = "decided"
 EXACTLY_ONCE: Final = "exactly once"
 DURABLE: Final = "durable"
@@ -117,6 +118,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     FAILURE_STAYS: "while a group is down, calls that need neither it nor its locked keys succeed in bounded time",
     LIGHT_CALLS: "while something is slow, large or cut off, small calls on other keys succeed in bounded time",
     LARGE_WORK_ENDS: "large requests succeed, and a member catches up under writes, also over slow links",
+    ALL_ADVANCE: "under too much long work, each caller finishes some, and the group does its own duties in time",
     DECIDED: "the search for this order ended within its limit of steps",
     EXACTLY_ONCE: "an appended token is stored once at most, and the tokens of a client are in the order of its calls",
     DURABLE: "every acknowledged token is stored at the end",

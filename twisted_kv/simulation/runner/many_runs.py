@@ -30,6 +30,7 @@ from twisted_kv.simulation.runner.neighbours_run import (
     NeighboursPlan,
     run_neighbours,
 )
+from twisted_kv.simulation.runner.overload_run import OVERLOAD_PLAN, OverloadPlan, run_overload
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.world.world import Event
 
@@ -41,15 +42,16 @@ CORE_SUFFIXES: Final = ("paxos", MIXED)
 """Suffixes of a plan's name that select other consensus cores; the default is Raft. Plans for cores alone have no
 "mixed"."""
 
-AnyPlan = Plan | HostsPlan | CorePlan | NeighboursPlan
+AnyPlan = Plan | HostsPlan | CorePlan | NeighboursPlan | OverloadPlan
 
 PLANS: Final[Mapping[str, AnyPlan]] = {
     **plans.PLANS,
     HOSTS_PLAN.name: HOSTS_PLAN,
     NEIGHBOURS_PLAN.name: NEIGHBOURS_PLAN,
+    OVERLOAD_PLAN.name: OVERLOAD_PLAN,
     CORES_PLAN.name: CORES_PLAN,
 }
-"""The plans of ``ALL`` by name: those for clusters, for hosts, for neighbours, and for consensus cores alone."""
+"""The plans of ``ALL`` by name: those for clusters, for hosts, for neighbours, for overload, and for consensus cores alone."""
 NAMED_PLANS: Final[Mapping[str, AnyPlan]] = {**PLANS, **NEIGHBOURS_PLANS}
 """Also the plans that run only if they are named."""
 
@@ -66,6 +68,8 @@ def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = No
         return run_hosts(seed, plan, sink)
     if isinstance(plan, NeighboursPlan):
         return run_neighbours(seed, plan, sink)
+    if isinstance(plan, OverloadPlan):
+        return run_overload(seed, plan, sink)
     return single_run.run_seed(seed, plan, sink)
 
 

@@ -22,7 +22,7 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS, SHARDS_DEFAULT
 from twisted_kv.replica.log import work_queue
 from twisted_kv.simulation.checkers.checkers import LARGE_WORK_ENDS, LIGHT_CALLS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
-from twisted_kv.simulation.cluster.cluster import CONTROLLERS, ClusterOptions
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.cluster.lasting_faults import CUTS_BETWEEN_MEMBERS, LASTING_FAULTS, MACHINES, Machines
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.simulation.runner.recovery import RecoveryPhase
@@ -107,9 +107,9 @@ class NeighboursRun(ClusterRun):
         recovery = RecoveryPhase(world, cluster, GROUPS, CallHistory(), self.recorded_violations)
         recovery.form_cluster()
         machines = Machines(cluster, self._kind.speeds, world.random_for(NEMESIS), LIGHT_CLIENT)
-        light = self._light = LightClient(self._context(LIGHT_CLIENT), cluster)
-        work = self._kind(self._context("large-client"), cluster)
-        with _taking_time(world.clock, self._kind.speeds.scale):
+        light = self._light = LightClient(client_context(world, cluster, LIGHT_CLIENT), cluster)
+        work = self._kind(client_context(world, cluster, "large-client"), cluster)
+        with taking_time(world.clock, self._kind.speeds.scale):
             light.start()
             self._finish(work.prepare())
             world.run_for(0.5)
@@ -162,14 +162,16 @@ class NeighboursRun(ClusterRun):
             text = f"{self._work_name} beside {self._fault_name or 'no fault'}: {results[0].value!r}"
             self.recorded_violations.append(Violation(LARGE_WORK_ENDS, text))
 
-    def _context(self, name: str) -> ClientContext:
-        hosts, world = (f"{name}~{number}" if number else name for number in count()), self.world
-        make_clerk = lambda: self._cluster.clerk(next(hosts))  # noqa: E731
-        return ClientContext(name, world.clock, world.random_for(name), make_clerk, CALL_TIMEOUT_SECONDS)
+
+def client_context(world: World, cluster: Cluster, name: str) -> ClientContext:
+    """Return the context of a client whose first Clerk is on the host of this name."""
+    hosts = (f"{name}~{number}" if number else name for number in count())
+    make_clerk = lambda: cluster.clerk(next(hosts))  # noqa: E731
+    return ClientContext(name, world.clock, world.random_for(name), make_clerk, CALL_TIMEOUT_SECONDS)
 
 
 @contextmanager
-def _taking_time(clock: VirtualClock, scale: int) -> Iterator[None]:
+def taking_time(clock: VirtualClock, scale: int) -> Iterator[None]:
     """Let counted work keep its host busy, and divide the ``SCALED_LIMITS`` by the scale."""
 
     def do_step(work: Work[Any]) -> int:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -20,8 +20,8 @@ from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter
 from twisted_kv.client.calls.optimistic import Tx
 from twisted_kv.client.calls.transactions import Append, Get, Increment
+from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import CommandRefused, KVError
-from twisted_kv.interfaces import INetwork
 from twisted_kv.simulation.checkers.serializability import TransactionHistory
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.workloads.keys import SharedKeys
@@ -226,19 +226,25 @@ class BackupClient(SpanningClient):
         on_backup: Callable[[], None],
     ) -> None:
         super().__init__(context, history)
-        self._network: INetwork = self._clerk.router.network
         self._controllers = controllers
         self._path = path
         self._on_backup = on_backup
 
     async def _transact(self) -> None:
         await deferLater(self._clock, between(self._random, *BACKUP_PAUSE_SECONDS))
-        with tempfile.TemporaryDirectory(dir=self._path) as folder, suppress(CommandRefused):
-            archive = ArchiveWriter(Path(folder, "backup"))
-            arguments = (self._network, self._clock, self._random, self._controllers(), archive, BACKUP_SECONDS)
-            manifest = await Backup(*arguments, lambda *_: None).take(lambda: "2000-01-01T00:00:00Z")
-            written = Archive(archive.directory, manifest)
-            stored = [each for shard in manifest.shards for each in written.read_shard(shard)]
+        with suppress(CommandRefused):
+            async with taking_backup(self._clerk, self._controllers(), self._path, BACKUP_SECONDS) as written:
+                stored = [each for shard in written.manifest.shards for each in written.read_shard(shard)]
             with self._history.transaction(self._name) as recorded:
                 recorded.read_balances(int(each.value) for each in stored if each.key in ACCOUNTS)
             self._on_backup()
+
+
+@asynccontextmanager
+async def taking_backup(clerk: Clerk, controllers: Sequence[str], path: str, seconds: float) -> AsyncIterator[Archive]:
+    """Take a backup with the network of a Clerk, into a folder below ``path`` that ends with the block."""
+    router = clerk.router
+    with tempfile.TemporaryDirectory(dir=path) as folder:
+        archive = ArchiveWriter(Path(folder, "backup"))
+        backup = Backup(router.network, router.clock, router.random, controllers, archive, seconds, lambda *_: None)
+        yield Archive(archive.directory, await backup.take(lambda: "2000-01-01T00:00:00Z"))

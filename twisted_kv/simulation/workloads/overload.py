@@ -1,0 +1,175 @@
+"""Callers that send more long work than a group can do, and an operator who times the group's own duties meanwhile.
+
+The sizes are those of real programs, divided by ``SCALE`` (workloads/neighbours.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import partial
+from itertools import count, islice
+from typing import Any, Final
+
+from twisted.internet.defer import ensureDeferred
+from twisted.internet.task import deferLater
+
+from twisted_kv.admin.member_admin import MemberAdmin
+from twisted_kv.client.calls.transactions import Get, Put
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.errors import GroupFull, KVError
+from twisted_kv.simulation.cluster.cluster import Cluster
+from twisted_kv.simulation.workloads.actor import Actor, ClientContext
+from twisted_kv.simulation.workloads.neighbours import LARGE_PREFIX, SCALE, WORK_SECONDS_MAX
+from twisted_kv.simulation.workloads.spanning import taking_backup
+from twisted_kv.state_machine.key_shards import shard_of
+
+LONG_KEYS: Final = 3000 // SCALE
+LARGE_BYTES: Final = 2_000_000 // SCALE
+IMPATIENT_SECONDS: Final = 3.0
+"""The timeout of a caller whose work often cannot begin in time."""
+DUTY_SECONDS: Final = 3.0
+"""For a duty that takes one log entry."""
+TRANSFER_SECONDS: Final = 12.0
+"""For a duty that copies data."""
+LEASE_SECONDS: Final = 1.0
+MOVED_TAG: Final = "{moved}"
+POLL_SECONDS: Final = 0.05
+
+
+def busy_gid(cluster: Cluster) -> int:
+    """Return the group that gets most of the work."""
+    return cluster.newest_configuration().shards[shard_of(LARGE_PREFIX, cluster.shards)]
+
+
+class HeavyCaller(Actor):
+    """Repeats one kind of work, on keys of its own. Each call must succeed, unless the caller is impatient.
+
+    Attributes:
+        finished: the number of its calls that have succeeded.
+    """
+
+    KINDS: Final = ("one shard", "one group", "two groups", "nearly long", "deletion", "long read", "large value")
+
+    def __init__(self, context: ClientContext, cluster: Cluster, clerk: Clerk, kind: str) -> None:
+        super().__init__(context.clock, context.random)
+        self.name, self.finished = f"{context.name} ({kind})", 0
+        self.is_patient = context.timeout > IMPATIENT_SECONDS
+        owners, tagged = cluster.newest_configuration().shards, f"{LARGE_PREFIX}{context.name}/"
+        transact = partial(clerk.transact, (), timeout=context.timeout)
+
+        def puts(prefix: str, gids: Collection[int] = owners, number: int = LONG_KEYS) -> list[Put]:
+            keys = (key for place in count() if owners[shard_of(key := f"{prefix}{place}", len(owners))] in gids)
+            return [Put(key, "x") for key in islice(keys, number)]
+
+        async def delete() -> None:
+            await transact(puts(tagged))
+            await clerk.delete_prefix(tagged, timeout=context.timeout)
+
+        calls: Mapping[str, Callable[[], Awaitable[Any]]] = {
+            "one shard": lambda: transact(puts(tagged)),
+            "one group": lambda: transact(puts(f"{context.name}/", [busy_gid(cluster)])),
+            "two groups": lambda: transact(puts(f"{context.name}/")),
+            "nearly long": lambda: transact(puts(f"{context.name}/", number=LONG_KEYS // 2)),
+            "deletion": delete,
+            "long read": lambda: transact([Get(put.key) for put in puts(tagged)]),
+            "large value": lambda: clerk.put(tagged, bytes(LARGE_BYTES), timeout=context.timeout),
+        }
+        self.call = calls[kind]
+
+    async def _act(self) -> None:
+        try:
+            await self.call()
+            self.finished += 1
+        except GroupFull:
+            await deferLater(self._clock, POLL_SECONDS)
+        except KVError as error:
+            if self.is_patient or not error.definite:
+                self.violations.append(f"{self.name} failed at {self._clock.seconds():.2f} s: {error!r}")
+
+
+class DutyTimer:
+    """Gives the busy group each of its duties, and waits for the effect.
+
+    Attributes:
+        violations: the duties that have taken too long, as texts.
+    """
+
+    def __init__(self, context: ClientContext, cluster: Cluster) -> None:
+        self._context, self._clock, self._cluster = context, context.clock, cluster
+        self._clerk = context.make_clerk()
+        self._controllers = cluster.controller_clerk(f"{context.name} at the controllers")
+        self._gid = busy_gid(cluster)
+        self.violations: list[str] = []
+
+    async def prepare(self) -> None:
+        """Store the keys of the shard that moves."""
+        await self._clerk.put_many({f"{MOVED_TAG}{number}": "x" * 100 for number in range(LONG_KEYS)})
+
+    async def time_all(self) -> None:
+        """Time one duty after the other, and stop at the first one that is late."""
+        for duty in (self._move, self._move, self._change_user, self._expire, self._back_up, self._add, self._fill):
+            if not self.violations:
+                await duty()
+
+    async def _move(self) -> None:
+        shard, owners = shard_of(MOVED_TAG, self._cluster.shards), self._cluster.newest_configuration().shards
+        gid = min({*owners} - {owners[shard]})
+        num = (await self._controllers.move(shard, gid)).num
+        await self._wait("a configuration", lambda: self._machine().configuration.num == num)
+        await self._wait("the move of a shard", lambda: self._machine(gid).serves(shard), TRANSFER_SECONDS)
+
+    async def _change_user(self) -> None:
+        await self._controllers.set_user("ann")
+        await self._wait("a change of the users", lambda: self._machine().users.version > 0)
+
+    async def _expire(self) -> None:
+        """The lease is in the shard that is held most."""
+        lease = await self._clerk.lease(DUTY_SECONDS)
+        await self._clerk.put(LARGE_PREFIX, "", lease=lease)
+        lease.close()
+        has_expired = lambda: not self._machine().count_leased(LARGE_PREFIX, lease.number)  # noqa: E731
+        await self._wait("the expiry of a lease", has_expired, 2 * DUTY_SECONDS)
+
+    async def _back_up(self) -> None:
+        async def back_up() -> None:
+            async with taking_backup(self._clerk, self._cluster.endpoints(0), self._cluster.path, TRANSFER_SECONDS):
+                pass
+
+        await self._finish("a backup", back_up())
+
+    async def _add(self) -> None:
+        """The log is short, so the new member needs a snapshot."""
+        cluster, context, name = self._cluster, self._context, self._cluster.add_server(self._gid)
+        call_leader = LeaderPool(self._clock, context.random, self._clerk.router.network)
+        admin = MemberAdmin(self._gid, cluster.endpoints(self._gid), call_leader, self._clock, WORK_SECONDS_MAX, len)
+        adding = admin.add_learner(cluster.node_of(name), cluster.peer_endpoint(name))
+        await self._finish("a change of the members", adding, DUTY_SECONDS)
+        stats = cluster.running(name).member.parts.stats
+        await self._wait("the transfer of a snapshot", lambda: stats.snapshots_installed > 0, TRANSFER_SECONDS)
+
+    async def _fill(self) -> None:
+        members = self._cluster.groups[self._gid]
+        self._cluster.capacities.update(dict.fromkeys(members, self._cluster.memory_need(members[0]) * 3 // 4))
+        await self._wait("the limit on memory", lambda: self._machine().full is not None)
+        self._cluster.capacities.clear()
+        await self._wait("the end of the limit on memory", lambda: self._machine().full is None)
+
+    def _machine(self, gid: int = 0) -> Any:
+        """Return the state machine of a group's leader, or of any member during an election."""
+        return self._cluster.machine(
+            self._cluster.leader(gid or self._gid) or self._cluster.groups[gid or self._gid][0]
+        )
+
+    async def _finish(self, duty: str, work: Any, seconds: float = TRANSFER_SECONDS) -> None:
+        results: list[Any] = []
+        ensureDeferred(work).addBoth(results.append)
+        await self._wait(duty, lambda: bool(results), seconds)
+        self.violations += [f"{duty} has failed: {each.value!r}" for each in results if hasattr(each, "value")]
+
+    async def _wait(self, duty: str, is_done: Callable[[], bool], seconds: float = DUTY_SECONDS) -> None:
+        began = self._clock.seconds()
+        while not is_done() and not self.violations:
+            if self._clock.seconds() > began + seconds:
+                self.violations.append(f"{duty} from {began:.2f} s on took more than {seconds:g} s")
+            await deferLater(self._clock, POLL_SECONDS)
