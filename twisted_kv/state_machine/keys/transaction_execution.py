@@ -12,7 +12,7 @@ import msgspec
 
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
-from twisted_kv.errors import Reason, reason_in
+from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.commit_commands import BranchResults
 from twisted_kv.state_machine.keys import key_table, older_listeners
@@ -224,7 +224,7 @@ class _Execution:
                 result = yield from self._execute_step(step)
                 results.append(result)
         except _StepRefused as refused:
-            is_too_large = reason_in(refused.refusal.text) is Reason.RESULTS_TOO_LARGE
+            is_too_large = refused.refusal == _results_too_large().refusal
             return results, spanning_too_large(self._level) if is_too_large else refused.refusal
         return results, None
 
