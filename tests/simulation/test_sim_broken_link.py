@@ -186,6 +186,7 @@ def test_a_member_limits_what_it_passes_on(
 ) -> None:
     monkeypatch.setattr(relay, limit, value)
     request, follower = Relay(KV_READ, READ, 0.2), setup.followers[0]
+    setup.result(setup.relay(follower, request))  # this makes the connection to the leader
     setup.cluster.pause(setup.leader)
     both = [setup.relay(follower, request) for _ in range(2)]
     assert {type(setup.result(each)) for each in both} == {Busy, protocol.Unsettled}
@@ -213,3 +214,13 @@ def test_a_follower_that_cannot_reach_its_leader_disturbs_nobody(
     setup.world.run_for(5)
     assert replica.is_leader and replica.standing.term == term
     setup.close()
+
+
+def test_a_watch_counts_as_long_as_the_leader_holds_it(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its caller may give up at once, and send the next one."""
+    monkeypatch.setattr(relay, "WATCHES_MAX", 1)
+    setup.cluster.pause(setup.leader)
+    request = Relay(protocol.KV_WATCH, b"", 0.01)
+    setup.relay(setup.followers[0], request).addErrback(lambda _: None)
+    setup.world.run_for(0.1)
+    assert type(setup.result(setup.relay(setup.followers[0], request))) is Busy

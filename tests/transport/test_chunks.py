@@ -34,7 +34,7 @@ def test_a_body_is_complete_with_its_last_part_and_is_taken_once():
     with pytest.raises(BadRequest):
         receiver.take(7)
     receiver.part(7, 1, 2, b"b")
-    assert receiver.take(7) == b"a" * PART + b"b"
+    assert receiver.take(7)[0] == b"a" * PART + b"b"
     with pytest.raises(BadRequest):
         receiver.take(7)
 
@@ -87,10 +87,10 @@ def test_a_body_counts_until_it_is_released():
     memory = MemoryBudget(1_000)
     receiver = uploads(memory)
     receiver.part(1, 0, 1, b"x" * 600)
-    body = receiver.take(1)
+    _, release = receiver.take(1)
     with pytest.raises(Overloaded):
         receiver.part(2, 0, 1, b"x" * 600)
-    receiver.release(body)
+    release()
     receiver.part(3, 0, 1, b"x" * 600)
 
 
@@ -192,13 +192,37 @@ def test_uploads_begin_in_turn_and_a_slow_one_does_not_hold_up_the_others():
     assert begun == [0, 1, Overloaded, 2, 4]
 
 
+def test_a_turn_lasts_until_its_request_was_executed():
+    """Otherwise more requests would arrive than the server can execute, and be refused and sent again."""
+    receiver = uploads()
+    for index in range(3):
+        receiver.part(1, index, 3, bytes(PART))
+    (_, release), turn = receiver.take(1), receiver.wait_for_turn(2, ARRIVING_BYTES_MAX - PART)
+    assert not turn.called
+    release()
+    assert turn.called
+
+
+def test_clients_can_take_neither_the_turn_nor_the_memory_of_a_message_of_consensus():
+    memory, clock = MemoryBudget(3 * PART), Clock()
+    turns = UploadTurns(memory, clock)
+    client, member = Uploads(memory, clock, turns), Uploads(memory, clock, turns)
+    member.is_consensus = True
+    for receiver in (client, member):
+        for index in range(3):
+            receiver.part(1, index, 3, bytes(PART))
+    assert len(member.take(1)[0]) == 3 * PART
+    with pytest.raises(Overloaded):
+        client.part(2, 0, 1, b"x")
+
+
 def test_an_upload_waits_until_an_executed_request_has_freed_its_memory():
     receiver = uploads(MemoryBudget(4 * PART))
     for index in range(3):
         receiver.part(1, index, 3, bytes(PART))
-    body, turn = receiver.take(1), receiver.wait_for_turn(2, 3 * PART)
+    (_, release), turn = receiver.take(1), receiver.wait_for_turn(2, 3 * PART)
     assert not turn.called
-    receiver.release(body)
+    release()
     assert turn.called
 
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred, fail, succeed
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock, fail, succeed
 from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
@@ -13,6 +13,8 @@ from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_network import TcpHub
 from twisted_kv.simulation.world.world import World
 from twisted_kv.transport import chunks, dispatcher
+from twisted_kv.transport.broker import Limits
+from twisted_kv.transport.protocol import PEER_STEP
 from twisted_kv.transport.transfers import (
     MEASURED_SECONDS,
     WINDOW_BYTES_FIRST,
@@ -225,6 +227,25 @@ def test_many_uploads_end_one_after_the_other():
     results = [link.wait(call).result for call in calls]
     assert results.count(b"") >= 20
     assert all(link.wait(call).result == b"" for call in [link.begin(each, "put", LARGE, 1.0) for each in networks])
+
+
+def test_requests_that_would_be_answered_too_late_are_not_sent():
+    """Otherwise their outcome would be unknown, and the server would work for callers that have given up."""
+    lock = DeferredLock()
+    link = Link(10**9, slow=lambda body: lock.run(deferLater, link.server.clock, 0.1, bytes))
+    calls = [link.begin(network, "slow", LARGE, 1.0, 3.0) for network in [link.connect() for _ in range(40)]]
+    results = [link.wait(call).result for call in calls]
+    assert results.count(b"") >= 20 and {type(result) for result in results} == {bytes, NotSent}
+
+
+def test_calls_that_fill_a_connection_do_not_keep_a_message_of_consensus_out():
+    received = []
+    link = Link(10**9, hang=lambda _: Deferred(), **{PEER_STEP: lambda body: received.append(body) or succeed(b"")})
+    for _ in range(Limits().calls_max):
+        link.begin(link.network, "hang", b"", 60.0)
+    assert type(link.call("put", b"", 10.0).result) is NotSent
+    link.network.send(SERVER, PEER_STEP, b"heartbeat")
+    assert link.world.run_until(lambda: received == [b"heartbeat"], 1.0)
 
 
 def test_a_large_request_waits_for_a_busy_server_but_not_for_ever_or_for_a_frozen_one():

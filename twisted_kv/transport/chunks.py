@@ -8,8 +8,8 @@ call executes it. A large answer is kept by the server, which answers (number, s
 is transport/transfers.
 
 A server limits the number of unfinished transfers per connection and their bytes for all connections. They expire, and
-end with their connection. Only a few large uploads arrive at a time, since many would share the server and all end
-late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``.
+end with their connection. Only a few large requests arrive or are executed at a time, since many would share the server
+and all end late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``.
 
 A caller that has heard nothing for a while checks its connection with ``wire_ping``.
 """
@@ -17,6 +17,8 @@ A caller that has heard nothing for a while checks its connection with ``wire_pi
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, fail
@@ -43,9 +45,9 @@ TRANSFER_IDLE_SECONDS: Final = 30.0
 TRANSFER_BYTES_MAX: Final = 6 * WIRE_BODY_BYTES_MAX
 """Of all unfinished transfers at a server. Beyond it, a request waits, and an answer gets OutcomeUnknown."""
 ARRIVING_BYTES_MAX: Final = 16 * MIB
-"""The bytes that are still missing of the uploads whose turn it is."""
+"""The size of the large requests whose turn it is. A turn lasts from the first part until the answer."""
 TURN_SECONDS: Final = 2.0
-"""A slow upload goes on after so long, but the next one does not wait for it any more."""
+"""A slow request goes on after so long, but the next one does not wait for it any more."""
 PART_BYTES = WIRE_PART_BYTES
 """Largest size of a part. This is no constant: some simulated runs use small parts."""
 PARTS_MAX = 2 * WIRE_BODY_BYTES_MAX // PART_BYTES
@@ -69,9 +71,9 @@ class MemoryBudget:
         """Return whether so many bytes are free."""
         return not request_memory.exceeds(self.used + size, self._bytes_max)
 
-    def use(self, size: int) -> None:
-        """Use some bytes; raise Overloaded if fewer are free."""
-        if not self.has_room(size):
+    def use(self, size: int, extra_bytes: int = 0) -> None:
+        """Use some bytes; raise Overloaded if fewer are free, even with ``extra_bytes`` beyond the limit."""
+        if not self.has_room(size - extra_bytes):
             raise Overloaded("no room for more large bodies")
         self.free -= size
 
@@ -127,9 +129,10 @@ class UploadTurns:
         """Let further uploads begin, as far as there is room."""
         while self._waiting:
             upload, now = next(iter(self._waiting)), self._clock.seconds()
-            missing = sum([max(0, each.expected - each.size) for each, end in self._ends_of_turns.items() if now < end])
-            if missing and missing + upload.expected > ARRIVING_BYTES_MAX:
+            present = [each for each, end in self._ends_of_turns.items() if now < end]
+            if present and sum([each.expected for each in present]) + upload.expected > ARRIVING_BYTES_MAX:
                 return
+            missing = sum([max(0, each.expected - each.size) for each in present])
             if (missing or self._reserve.used) and not self._reserve.has_room(missing + upload.expected):
                 return
             del self._waiting[upload]
@@ -138,13 +141,19 @@ class UploadTurns:
 
 
 class Uploads:
-    """Unfinished large requests of one connection."""
+    """Unfinished large requests of one connection.
+
+    Attributes:
+        is_consensus: whether the connection carries consensus. Its uploads then wait for no turn, and have room even
+            if clients have used all of it.
+    """
 
     def __init__(self, reserve: MemoryBudget, clock: IReactorTime, turns: UploadTurns) -> None:
         self._reserve = reserve
         self._clock = clock
         self._turns = turns
         self._unfinished: dict[int, _Upload] = {}
+        self.is_consensus = False
 
     def wait_for_turn(self, upload: int, size: int) -> Deferred[None]:
         """Fire when an upload of this size may begin; fail with Overloaded if that takes TRANSFER_IDLE_SECONDS.
@@ -163,7 +172,7 @@ class Uploads:
         if len(self._unfinished) >= UNFINISHED_MAX:
             raise Overloaded("too many large requests at once on one connection")
         unfinished = self._unfinished[upload] = _Upload(size, self._clock.seconds())
-        if size > 2 * PART_BYTES:
+        if size > 2 * PART_BYTES and not self.is_consensus:
             self._turns.add(unfinished)
         else:
             unfinished.turn.callback(None)
@@ -189,7 +198,7 @@ class Uploads:
                 raise BadRequest("a part out of order, or of too many")
             if not 0 < len(piece) <= PART_BYTES or unfinished.size + len(piece) > WIRE_BODY_BYTES_MAX:
                 raise BadRequest(f"a body of more than {WIRE_BODY_BYTES_MAX} bytes, or a part of a wrong size")
-            self._reserve.use(len(piece))
+            self._reserve.use(len(piece), WIRE_BODY_BYTES_MAX if self.is_consensus else 0)
         except KVError:
             self.cancel(upload)
             raise
@@ -197,8 +206,8 @@ class Uploads:
         unfinished.size += len(piece)
         unfinished.touched_at = self._clock.seconds()
 
-    def take(self, upload: int) -> bytes:
-        """Return the complete request. Its bytes are counted until ``release``.
+    def take(self, upload: int) -> tuple[bytes, Callable[[], None]]:
+        """Return the complete request, and a function that frees its bytes and ends its turn when it was executed.
 
         Raises:
             BadRequest: the upload is unknown, expired or incomplete.
@@ -207,20 +216,18 @@ class Uploads:
         if unfinished is None or not 0 < len(unfinished.pieces) == unfinished.count:
             raise BadRequest("parts of the request are missing")
         del self._unfinished[upload]
-        self._turns.remove(unfinished)
-        return b"".join(unfinished.pieces)
+        pieces, unfinished.pieces, unfinished.expected = unfinished.pieces, [], unfinished.size
+        return b"".join(pieces), partial(self._release, unfinished)
 
-    def release(self, body: bytes) -> None:
-        """Free the bytes of a request that was executed."""
-        self._reserve.release(len(body))
-        self._turns.advance()
+    def _release(self, upload: _Upload) -> None:
+        self._reserve.release(upload.size)
+        self._turns.remove(upload)
 
     def cancel(self, upload: int) -> None:
         """Discard an upload."""
         unfinished = self._unfinished.pop(upload, None)
         if unfinished is not None:
-            self._reserve.release(unfinished.size)
-            self._turns.remove(unfinished)
+            self._release(unfinished)
             if unfinished.is_awaited and not unfinished.turn.called:
                 unfinished.turn.errback(Overloaded("no room for more large bodies"))
 

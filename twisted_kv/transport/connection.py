@@ -29,6 +29,7 @@ from twisted.spread import pb
 from twisted_kv.constants import (
     CONNECTION_REFUSED,
     OUTBOX_BYTES_MAX,
+    WAITING_SHARE,
     WIRE_BODY_BYTES_MAX,
 )
 from twisted_kv.errors import KVError, NotAuthorized, Reason
@@ -221,7 +222,8 @@ class Connection:
         self._held_bytes += len(body)
         try:
             root = await self._connected()
-            upload = 0 if self._upload_window.takes_whole(len(body)) else await self._upload(body)
+            latest = exchange.began_at + WAITING_SHARE * (exchange.ends_at - exchange.began_at)
+            upload = 0 if self._upload_window.takes_whole(len(body)) else await self._upload(body, latest)
         finally:
             self._held_bytes -= len(body)
         exchange.request_sent = True
@@ -229,10 +231,11 @@ class Connection:
             return await root.callRemote(WHOLE, verb, upload, late=self._on_late_answer)
         return await root.callRemote(verb, body, late=self._on_late_answer)
 
-    async def _upload(self, body: bytes) -> int:
-        """Upload a body in parts, and return its number."""
+    async def _upload(self, body: bytes, latest: float = inf) -> int:
+        """Upload a body in parts, and return its number. It is not sent if its turn comes after ``latest``."""
         self._uploads = upload = self._uploads + 1
-        await upload_parts(self._upload_window, upload, body, self._upload_window.part_bytes())
+        window = self._upload_window
+        await upload_parts(window, upload, body, window.part_bytes(), lambda: self._clock.seconds() > latest)
         return upload
 
     def _on_overdue(self, exchange: CallOutcome) -> None:

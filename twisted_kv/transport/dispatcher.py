@@ -20,6 +20,7 @@ from twisted_kv.scheduling.callers import Caller
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import Answers, MemoryBudget, Uploads, UploadTurns
 from twisted_kv.transport.jelly import Jelly, PlainValue, from_jelly, to_jelly
+from twisted_kv.transport.protocol import PEER_STEP
 from twisted_kv.transport.rate_limited_log import escape, short_name
 
 if TYPE_CHECKING:
@@ -150,6 +151,8 @@ class ConnectionRoot(pb.Referenceable):
         if handler is not None:
             if type(args) is not list or len(args) != 2 or type(args[1]) is not bytes or kw != _NO_KEYWORDS:
                 raise BadRequest(f"{name} takes one body of bytes")
+            if name == PEER_STEP:
+                self._uploads.is_consensus = True
             answer = self._caller.call(handler, args[1])
             # Messages of peers are handled at once, without the cost of callbacks.
             if answer.called and type(answer.result) is bytes:
@@ -202,16 +205,16 @@ class ConnectionRoot(pb.Referenceable):
         except KVError:
             self._uploads.cancel(upload)
             raise
-        body = self._uploads.take(upload)
+        body, release = self._uploads.take(upload)
 
         def released(result: Any) -> Any:
-            self._uploads.release(body)
+            release()
             return result
 
         try:
             entered: Deferred[Any] = self._caller.call(handler, body)
         except BaseException:
-            self._uploads.release(body)
+            release()
             raise
         return entered.addBoth(released).addCallback(self._encode_answer)
 

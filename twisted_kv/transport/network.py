@@ -1,11 +1,15 @@
-"""Sends requests to endpoints and listens on them, over Perspective Broker. One connection per endpoint is shared."""
+"""Sends requests to endpoints and listens on them, over Perspective Broker.
+
+All requests to an endpoint share one connection, except that the messages of consensus have another one. So the calls
+that a server makes for its clients cannot use up the limits of the connection on which its group depends.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred, fail
 
@@ -16,11 +20,9 @@ from twisted_kv.transport.connection import TIMEOUTS, Connection, Login, Timeout
 from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunction
 from twisted_kv.transport.endpoints import IServerTls, ITlsClient, client_endpoint, server_endpoint
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
+from twisted_kv.transport.protocol import CONSENSUS_VERBS
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
-
-if TYPE_CHECKING:
-    pass
 
 
 class ITlsContext(ITlsClient, IServerTls, Protocol):
@@ -58,7 +60,8 @@ class PBNetwork:
         self._login = login
         self._resolver = shared_resolver(reactor)
         self._logger = RateLimitedLogger(reactor)
-        self._connections: dict[str, Connection] = {}
+        # The keys are the endpoint, and whether the connection is that of consensus.
+        self._connections: dict[tuple[str, bool], Connection] = {}
         self._watchers: dict[str, list[Callable[[], None]]] = {}
         self._retiring: set[Connection] = set()
         self._closed = False
@@ -71,7 +74,7 @@ class PBNetwork:
     def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
         """Send a one-way message, which may be lost. Small messages overtake large ones (``INetwork.send``)."""
         try:
-            link = self._connection(endpoint)
+            link = self._connection(endpoint, verb)
         except NotSent as error:
             self._logger.warn(
                 "cannot send to {endpoint}: {error}", event="endpoint_unusable", endpoint=endpoint, error=str(error)
@@ -86,7 +89,7 @@ class PBNetwork:
         in part), with LostAnswer if it may have been.
         """
         try:
-            return self._connection(endpoint).call(verb, body, timeout, seconds_max)
+            return self._connection(endpoint, verb).call(verb, body, timeout, seconds_max)
         except NotSent as error:
             return fail(error)
 
@@ -96,18 +99,17 @@ class PBNetwork:
         Fails as ``call`` does, or with the KVError of the server.
         """
         try:
-            return self._connection(endpoint).ask(name, arguments, timeout)
+            return self._connection(endpoint, name).ask(name, arguments, timeout)
         except NotSent as error:
             return fail(error)
 
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None:
-        """Call ``lost`` whenever an established connection to this endpoint is lost."""
+        """Call ``lost`` whenever the established connection of consensus to this endpoint is lost."""
         self._watchers.setdefault(endpoint, []).append(lost)
 
     def backlog(self, endpoint: str) -> int:
         """Return the bytes for this endpoint that were accepted and not yet passed to a transport."""
-        link = self._connections.get(endpoint)
-        return 0 if link is None else link.backlog
+        return sum([link.backlog for (target, _), link in self._connections.items() if target == endpoint])
 
     def listen(
         self,
@@ -146,8 +148,9 @@ class PBNetwork:
         links = [*self._connections.values(), *self._retiring]
         return gather([link.close() for link in links]).addCallback(lambda _: None)
 
-    def _connection(self, endpoint: str) -> Connection:
-        link = self._connections.get(endpoint)
+    def _connection(self, endpoint: str, verb: str) -> Connection:
+        key = endpoint, verb in CONSENSUS_VERBS
+        link = self._connections.get(key)
         if link is not None:
             return link
         if self._closed:
@@ -164,19 +167,19 @@ class PBNetwork:
             self._timeouts,
             self._logger,
             self._on_idle,
-            partial(self._on_lost, endpoint),
+            partial(self._on_lost, *key),
             self._login,
             trouble_with,
         )
-        self._connections[endpoint] = link
+        self._connections[key] = link
         return link
 
-    def _on_lost(self, endpoint: str) -> None:
-        for lost in self._watchers.get(endpoint, ()):
+    def _on_lost(self, endpoint: str, is_consensus: bool) -> None:
+        for lost in self._watchers.get(endpoint, ()) if is_consensus else ():
             lost()
 
     def _on_idle(self, link: Connection) -> None:
         """An idle connection was closed; the next use of its endpoint makes a new one."""
-        self._connections = {endpoint: other for endpoint, other in self._connections.items() if other is not link}
+        self._connections = {key: other for key, other in self._connections.items() if other is not link}
         self._retiring.add(link)
         link.close().addCallback(lambda _: self._retiring.discard(link))

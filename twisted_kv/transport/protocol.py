@@ -161,6 +161,9 @@ RELAYED_VERBS: Final = frozenset(
 )
 """The verbs that a member passes on to its leader."""
 
+CONSENSUS_VERBS: Final = frozenset({PEER_HELLO, PEER_STEP, PEER_ROWS, PEER_INDEX})
+"""They have a connection of their own (transport/network)."""
+
 HELD_SECONDS: Final[Mapping[str, float]] = {
     CTL_NEXT: CONFIGURATION_HELD_SECONDS,
     HOST_REPORT: CONFIGURATION_HELD_SECONDS,
@@ -375,6 +378,7 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
         after: a backup gets the rows after this key.
         identity: of the group, as in Iam.
         first_run: a member gets the runs from this number on.
+        node: the number of that member; 0: it is too old to say.
     """
 
     gid: int
@@ -383,6 +387,7 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
     bytes_max: int
     identity: str = ""
     first_run: int = 0
+    node: int = 0
 
 
 class RowsAnswer(msgspec.Struct, frozen=True, array_like=True):

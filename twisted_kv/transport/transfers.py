@@ -128,12 +128,16 @@ class _Transfer:
             self.done.callback(self.answers)
 
 
-async def upload_parts(window: Window, upload: int, body: bytes, part_bytes: int) -> None:
+async def upload_parts(
+    window: Window, upload: int, body: bytes, part_bytes: int, is_late: Callable[[], bool] = lambda: False
+) -> None:
     """Upload a large request, without executing it. If the server has no room for it, wait until it has.
 
     Args:
         upload: a number that was not used on this connection before.
         part_bytes: the preferred size of the parts.
+        is_late: returns whether the answer might no longer come in time. If the request has waited so long, it gives
+            its turn to the next one, and times out unsent.
     Raises:
         NotSent: a part did not arrive.
         CancelledError: the upload was cancelled, also at the server.
@@ -149,6 +153,9 @@ async def upload_parts(window: Window, upload: int, body: bytes, part_bytes: int
             await window.transfer(send_part, len(body), part_bytes)
         except Overloaded as refusal:
             await window.call(TURN, upload, len(body)).addErrback(_keep_refusal, refusal)
+            if is_late():
+                window.call(CANCEL, upload, pbanswer=False)
+                await Deferred()
             await window.transfer(send_part, len(body), part_bytes)
     except CancelledError:
         window.call(CANCEL, upload, pbanswer=False)

@@ -20,6 +20,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import (
     ANSWERS,
     FIND_LEADER,
+    HELD_SECONDS,
     IAM,
     KV_WATCH,
     PEER_RELAY,
@@ -41,7 +42,7 @@ CHECK_SECONDS: Final = 0.8
 CALL_SECONDS_MAX: Final = 2 * WATCH_HELD_SECONDS
 CALLS_MAX: Final = 2048
 BYTES_MAX: Final = WIRE_BODY_BYTES_MAX + 2 * MIB
-"""Both limits are below those of the connection to the leader, which also carries the messages of consensus."""
+"""Both limits are below those of the connection to the leader, which the listeners of this server use too."""
 WATCHES_MAX: Final = CALLS_MAX * 3 // 4
 BUSY_SECONDS: Final = 0.1
 
@@ -117,10 +118,12 @@ class RelayHandlers:
 
     async def _call(self, endpoint: str, request: Relay, encoded: bytes) -> bytes:
         verb, body = (request.verb, request.body) if request.sender is None else (PEER_RELAY, encoded)
+        # The leader may hold the request also after its caller has given up, so it is counted until then.
+        seconds = min(max(request.seconds, HELD_SECONDS.get(request.verb, 0.0) + CHECK_SECONDS), CALL_SECONDS_MAX)
         self._calls += 1
         self._bytes += len(encoded)
         try:
-            return await self._parts.network.call(endpoint, verb, body, min(request.seconds, CALL_SECONDS_MAX))
+            return await self._parts.network.call(endpoint, verb, body, seconds)
         finally:
             self._calls -= 1
             self._bytes -= len(encoded)
