@@ -10,6 +10,7 @@ from twisted_kv.consensus.types import PeerStatus
 from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.catch_up import (
+    ADVANCING_SECONDS,
     BYTES_PER_SECOND_MIN,
     GIVEN_UP_FROM,
     INSTALLED_BYTES_PER_SECOND,
@@ -36,8 +37,8 @@ class Leader:
     def peers(self):
         return PeerStatus(2, self.matched, True, self.answers), PeerStatus(3, 0, True, False)
 
-    def send(self, share, size=0):
-        self.catch_up.on_sent(SentChunk(1, SNAPSHOT, size, share))
+    def send(self, share, size=0, snapshot=1, node=2):
+        self.catch_up.on_sent(SentChunk(node, snapshot, SNAPSHOT, size, share))
 
     def write(self, size):
         """Return whether it was accepted."""
@@ -88,8 +89,29 @@ def test_small_writes_do_not_wait_for_large_ones_but_are_limited_too():
     leader.send(0.001)
     leader.write_for(0.3, MIB)
     assert not leader.write(MIB)
-    assert leader.write_for(5, 200) == 500 * 200
-    assert leader.write_for(5, 4000) == pytest.approx(5 * BYTES_PER_SECOND_MIN, rel=0.1)
+    assert leader.write_for(4, 200) == 400 * 200
+    leader.send(0.002)
+    assert leader.write_for(4.9, 4000) == pytest.approx(5 * BYTES_PER_SECOND_MIN, rel=0.1)
+
+
+def test_a_receiver_that_stands_still_slows_writes_only_for_a_moment():
+    leader = Leader()
+    leader.send(0.1)
+    assert leader.write_for(0.3, MIB) < 30 * MIB
+    leader.clock.advance(ADVANCING_SECONDS)
+    assert leader.write_for(0.1, MIB) == 10 * MIB and leader.catch_up.needed_after() == SNAPSHOT
+
+
+@pytest.mark.parametrize("node", [2, 0], ids=["named", "older"])
+def test_a_receiver_that_begins_again_slows_writes_only_when_it_gets_further(node):
+    """Its disk may be full."""
+    leader = Leader()
+    leader.catch_up.give_up()
+    leader.send(0.5, node=node)
+    leader.send(0.5, snapshot=2, node=node)
+    assert leader.write_for(0.3, MIB) == 30 * MIB
+    leader.send(0.6, snapshot=2, node=node)
+    assert leader.write_for(0.1, MIB) < 10 * MIB
 
 
 def test_a_receiver_that_has_died_slows_nothing_down_and_the_log_stays_bounded():

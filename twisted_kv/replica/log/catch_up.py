@@ -4,8 +4,9 @@ The log is kept on disk and in memory, so its size is bounded. Near that bound, 
 lasts until the member is expected to be done. Small and large commands have separate limits, so that one large command
 delays no small one.
 
-The log is no longer kept for a member that lacks too much or makes no progress, or when the leader's disk is full. That
-member then needs another snapshot.
+Writes are slowed down only while the member advances. One that stands still, or begins again and gets no further than
+before, slows nobody. The log is no longer kept for a member that lacks too much or has long made no progress, or when
+the leader's disk is full. That member then needs another snapshot.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ SLOWED_FROM: Final = 2
 KEPT_TIMES: Final = 4
 GIVEN_UP_FROM: Final = 5
 
+ADVANCING_SECONDS: Final = 5.0
+"""Writes are slowed down for so long after the last progress of a member."""
 STALLED_SECONDS: Final = 30.0
 """Nothing is kept for a member without progress for so long."""
 INSTALLED_BYTES_PER_SECOND: Final = 5 * MIB
@@ -44,8 +47,14 @@ RETRY_SECONDS_MAX: Final = 0.5
 
 @dataclass(frozen=True)
 class SentChunk:
-    """A chunk of the snapshot with this number and index. ``share``: of the snapshot that is sent, 1 at its end."""
+    """A chunk of the snapshot with this number and index.
 
+    Attributes:
+        node: the receiver; 0: it is too old to say, and so may be any member that lacks the snapshot.
+        share: of the snapshot that is sent, 1 at its end.
+    """
+
+    node: int
     snapshot: int
     index: int
     size: int
@@ -53,21 +62,26 @@ class SentChunk:
 
 
 @dataclass
-class _Hold:
-    """The entries after ``index`` are kept for the receiver of one snapshot.
+class _Transfer:
+    """The latest transfer to one member. The entries after ``index`` are kept for it.
 
     Attributes:
+        best_share: the largest one that any transfer to this member has reached.
+        advanced_at: when it has last got beyond that, or further in the log; during the installation, its latest end.
+        ends_at: unless the member asks for more, or gets further in the log.
         expected_at: when it will probably have installed the snapshot.
-        ends_at: unless it makes progress.
-        receivers: the members that lacked the snapshot when its last chunk was sent, since requests name no sender.
+        receivers: the members whose progress in the log counts; none until the last chunk is sent.
     """
 
+    snapshot: int
     index: int
     began_at: float
-    expected_at: float = 0.0
+    best_share: float = 0.0
+    advanced_at: float = -inf
     ends_at: float = 0.0
+    expected_at: float = 0.0
     sent_bytes: int = 0
-    receivers: Sequence[int] | None = None
+    receivers: Sequence[int] = ()
     slows_writes: bool = False
 
 
@@ -89,7 +103,7 @@ class CatchUp:
         self._peers = peers
         # (index, applied_bytes) of the checkpoints, from the one at which the log begins.
         self._checkpoints = [(0, 0)]
-        self._holds: dict[int, _Hold] = {}
+        self._transfers: dict[int, _Transfer] = {}
         # For small and for large commands: when the accepted ones have used up their time.
         self._free_at = [0.0, 0.0]
 
@@ -106,44 +120,51 @@ class CatchUp:
         if self._log_bytes_max < 0 or chunk.index < self._checkpoints[0][0]:
             return
         now = self._clock.seconds()
-        hold = self._holds.setdefault(chunk.snapshot, _Hold(chunk.index, now))
-        hold.sent_bytes += chunk.size
-        hold.ends_at = now + STALLED_SECONDS
+        transfer = self._transfers.get(chunk.node) or _Transfer(chunk.snapshot, chunk.index, now)
+        if transfer.snapshot != chunk.snapshot:
+            transfer = _Transfer(chunk.snapshot, chunk.index, now, transfer.best_share)
+        self._transfers[chunk.node] = transfer
+        transfer.sent_bytes += chunk.size
+        transfer.ends_at = now + STALLED_SECONDS
         if chunk.share:  # the installation is assumed to take as long as the transfer
-            hold.expected_at = hold.began_at + 2 * (now - hold.began_at) / chunk.share
+            transfer.expected_at = transfer.began_at + 2 * (now - transfer.began_at) / chunk.share
         if chunk.share == 1:
-            hold.ends_at += hold.sent_bytes / INSTALLED_BYTES_PER_SECOND
-            hold.receivers = _lacking(self._peers(), hold.index)
+            now += transfer.sent_bytes / INSTALLED_BYTES_PER_SECOND
+            transfer.ends_at = now + STALLED_SECONDS
+            transfer.receivers = [chunk.node] if chunk.node else _lacking(self._peers(), transfer.index)
+        if chunk.share > transfer.best_share:
+            transfer.best_share, transfer.advanced_at = chunk.share, now
 
     def give_up(self) -> None:
         """Keep nothing for those who catch up now."""
-        self._holds.clear()
+        self._transfers.clear()
 
     def needed_after(self) -> float:
         """Return the index after which the log must be kept; infinity if nobody needs it."""
-        self._update(self._peers() if self._holds else ())
-        return min([hold.index for hold in self._holds.values()], default=inf)
+        self._update(self._peers() if self._transfers else ())
+        return min([transfer.index for transfer in self._transfers.values()], default=inf)
 
     def check_write(self, size: int) -> None:
         """Count a command of this size; raise Overloaded if it must not be appended now."""
-        if not self._holds:
+        if not self._transfers:
             return
         now, peers, is_large = self._clock.seconds(), self._peers(), size > SMALL_BYTES
         self._update(peers)
-        rate = min([self._rate(hold, peers, now) for hold in self._holds.values()], default=inf)
+        rate = min([self._rate(transfer, peers, now) for transfer in self._transfers.values()], default=inf)
         wait = self._free_at[is_large] - now
         if rate < inf and wait > BURST_SECONDS:
             raise Overloaded("writes are slowed down until a member has caught up", min(wait, RETRY_SECONDS_MAX))
         self._free_at[is_large] = now + (max(0.0, wait) + size / rate if rate < inf else 0.0)
 
-    def _rate(self, hold: _Hold, peers: Sequence[PeerStatus], now: float) -> float:
+    def _rate(self, transfer: _Transfer, peers: Sequence[PeerStatus], now: float) -> float:
         """Return the bytes per second that small commands may have, and large ones as well."""
-        lacking = self._bytes_after(hold.index)
-        is_silent = hold.receivers is None and not _lacking(peers, hold.index)
-        if is_silent or not (hold.slows_writes or lacking > SLOWED_FROM * self._log_bytes_max):
+        lacking = self._bytes_after(transfer.index)
+        is_silent = not transfer.receivers and not _lacking(peers, transfer.index)
+        is_stalled = is_silent or now > transfer.advanced_at + ADVANCING_SECONDS
+        if is_stalled or not (transfer.slows_writes or lacking > SLOWED_FROM * self._log_bytes_max):
             return inf
-        if not hold.slows_writes:
-            hold.slows_writes = True
+        if not transfer.slows_writes:
+            transfer.slows_writes = True
             _log.warn(
                 "Writes are slowed down for a member that lacks {size} bytes of the log",
                 event="writes_slowed",
@@ -151,19 +172,19 @@ class CatchUp:
                 **self._log_fields,
             )
         # The longer it takes beyond the expected time, the slower the writes, until the member is faster than they are.
-        seconds = max(hold.expected_at - now, (now - hold.began_at) / 2, 1.0)
+        seconds = max(transfer.expected_at - now, (now - transfer.began_at) / 2, 1.0)
         return max(BYTES_PER_SECOND_MIN, (KEPT_TIMES * self._log_bytes_max - lacking) / seconds / 2)
 
     def _update(self, peers: Sequence[PeerStatus]) -> None:
-        """Follow the receivers through the log, and end the holds of those that have caught up, or will not."""
+        """Follow the receivers through the log, and forget those that have caught up, or will not."""
         now = self._clock.seconds()
-        for number, hold in [*self._holds.items()]:
-            matched = min([peer.matched for peer in peers if abs(peer.node) in (hold.receivers or ())], default=-1)
-            if matched > hold.index:
-                hold.index, hold.ends_at = matched, now + STALLED_SECONDS
-            is_too_far = self._bytes_after(hold.index) > GIVEN_UP_FROM * self._log_bytes_max
-            if matched >= max(hold.index, self._checkpoints[-1][0]) or is_too_far or now > hold.ends_at:
-                del self._holds[number]
+        for node, transfer in [*self._transfers.items()]:
+            matched = min([peer.matched for peer in peers if abs(peer.node) in transfer.receivers], default=-1)
+            if matched > transfer.index:
+                transfer.index, transfer.advanced_at, transfer.ends_at = matched, now, now + STALLED_SECONDS
+            is_too_far = self._bytes_after(transfer.index) > GIVEN_UP_FROM * self._log_bytes_max
+            if matched >= max(transfer.index, self._checkpoints[-1][0]) or is_too_far or now > transfer.ends_at:
+                del self._transfers[node]
 
     def _bytes_after(self, index: int) -> int:
         return self.applied_bytes - self._checkpoints[self._checkpoint_before(index)][1]

@@ -226,7 +226,7 @@ class SnapshotInstaller:
             request.cancel()
 
     def _request_rows(self, endpoint: str, snapshot: int, first_run: int, size: int) -> Deferred[bytes]:
-        request = RowsRequest(self._gid, snapshot, None, size, self._replica.identity, first_run)
+        request = RowsRequest(self._gid, snapshot, None, size, self._replica.identity, first_run, self._parts.node)
         return self._network.call(endpoint, PEER_ROWS, ROWS_REQUEST.encode(request), ROWS_TIMEOUT_SECONDS)
 
     def _check_term(self, answer: RowsAnswer) -> None:

@@ -142,7 +142,7 @@ class Snapshots:
         chunk: Any = await (opened.take(at, size) or self._read(opened, at, size))
         if number in self._open and isinstance(at, int):
             share = at / snapshot.run_count if chunk else 1.0
-            self._on_sent(SentChunk(number, snapshot.index, sum([len(run.rows) for run in chunk]), share))
+            self._on_sent(SentChunk(request.node, number, snapshot.index, sum([len(run.rows) for run in chunk]), share))
         if chunk and number in self._open:
             await self._yield_to_clients(opened)
         if not chunk:
