@@ -21,7 +21,7 @@ from statistics import median_low
 
 from growth_cluster import Cluster, running_cluster
 from growth_meter import Cost, Meter
-from growth_table import KNOWN_FAULTS, TABLE, Dimension, Row
+from growth_table import KNOWN_FAULTS, TABLE, Dimension, KnownFault, Row
 
 FACTORS = (1, 10, 100)
 REPETITIONS = 3
@@ -73,11 +73,14 @@ def find_faults(dimension: Dimension, row: Row, costs: Sequence[Cost]) -> list[s
     return [column for column, cost, limit in zip(Cost._fields, largest, limits, strict=True) if cost > limit]
 
 
-def judge(faults: Sequence[str], known: str | None) -> tuple[bool, str]:
-    """Return whether a row passes, and the text for its last column."""
-    if known is None:
-        return not faults, f"FAILS: {', '.join(faults)}" if faults else ""
-    return bool(faults), f"known: {known}" if faults else "FAILS: it holds, so remove it from KNOWN_FAULTS"
+def judge(faults: Sequence[str], largest: Cost, known: KnownFault | None) -> tuple[bool, str]:
+    """Return whether a row passes, and the text for its last column. ``largest``: its cost with the most data."""
+    limits = {} if known is None else known.limits
+    if unexpected := [column for column in faults if getattr(largest, column) > limits.get(column, 0)]:
+        return False, f"FAILS: {', '.join(unexpected)}"
+    if holding := limits.keys() - {*faults}:
+        return False, f"FAILS: its {', '.join(sorted(holding))} holds, so remove that from KNOWN_FAULTS"
+    return True, "" if known is None else f"known: {known.reason}"
 
 
 def report(number: int, words: Sequence[str], uses_seconds: bool) -> tuple[bool, str]:
@@ -92,7 +95,7 @@ def report(number: int, words: Sequence[str], uses_seconds: bool) -> tuple[bool,
     all_pass = True
     for row, costs in zip(rows, measured, strict=True):
         known = KNOWN_FAULTS.get((dimension.name, row.name))
-        passes, verdict = (True, "") if uses_seconds else judge(find_faults(dimension, row, costs), known)
+        passes, verdict = (True, "") if uses_seconds else judge(find_faults(dimension, row, costs), costs[-1], known)
         all_pass &= passes
         works, turns, memories = zip(*costs, strict=True)
         columns = [f"{cost / 1000:9,.1f}" for cost in works + turns]

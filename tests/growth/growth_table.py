@@ -6,7 +6,7 @@ cluster about as it found it. To add a call, add a row to each dimension on whic
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import Any, Literal, NamedTuple
@@ -63,13 +63,27 @@ class Dimension(NamedTuple):
     turn_max: int = 150_000
 
 
+class KnownFault(NamedTuple):
+    """Why a row does not hold yet, and the columns that grow too much, each with the most that it may cost."""
+
+    reason: str
+    limits: Mapping[str, int]
+
+
+_ONE_ROW = "a revision is encoded as one row"
 KNOWN_FAULTS = {
-    ("members of a collection", "redis key: RENAME RENAME"): "the keys of pages contain the name, so all are copied",
-    ("bytes of a value, with three members", "snapshot: for a follower"): "several chunks of 3 MiB are in transit",
-    ("keys that are deleted", "leave, join, move: with a history of deletions"): "a revision is encoded as one row",
-    ("keys that are deleted", "trimming: of a history of deletions"): "a revision is encoded as one row",
+    ("members of a collection", "redis key: RENAME RENAME"): KnownFault(
+        "the keys of pages contain the name, so all are copied", {"work": 0}
+    ),
+    ("bytes of a value, with three members", "snapshot: for a follower"): KnownFault(
+        "several chunks of 3 MiB are in transit", {"memory": 32 * 2**20}
+    ),
+    ("keys that are deleted", "leave, join, move: with a history of deletions"): KnownFault(
+        _ONE_ROW, {"turn": 1_400_000}
+    ),
+    ("keys that are deleted", "trimming: of a history of deletions"): KnownFault(_ONE_ROW, {"turn": 1_100_000}),
 }
-"""(dimension, row) → why the row does not hold yet. A row that is listed and holds fails."""
+"""By dimension and row. A row that is listed fails if it holds, has another fault, or exceeds a limit."""
 
 LONG = 1e6
 """Seconds of a time to live that neither ends nor is renewed during a run."""

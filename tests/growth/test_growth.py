@@ -8,7 +8,7 @@ from pathlib import Path
 import growth_runner
 import pytest
 from growth_meter import Cost, Meter
-from growth_table import KNOWN_FAULTS, TABLE, Row
+from growth_table import KNOWN_FAULTS, TABLE, KnownFault, Row
 
 import twisted_kv
 
@@ -68,9 +68,14 @@ def test_each_column_can_fail() -> None:
     assert growth_runner.find_faults(TABLE[0], linear, [small, small, small._replace(work=100_000)]) == ["work"]
 
 
-def test_a_known_fault_must_still_be_one() -> None:
-    passes = [growth_runner.judge(faults, known)[0] for faults in ([], ["work"]) for known in (None, "a reason")]
-    assert passes == [True, False, False, True]
+def test_a_known_fault_must_still_be_one_and_excuses_nothing_else() -> None:
+    def passes(faults: list[str], limit: int = 0) -> bool:
+        return growth_runner.judge(
+            faults, Cost(10, 10, 10), KnownFault("a reason", {"work": limit}) if limit else None
+        )[0]
+
+    assert passes([]) and passes(["work"], 10)
+    assert not any([passes(["work"]), passes([], 10), passes(["work"], 9), passes(["work", "turn"], 10)])
 
 
 @pytest.mark.quick

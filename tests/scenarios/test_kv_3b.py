@@ -13,6 +13,8 @@ from kv_lab import GID, LOG_BYTES_MAX, KvLab, Workload, generic
 from twisted_kv.transport.protocol import PEER_ROWS
 
 SNAPSHOT_BYTES_MAX = 500
+CLOCK_BYTES = 33
+"""The row of a clock at about a minute: 16 for shard and number, its space and name, and five digits."""
 
 
 @pytest.mark.long
@@ -116,17 +118,21 @@ def test_snapshot_rpc_3b(tmp_path: Path, consensus: str) -> None:
 def test_snapshot_size_3b(tmp_path: Path, consensus: str) -> None:
     """After 400 puts of one byte to one key, the Raft state is ≤ 8 × maxraftstate, and the snapshot ≤ 500 bytes.
 
+    Our snapshot differs from that of the course in one row. The course keeps the session of a dead client for ever. Our
+    groups evict it, and for that they store a clock from the first minute on. That row comes on top of the bound.
+
     Fails if a session keeps results that the client has acknowledged.
     """
     lab = KvLab(tmp_path, 3, LOG_BYTES_MAX, consensus=consensus)
 
     async def scenario(lab: KvLab) -> None:
         clerk = lab.clerk()
-        for _ in range(200):
-            for value in ("0", "1"):
+        for pause_seconds, bytes_max in [(0, SNAPSHOT_BYTES_MAX), (61, SNAPSHOT_BYTES_MAX + CLOCK_BYTES)]:
+            await lab.sleep(pause_seconds)
+            for value in "01" * 200:
                 await lab.recorded(clerk, "put", "x", value)
                 assert await lab.recorded(clerk, "get", "x") == value
-        lab.check_sizes()
-        assert all(0 < lab.snapshot_bytes(GID, node) <= SNAPSHOT_BYTES_MAX for node in lab.nodes)
+            lab.check_sizes()
+            assert all(0 < lab.snapshot_bytes(GID, node) <= bytes_max for node in lab.nodes)
 
     lab.run_checked(scenario)

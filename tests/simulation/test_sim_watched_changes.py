@@ -91,3 +91,11 @@ def test_a_state_that_never_existed_is_found() -> None:
     store.watched.add(MARK)
     store.watched.add(Change("a", "1", 7, None, True))
     assert "was never the state" in store.watched.violations[0]
+
+
+def test_only_a_change_of_a_long_command_may_come_before_the_model_has_it() -> None:
+    store = Store()
+    change = Change("a", "1", store.keys.revision + 1)
+    assert not store.watched.is_early(change)
+    store.model.early_revisions.add((0, change.revision))
+    assert store.watched.is_early(change) and not store.watched.is_early(store.put("a", "1"))

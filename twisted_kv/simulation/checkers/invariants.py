@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
 from functools import cache
 from typing import Any, Final
+from unittest.mock import patch
 
 from twisted_kv.consensus.types import Entry, InvariantViolated, NodeID, Position, Ready, Restored, Role
 from twisted_kv.simulation.checkers.checkers import (
@@ -83,6 +85,7 @@ class InvariantChecker:
         self._committed: dict[tuple[int, int], tuple[int, int]] = {}
         self._durable: dict[str, DurableState] = {}
         self._digests: dict[tuple[int, LogPosition], tuple[int, str]] = {}
+        self._limited_shards: set[int] = set()
         self._served: dict[int, tuple[LogPosition, frozenset[int]]] = {}
 
     def report_stopped(self, line: str) -> None:
@@ -261,7 +264,7 @@ class InvariantChecker:
                 SAVED_BEFORE_APPLIED, f"{name} applies {position[0]} and has saved only {self._durable[name]}"
             )
         if is_in_order and position[0] % DIGEST_INTERVAL == 0:
-            digest = machine.digest()
+            digest = self.digest_of(machine)
             known, other = self._digests.setdefault((gid, position), (digest, name))
             if known != digest:
                 self.add_violation(EQUAL_DIGESTS, f"{name} and {other} differ at {position}")
@@ -271,6 +274,22 @@ class InvariantChecker:
             self._served[gid] = (position, serving)
             if serving != previous:
                 self._one_group_per_shard(gid, serving)
+
+    def digest_of(self, machine: Any) -> int:
+        """Return what must be equal on all members: the state, with the common parts of its histories.
+
+        Each member shortens a common part that is too large at its own time (state_machine/keys/history). From the
+        first time that a member has done so, all digests leave out the history of that shard.
+        """
+        histories = {copy.contents.keys.history: copy.shard for copy in getattr(machine, "copies", ())}
+        if limited := {shard for history, shard in histories.items() if history.was_limited} - self._limited_shards:
+            self._limited_shards |= limited
+            self._digests.clear()
+            self.storage.forget_digests()
+        with ExitStack() as stack:
+            for history in [history for history, shard in histories.items() if shard in self._limited_shards]:
+                stack.enter_context(patch.object(history, "digest", int))
+            return int(machine.digest())
 
     def on_overtaken(self, gid: int, position: LogPosition) -> None:
         """A leader has applied a later command before this long one. It is checked when a member has applied it."""

@@ -68,12 +68,14 @@ class ReferenceModel:
     Attributes:
         sessions_max, results_max: limits of a shard's table of sessions.
         lost_changes: number of answers to watches that said that changes are lost.
+        early_revisions: (shard, revision) of the changes that a watch got while a long command held their shard.
     """
 
     def __init__(self, report: ReportViolation) -> None:
         self.sessions_max = SESSIONS_PER_SHARD_MAX
         self.results_max = SESSION_RESULTS_MAX
         self.lost_changes = 0
+        self.early_revisions: set[tuple[int, int]] = set()
         self._report = report
         self._shards: dict[int, _ShardModel] = {}
         self._forgotten: set[int] = set()

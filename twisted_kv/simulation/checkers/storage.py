@@ -122,7 +122,13 @@ class StorageChecker:
 
     def on_rows_committed(self, gid: int, index: int, name: str) -> None:
         """Record that these changes are on disk."""
-        self.check_state(gid, index, self._taken_digests[name], name)
+        if name in self._taken_digests:
+            self.check_state(gid, index, self._taken_digests[name], name)
+
+    def forget_digests(self) -> None:
+        """Later digests cannot be compared with the earlier ones."""
+        self._digests.clear()
+        self._taken_digests.clear()
 
     def check_state(self, gid: int, index: int, digest: int, name: str) -> None:
         """Compare the state at an index, which was written to rows or loaded from them."""

@@ -55,8 +55,11 @@ class WatchedChanges:
             self._complete_since = self._revisions()
 
     def is_early(self, change: Change) -> bool:
-        """Return whether the model has not reached a change. It gets those of a long command only at its end."""
-        return change.revision > self._model.revision_of(shard_of_key(change.key, self._shards))
+        """Return whether a change is of a long command, which the model executes only at its end."""
+        shard = shard_of_key(change.key, self._shards)
+        return (shard, change.revision) in self._model.early_revisions and change.revision > self._model.revision_of(
+            shard
+        )
 
     def add(self, change: Change) -> None:
         """Check the next change."""

@@ -330,7 +330,9 @@ class RecoveryPhase:
     def _compare_digests(self, healed: Mapping[int, Sequence[str]]) -> None:
         """Compare the digests of replicas. All have applied the same index."""
         for gid, names in healed.items():
-            digests = {name: self._cluster.machine(name).digest() for name in names}
+            machines = [self._cluster.machine(name) for name in names]
+            for _ in range(2):  # one of them may change what all digests contain
+                digests = dict(zip(names, map(self._cluster.checker.digest_of, machines), strict=True))
             if gid == CONTROLLERS:
                 for name in names:
                     self._cluster.checker.configurations.check_history(self._cluster.machine(name), name)

@@ -8,9 +8,12 @@ from typing import Final, Literal
 
 import msgspec
 
+from twisted_kv.constants import COMMAND_BYTES_MAX
+from twisted_kv.replica.log.proposals import FRAGMENT_BYTES
 from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
 from twisted_kv.simulation.nemesis.plans import MIXED, Plan, ShapeHints
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
+from twisted_kv.simulation.workloads.keys import LARGE_VALUE_CHARACTERS
 from twisted_kv.simulation.world.world import one_of
 
 TIMEOUT_SECONDS_MAX: Final = 10.0
@@ -20,6 +23,8 @@ SELF_CHANGING: Final = ((2, 0), (2, 0), (2, 1), (3, 1))
 
 Ending = Literal["all heals", "a majority heals", "the power fails"]
 ENDINGS: Final[Sequence[Ending]] = ("all heals", "the power fails", "a majority heals", "a majority heals")
+FRAGMENT_BYTES_MIN: Final = LARGE_VALUE_CHARACTERS[1] * FRAGMENT_BYTES // COMMAND_BYTES_MAX
+"""With large values. The largest one then has as many fragments as the largest command of a real server."""
 
 
 class Shape(msgspec.Struct, frozen=True):
@@ -164,7 +169,9 @@ def _with_mistake(random: Random, shape: Shape, mistake: str) -> Shape:
 def _with_parts(random: Random, shape: Shape) -> Shape:
     """Let messages be sent in parts, because values are large or parts are small."""
     if random.random() < 0.4:
-        return msgspec.structs.replace(shape, large_value_clients=1)
+        # With thousands of fragments a value would still be on its way when the run ends. No real command has so many.
+        knobs = msgspec.structs.replace(shape.knobs, fragment_bytes=max(shape.knobs.fragment_bytes, FRAGMENT_BYTES_MIN))
+        return msgspec.structs.replace(shape, large_value_clients=1, knobs=knobs)
     part_bytes = one_of(random, (150, 400, 2_000))
     return msgspec.structs.replace(shape, knobs=msgspec.structs.replace(shape.knobs, part_bytes=part_bytes))
 

@@ -33,7 +33,7 @@ SHARED_WATCH_SHARE: Final = 0.5
 """Share of clients that have another watch of the same keys."""
 WATCH_WAIT_SECONDS: Final = (0.05, 0.5)
 EARLY_SECONDS_MAX: Final = 10.0
-"""A change that the model has not reached after this time was never committed."""
+"""A change of a long command that the model has not reached after this time was never committed."""
 WATCH_PAUSE_SHARE: Final = 0.05
 WATCH_PAUSE_SECONDS: Final = (0.0, 1.0)
 

@@ -6,7 +6,7 @@ It is stored and moves with the shard, so a watch continues after a change of le
 From new to old, a history has three parts:
 
 1. The *common* part is kept at any age. It is the same on all members of a group, and only this part is compared
-   between them, unless the common parts of all shards together are so large that each member must shorten them.
+   between them, unless it exceeds its shard's share of a limit for all shards. Each member then shortens it.
 2. Each member keeps older changes by its own limits of time and size (replica/handlers/history_limits).
 3. Of changes that exceed the size it keeps the keys, in memory only. So watches of other keys can continue.
 
@@ -126,11 +126,13 @@ class History:
         is_kept: whether changes are recorded.
         on_growth: called with the history and the size of each new revision. It may return work that drops others.
         grown_at: for that function to note when it was last called.
+        was_limited: whether this member has shortened the common part, which can then differ from that of others.
     """
 
     def __init__(self) -> None:
         self.on_growth: Callable[[History, int], Work[None] | None] | None = None
         self.grown_at = 0
+        self.was_limited = False
         self._changed: MutableMapping[str, str | _Revision | None] = {}
         self._is_loaded = False
         self._listener: Callable[[str], None] | None = None
@@ -288,6 +290,7 @@ class History:
 
     def limit_common_part(self, bytes_max: int) -> None:
         """Let the common part have at most this size, even if the last revision is then beyond it."""
+        self.was_limited |= self._common_bytes > bytes_max
         self._shorten_common_part(bytes_max, self.last)
 
     def reduce_to(self, extra_bytes: int, last: int = maxsize) -> Work[None]:
