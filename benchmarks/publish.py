@@ -63,6 +63,7 @@ PROGRAMS: Final = (
     Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2"),
     Program("job-queue", "job-queue --rounds 3 --seconds 1.5", f"{TINY_TURNS} --workers 2"),
     Program("neighbours", "neighbours", "--keys 1000 --values 1 --transactions 1 --quiet 0.2", tables=2),
+    Program("overload", "overload", "--rows puts --callers 1 --seconds 0.1"),
     Program("bulk", "bulk", "--keys 1000 --pause 0", tables=2),
     Program("failover", "failover --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1"),
     Program(

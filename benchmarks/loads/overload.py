@@ -29,8 +29,8 @@ VALUE_BYTES: Final = 2_000_000
 TIMEOUT_SECONDS: Final = 60.0
 TAG: Final = "{one}"
 """Of the keys in one shard. The leases are in this shard too."""
-PREFIXES_PER_SECOND: Final = 25
-"""So many prefixes are stored for each second of a measurement, which ends early when all are deleted."""
+LONG_PER_SECOND: Final = 25
+"""So many long operations are prepared for each second of a measurement, which ends early if all are done."""
 LEASE_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.05
 
@@ -61,9 +61,11 @@ class Callers:
         keys = (f"{prefix}/{each}" for each in count())
         return [*islice((key for key in keys if shard_of(key, self._owners) in shards), number)]
 
-    def _writing(self, keys: Sequence[Sequence[str]]) -> Work:
-        steps = [[Put(key, "x") for key in own] for own in keys]
-        return lambda clerk, caller: clerk.transact((), steps[caller])
+    def _writing(self, keys_of: Callable[[str], Sequence[str]]) -> Work:
+        """Each write has new keys, so that few callers do the same work as many."""
+        self.work_left = number = self._callers + round(LONG_PER_SECOND * self._seconds)
+        steps = [[Put(key, "x") for key in keys_of(os.urandom(4).hex())] for _ in range(number)]
+        return lambda clerk, _: clerk.transact((), steps.pop())
 
     async def puts(self) -> Work:
         keys = self._keys("put", self._callers, self._busy)
@@ -74,16 +76,16 @@ class Callers:
         return lambda clerk, caller: clerk.put(keys[caller % len(keys)], value)
 
     async def shard(self) -> Work:
-        return self._writing([[f"{TAG}{caller}/{key}" for key in range(KEYS)] for caller in range(self._callers)])
+        return self._writing(lambda prefix: [f"{TAG}{prefix}/{key}" for key in range(KEYS)])
 
     async def group(self) -> Work:
-        return self._writing([self._keys(f"group{caller}", KEYS, self._busy) for caller in range(self._callers)])
+        return self._writing(lambda prefix: self._keys(prefix, KEYS, self._busy))
 
     async def groups(self) -> Work:
-        return self._writing([self._keys(f"groups{caller}", KEYS, self._owners) for caller in range(self._callers)])
+        return self._writing(lambda prefix: self._keys(prefix, KEYS, self._owners))
 
     async def deletions(self) -> Work:
-        prefixes = [f"{TAG}old{number}/" for number in range(max(1, round(PREFIXES_PER_SECOND * self._seconds)))]
+        prefixes = [f"{TAG}old{number}/" for number in range(max(1, round(LONG_PER_SECOND * self._seconds)))]
         for prefix in prefixes:
             await self._clerk.transact((), [Put(f"{prefix}{key}", "x") for key in range(KEYS)])
         self.work_left = len(prefixes)
@@ -112,7 +114,7 @@ class Callers:
         async def do_job(clerk: Clerk, _: int) -> None:
             queue = queues.get(clerk) or queues.setdefault(clerk, clerk.queue(f"jobs{self._callers}"))
             await queue.put("job")
-            await (await queue.next()).done()
+            await (await queue.next()).finish()
 
         return do_job
 
@@ -141,7 +143,7 @@ async def run_callers(reactor: Any, endpoint: str, line: str) -> None:
 
     await gatherResults([ensureDeferred(call(number)) for number in range(int(callers))], consumeErrors=True)
     outcome = {"rate": done.total() / (time.monotonic() - began), "errors": errors}
-    await gatherResults([client.close() for client in (*clerks, controllers)])
+    await gatherResults([controllers.close(), *[clerk.close() for clerk in clerks]])
     print(json.dumps(outcome), flush=True)
 
 
@@ -172,7 +174,7 @@ async def run_duties(reactor: Any, endpoint: str, line: str) -> None:
         return time.monotonic() - due
 
     async def longest(duty: Callable[[], Awaitable[float]]) -> float:
-        ends, delays = time.monotonic() + float(line), []
+        ends, delays = time.monotonic() + float(line), list[float]()
         while not delays or time.monotonic() < ends:
             await deferLater(reactor, min(1.0, float(line) / 4))
             try:
