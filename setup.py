@@ -33,7 +33,7 @@ COMPILED = {
     "twisted_kv/redis/commands": "table",
     "twisted_kv/redis/execution": "batches command_queue commits key_reader shard_reads view",
     "twisted_kv/replica": "stats",
-    "twisted_kv/replica/handlers": "base group_handlers",
+    "twisted_kv/replica/handlers": "base group_handlers group_writes",
     "twisted_kv/replica/log": "fair_queue log_writer peer_messages pending proposals ready_loop",
     "twisted_kv/scheduling": "callers deadlines twisted_internals",
     "twisted_kv/state_machine": "key_shards operations parted_dict sessions",

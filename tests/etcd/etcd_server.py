@@ -77,7 +77,10 @@ class OneGroup:
 
     # As a replica.
 
-    def submit(self, command: bytes, caller: Any = None, hold: Any = None) -> Deferred[Any]:
+    def check_write(self, size: int) -> None:
+        pass
+
+    def submit(self, command: bytes, caller: Any = None, hold: Any = None, keys: int = 0) -> Deferred[Any]:
         self.applied += 1
         applying = self.machine.apply_in_slices(self.applied, command)
         outcome = finish(applying if hold is None else hold.complete(applying))

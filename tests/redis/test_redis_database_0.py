@@ -10,7 +10,7 @@ from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv.redis import dispatch
 from twisted_kv.redis.execution.commits import Commit
-from twisted_kv.replica.handlers import group_handlers
+from twisted_kv.replica.handlers import group_writes
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys import transaction_checks
 
@@ -100,8 +100,8 @@ def test_clients_of_the_same_keys_share_transactions_and_send_few_in_vain(
 
 @pytest.mark.pure
 def test_during_an_upgrade_it_works_shard_by_shard(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    check = group_handlers.check_request
-    monkeypatch.setattr(group_handlers, "check_request", lambda *arguments: check(*arguments[:3], 0))
+    check = group_writes.check_request
+    monkeypatch.setattr(group_writes, "check_request", lambda *arguments: check(*arguments[:3], 0))
     (a, b), client = keys_of_groups(server), server.connect()
     client.send(f"SET {a} 1", f"SET {b} 2", f"MSET {a} 3 {b} 4", f"INCR {a}", f"MGET {a} {b}")
     assert client.received(2) == ["OK", "OK", "OK", 4, [b"4", b"4"]]
@@ -122,8 +122,8 @@ def test_an_unknown_outcome_during_an_upgrade_closes_the_connection(
     cluster.pause(*members)
     client.send(f"MSET {a} 1 {b} 1")
     cluster.pass_time(0.5)
-    check = group_handlers.check_request
-    monkeypatch.setattr(group_handlers, "check_request", lambda *arguments: check(*arguments[:3], 0))
+    check = group_writes.check_request
+    monkeypatch.setattr(group_writes, "check_request", lambda *arguments: check(*arguments[:3], 0))
     cluster.kill(*members)
     cluster.restart(*members)
     assert client.replies() == [] and not client.transport.connected

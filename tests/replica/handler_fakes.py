@@ -53,7 +53,7 @@ class FakeReplica(WorksAtOnce):
             else succeed(ANSWERS.encode(self.leader_answer))
         )
 
-    def submit(self, command, caller=None, hold=None):
+    def submit(self, command, caller=None, hold=None, keys=0):
         if self.error is not None:
             raise self.error
         self.submitted.append(command)

@@ -40,6 +40,9 @@ class FakeLeader(WorksAtOnce):
     def read(self, query):
         return self.all_applied
 
+    def check_write(self, size):
+        pass
+
     def submit(self, command, caller=None):
         self.submitted.append(command)
         return succeed(Done(True))
@@ -115,7 +118,7 @@ class Env:
         """Run the tasks at this replica."""
         self.replica = replica
         parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=partial(self.client, ["c"]))
-        others = (self.client, self.asked_at, None, self.refusals.append, None, self.pauses, self.ages)
+        others = (self.client, self.asked_at, None, self.refusals.append, None, self.pauses, self.ages, None)
         self.group = group = GroupTasks(parts, replica, self.machine, *others)
         group._claim._is_confirmed = True
         group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report

@@ -15,9 +15,9 @@ from twisted_kv.scheduling.callers import Share
 class Server:
     """Executes so many bytes a second, and answers after a further delay."""
 
-    def __init__(self, rate=10 * MIB, delay=0.001):
+    def __init__(self, rate=10 * MIB, delay=0.001, window=64 * KIB):
         self.clock, self.rate, self.delay = Clock(), rate, delay
-        self.queue = FairQueue(self.clock)
+        self.queue = FairQueue(self.clock, window)
         self.free_at = 0.0
         self.executed, self.longest, self.refused = Counter(), Counter(), Counter()
 
@@ -71,65 +71,67 @@ def test_a_light_caller_waits_for_a_window_and_not_for_all_requests(size):
     assert 0 < server.longest["light"] < 0.04 and not server.refused["light"]
 
 
-def test_the_window_grows_until_a_long_round_trip_is_used():
-    server = Server(delay=0.1)
-    server.add_caller("heavy", 100 * KIB, at_once=30)
-    server.run(2)
+@pytest.mark.parametrize("first_delay", [0.001, 0.1])
+def test_a_round_trip_carries_one_window_whatever_the_delay_was_before(first_delay):
+    server = Server(delay=first_delay, window=512 * KIB)
+    for number in range(48):
+        server.add_caller(number, 16 * KIB)
+    server.run(1)
+    server.delay = 0.1
+    server.run(1)
     server.executed.clear()
     server.run(2)
-    assert server.executed["heavy"] > 0.9 * 2 * server.rate
+    assert server.executed.total() == pytest.approx(20 * 512 * KIB, rel=0.05)
 
 
-def test_the_window_shrinks_when_the_server_becomes_slow():
-    server = Server(rate=100 * MIB)
-    server.add_caller("heavy", 40 * KIB, at_once=100)
-    server.run(0.3)
-    server.rate = MIB
-    server.run(3)
-    server.add_caller("light", 100)
-    server.run(1)
-    assert 0 < server.longest["light"] < 0.2
+class Requests:
+    """Requests that end when the test says so. ``running`` has their names in the order of their start."""
+
+    def __init__(self):
+        self.clock, self.running, self.blocked = Clock(), {}, set()
+        self.queue = FairQueue(self.clock, 100 * KIB)
+
+    def of(self, name):
+        return lambda: self.running.setdefault(name, Deferred()), lambda: name in self.blocked
+
+    def end(self, *names):
+        for name in names:
+            self.running.pop(name).callback(None)
 
 
-def test_the_window_does_not_grow_with_each_burst_if_its_requests_end_together():
-    """As those of one log entry do."""
-    clock, batch, sizes, share = Clock(), [], [], Share()
-    queue = FairQueue(clock)
-    for _ in range(10):
-        for _ in range(50):
-            queue.run(share, 40 * KIB, lambda: batch.append(Deferred()) or batch[-1], may_refuse=False)
-        while batch:
-            ended = [*batch]
-            batch.clear()
-            sizes.append(len(ended))
-            clock.advance(0.01 * len(ended))
-            for each in ended:
-                each.callback(None)
-    assert max(sizes) <= 7
+def test_duties_go_before_pieces_and_pieces_before_callers():
+    requests = Requests()
+    queue, requests.blocked = requests.queue, {"duty", "piece", "caller"}
+    queue.run(Share(), 100 * KIB, *requests.of("first"))
+    queue.run(Share(), 100 * KIB, *requests.of("caller"))
+    queue.run_piece(0, *requests.of("piece"))
+    queue.run_duty(*requests.of("duty"))
+    requests.blocked = set()
+    requests.end("first")
+    assert [*requests.running] == ["duty", "piece", "caller"]
 
 
-def test_the_window_does_not_grow_because_one_lone_request_was_delayed():
-    server, share, running = Server(), Share(), []
-    for seconds in (0.005, 0.5):
-        server.queue.run(share, 40 * KIB, lambda seconds=seconds: deferLater(server.clock, seconds))
-        server.clock.advance(seconds)
-    for _ in range(100):
-        server.queue.run(share, 40 * KIB, lambda: running.append(Deferred()) or running[-1], may_refuse=False)
-    for _ in range(5):
-        server.clock.advance(0.1)
-        running.pop(0).callback(None)
-        assert len(running) <= 2
+def test_pieces_and_callers_cannot_stop_each_other():
+    requests = Requests()
+    for number in range(3):
+        requests.queue.run_piece(50 * KIB, *requests.of(f"piece {number}"))
+        requests.queue.run(Share(), 100 * KIB, *requests.of(f"caller {number}"))
+    requests.queue.run_duty(*requests.of("duty"))
+    assert [*requests.running] == ["piece 0", "caller 0", "duty"]
+    requests.end("caller 0", "piece 0", "piece 1")
+    assert [*requests.running] == ["duty", "caller 1", "piece 2"]
 
 
-def test_the_window_grows_on_a_slow_disk_although_each_request_waits_for_an_earlier_save():
-    server = Server(delay=0.2)
-    server.queue.run(Share(), 40 * KIB, lambda: server.execute(0))
-    server.clock.advance(0.2)
-    server.delay = 0.4
-    server.add_caller("heavy", 40 * KIB, at_once=2)
-    server.add_caller("other", 40 * KIB, at_once=20)
-    server.run(10)
-    assert server.executed.total() > 10 * MIB
+def test_a_blocked_command_takes_no_room_and_then_goes_first_even_if_the_window_is_full():
+    requests = Requests()
+    requests.blocked = {"blocked"}
+    for name in ("blocked", "free", "later"):
+        requests.queue.run(Share(), 100 * KIB, *requests.of(name)).addErrback(lambda _: None)
+    assert [*requests.running] == ["free"]
+    requests.clock.advance(10)
+    requests.blocked = set()
+    requests.queue.advance()
+    assert [*requests.running] == ["free", "blocked"]
 
 
 def test_a_caller_that_was_refused_is_not_refused_for_ever():
@@ -143,19 +145,19 @@ def test_a_caller_that_was_refused_is_not_refused_for_ever():
 
 
 def test_the_small_requests_of_many_callers_are_limited_too():
-    queue, started = FairQueue(Clock()), []
+    queue, started = FairQueue(Clock(), 64 * KIB), []
     for _ in range(1000):
-        queue.run(Share(), 4 * KIB, lambda: started.append(4 * KIB) or Deferred(), may_refuse=False)
+        queue.run(Share(), 4 * KIB, lambda: started.append(4 * KIB) or Deferred())
     assert ALL_SMALL_BYTES < sum(started) < 2 * ALL_SMALL_BYTES
 
 
 def test_a_refused_or_cancelled_request_never_starts():
     clock, first, errors = Clock(), Deferred(), []
-    queue = FairQueue(clock)
+    queue = FairQueue(clock, 64 * KIB)
     queue.run(Share(), MIB, lambda: first)
     queue.run(Share(), 10 * KIB, pytest.fail).addErrback(errors.append).cancel()
     queue.run(Share(), 10 * KIB, pytest.fail).addErrback(errors.append)
-    own = queue.run(Share(), 10 * KIB, lambda: succeed("own"), may_refuse=False)
+    own = queue.run_piece(10 * KIB, lambda: succeed("own"))
     clock.advance(2 * WAIT_SECONDS)
     first.callback(None)
     assert [error.type for error in errors] == [CancelledError, Overloaded] and own.result == "own"
@@ -164,8 +166,8 @@ def test_a_refused_or_cancelled_request_never_starts():
 
 def test_many_requests_may_end_at_once():
     """That happens when the leadership is lost."""
-    queue, first, share = FairQueue(Clock()), Deferred(), Share()
+    queue, first, share = FairQueue(Clock(), 64 * KIB), Deferred(), Share()
     queue.run(share, MIB, lambda: first)
-    waiting = [queue.run(share, 10 * KIB, lambda: succeed(True), may_refuse=False) for _ in range(2000)]
+    waiting = [queue.run(share, 10 * KIB, lambda: succeed(True)) for _ in range(2000)]
     first.callback(None)
     assert all(each.result is True for each in waiting)

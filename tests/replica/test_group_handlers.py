@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.group_handlers import READ_WINDOW_BYTES, GroupHandlers
 from twisted_kv.replica.log.fair_queue import RETRY_SECONDS
 from twisted_kv.replica.stats import Stats
 from twisted_kv.scheduling.callers import Caller
@@ -195,7 +195,7 @@ def test_a_large_shard_is_sorted_over_several_turns(replica):
 def test_reads_with_large_answers_take_turns_and_do_not_delay_small_ones(replica):
     clock, scanner, light, reading = Clock(), Caller(), Caller(), []
     read = GroupHandlers(context_of(lambda: replica, clock), Machine(), {}).handlers["kv_read"]
-    replica.answer, body = (Done("v" * 1_000_000),), READS.encode(Read(("k",)))
+    replica.answer, body = (Done("v" * READ_WINDOW_BYTES),), READS.encode(Read(("k",)))
     scanner.call(read, body)
     replica.read = lambda query: reading.append(query) or Deferred()
     answers = [scanner.call(read, body) for _ in range(3)]

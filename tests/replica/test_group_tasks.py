@@ -8,6 +8,7 @@ from task_fakes import INSTALL, LAST, PULL, Env, FakeLeader, chunk_at, configura
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 
+from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, TASKS_AT_ONCE
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS
@@ -309,9 +310,32 @@ def test_a_drop_is_retried_until_the_old_owner_confirms():
     assert GROUP_COMMANDS.decode(env.client.requests[0][2]) == Drop(3, 4, 9, 7), "with the gids of both groups"
 
 
+def handing_over(tasks, newest=2):
+    """Return the tasks of a group that has applied configuration 1."""
+    env = Env(tasks, **{CTL_QUERY: ConfigurationAnswer("", configuration(newest), "")})
+    env.machine.configuration = configuration(1)
+    return env
+
+
+@pytest.mark.parametrize(
+    "answer", [ConfigurationAnswer("", configuration(1), ""), Unavailable("no controller answers")]
+)
+def test_shards_are_served_for_a_silent_new_owner_until_a_later_configuration_waits(answer):
+    env = handing_over([HandOver(3, 4, ShardOwner(9, 1, 5))])
+    later, env.client.answers[CTL_QUERY] = env.client.answers[CTL_QUERY], answer
+    env.reconciler.poke()
+    env.clock.pump([1] * 60)
+    assert env.logged() == []
+    env.client.answers[CTL_QUERY] = later
+    env.clock.advance(1)
+    assert env.logged() == [Freeze(3, 4)]
+
+
 def test_shards_are_frozen_when_their_new_owner_sends_no_request():
     """All at once, so that the next configuration need not wait longer for many of them."""
-    env = Env([HandOver(shard, 4, ShardOwner(gid, 1, 5)) for shard in range(4 * TASKS_AT_ONCE) for gid in (8, 9)])
+    env = handing_over(
+        [HandOver(shard, 4, ShardOwner(gid, 1, 5)) for shard in range(4 * TASKS_AT_ONCE) for gid in (8, 9)]
+    )
     env.reconciler.poke()
     env.clock.advance(NEW_OWNER_TIMEOUT_SECONDS - 0.1)
     assert env.logged() == []
@@ -322,7 +346,7 @@ def test_shards_are_frozen_when_their_new_owner_sends_no_request():
 
 def test_a_shard_is_not_frozen_while_its_new_owner_copies_it():
     """It is served until the new owner requests the freeze, or stops sending requests."""
-    env = Env([HandOver(3, 4, ShardOwner(9, 1, 5))])
+    env = handing_over([HandOver(3, 4, ShardOwner(9, 1, 5))])
     env.reconciler.poke()
     for _ in range(5):
         env.clock.advance(NEW_OWNER_TIMEOUT_SECONDS - 0.1)

@@ -26,6 +26,7 @@ from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeadership
 from twisted_kv.errors import Unavailable
 from twisted_kv.placement import rules
+from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.checkpoints import Checkpoints
@@ -45,6 +46,7 @@ from twisted_kv.simulation.runner import neighbours_run, recovery, single_run
 from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, run_neighbours
+from twisted_kv.simulation.runner.overload_run import OverloadPlan, run_overload
 from twisted_kv.simulation.runner.single_run import run_seed
 from twisted_kv.simulation.workloads import spanning
 from twisted_kv.state_machine.claims import Claims
@@ -461,6 +463,11 @@ def never_send_a_snapshot(monkeypatch):
     return run_neighbours(1, NEIGHBOURS_PLANS["returning-member"]).violations
 
 
+def give_permits_to_all(monkeypatch):
+    monkeypatch.setattr(long_work, "PIECES_MAX", 1 << 30)
+    return run_overload(1, OverloadPlan("overload", ("one group",))).violations
+
+
 def change_what_is_read(monkeypatch):
     get = Clerk.get
     garbled = lambda value: f"{value}?"  # noqa: E731
@@ -565,7 +572,7 @@ def fail_to_end_the_faults(monkeypatch):
 
 
 def keep_buffers_of_transfers(monkeypatch):
-    monkeypatch.setattr(Uploads, "release", lambda self, body: None)
+    monkeypatch.setattr(Uploads, "_release", lambda self, upload: None)
     return run(monkeypatch, "calm", wire=True, knobs=Knobs(part_bytes=150))
 
 
@@ -602,6 +609,7 @@ FAULTS = {
     checkers.FAILURE_STAYS: lock_keys_for_a_group_that_is_down,
     checkers.LIGHT_CALLS: do_work_in_one_slice,
     checkers.LARGE_WORK_ENDS: never_send_a_snapshot,
+    checkers.ALL_ADVANCE: give_permits_to_all,
     checkers.EXACTLY_ONCE: store_a_token_twice,
     checkers.READ_YOUR_WRITES: change_what_is_read,
     checkers.DECIDED: give_up_searching,

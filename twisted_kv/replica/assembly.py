@@ -123,6 +123,7 @@ def assemble_group(
                 take_steps=transactions.take_steps,
                 pauses=pauses,
                 ages=ages,
+                long_work=keys.long_work,
             )
             context.long_polls.observe(tasks.coordinator.poke)
             return tasks

@@ -8,7 +8,7 @@ Core, state machine, disk, network and clock are passed in (``MemberParts``), so
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol, cast
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.logger import Logger
@@ -38,6 +38,7 @@ from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.commands import Outcome, Read
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import Members
 from twisted_kv.transport.protocol import (
     HELLO,
@@ -315,7 +316,7 @@ class Member:
             self.cluster,
             members.former_identities,
             members.former_epochs,
-            int(parts.machine.status().get("configuration", 0)),
+            cast(GroupMachine, parts.machine).configuration.num if parts.kind == "group" else 0,
             tuple([(voter.node, voter.endpoint) for voter in members.voters]),
             members.recovered_index,
         )

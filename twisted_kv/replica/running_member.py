@@ -101,8 +101,10 @@ class RunningMember:
         self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
         self._pair = Pair(parts, record, epochs, server.on_failed)
         self._background: list[IBackground] = [self._reconciler, self._tasks, self._changes, self._pair]
+        self._expiry_clock: ExpiryClock | None = None
         if self._group is not None:
-            self._background.append(ExpiryClock(replica, self._group, parts.clock))
+            self._expiry_clock = ExpiryClock(replica, self._group, parts.clock)
+            self._background.append(self._expiry_clock)
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
         if parts.raises_level:
             raiser = LevelRaiser(
@@ -223,6 +225,8 @@ class RunningMember:
 
     def on_released(self) -> None:
         self._server.long_polls.check()
+        if self._expiry_clock is not None and self._expiry_clock.is_running:
+            self._expiry_clock.check()
 
     def on_soft_state(self, standing: SoftState) -> None:
         self._role_since = self._parts.clock.seconds()

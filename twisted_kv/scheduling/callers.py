@@ -6,8 +6,9 @@ coroutine that a handler starts keeps it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextvars import ContextVar
+from math import inf
 from typing import Final, TypeVar
 
 T = TypeVar("T")
@@ -32,15 +33,19 @@ class Caller:
     """One caller. All that is known about it ends with its connection.
 
     Attributes:
-        reads, writes, large_writes: its shares.
+        reads, writes: its shares.
         read_bytes: the size of its last read with the answer. The next read is expected to cost as much.
+        permitted_at: when it last got a permit for long work, or first asked for one (replica/handlers/long_work).
+        long_calls: the name of each of its calls that waits for a permit → since when, and its size in keys.
     """
 
-    __slots__ = ("large_writes", "read_bytes", "reads", "writes")
+    __slots__ = ("long_calls", "permitted_at", "read_bytes", "reads", "writes")
 
     def __init__(self) -> None:
-        self.reads, self.writes, self.large_writes = Share(), Share(), Share()
+        self.reads, self.writes = Share(), Share()
         self.read_bytes = 0
+        self.permitted_at = inf
+        self.long_calls: dict[Hashable, tuple[float, float]] = {}
 
     def call(self, handler: Callable[[bytes], T], body: bytes) -> T:
         """Call a handler for this caller."""
@@ -53,3 +58,5 @@ class Caller:
 
 CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)
 """The caller of the request that is being handled; None: the member itself."""
+BEGUN_WORK: Final = Caller()
+"""The caller of the commands of work that has begun: the pieces of a long request, and the chunks of a moving shard."""

@@ -281,6 +281,11 @@ _OUTLINES: Final[Codec[_Outline]] = Codec(_Outline, COMMAND_BYTES_MAX)
 _decode_step_outline: Final = msgspec.msgpack.Decoder(_StepOutline).decode
 
 
+def count_outer_parts(encoded: bytes) -> int:
+    """Count the conditions and steps without those of inner transactions, and decode none. Raises Malformed."""
+    return _OUTLINES.decode(encoded).count
+
+
 def count_parts(encoded: bytes) -> Work[int]:
     """Count the conditions and steps of an encoded transaction, up to somewhat more than PARTS_MAX.
 

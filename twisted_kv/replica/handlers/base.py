@@ -79,7 +79,12 @@ class IRequestReplica(Protocol):
 
     def status(self) -> CoreStatus: ...
 
-    def submit(self, command: bytes, caller: Caller | None = None, hold: Hold | None = None) -> Deferred[Any]: ...
+    @property
+    def check_write(self) -> Callable[[int], None]: ...
+
+    def submit(
+        self, command: bytes, caller: Caller | None = None, hold: Hold | None = None, keys: int = 0
+    ) -> Deferred[Any]: ...
 
     def read(self, query: Any) -> Deferred[Any]: ...
 
@@ -189,7 +194,12 @@ class Handlers:
         return None if asked == self._gid else self._answer(WrongServer(self._node, self._gid, asked))
 
     def _submit(
-        self, command: bytes, make_answer: Callable[[Any], Any], hold: Hold | None = None, caller: Caller | None = None
+        self,
+        command: bytes,
+        make_answer: Callable[[Any], Any],
+        hold: Hold | None = None,
+        caller: Caller | None = None,
+        keys: int = 0,
     ) -> Deferred[Any]:
         """Append a command to the log; ``make_answer`` makes the answer from the state machine's reply.
 
@@ -199,7 +209,7 @@ class Handlers:
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
         try:
-            done = replica.submit(command, caller or CALLER.get(), hold)
+            done = replica.submit(command, caller or CALLER.get(), hold, keys)
         except NotLeader:
             return self._answer(NotLeading(self._node, replica.standing.leader))
         except Overloaded:

@@ -1,41 +1,33 @@
-"""Handles the requests to a group: reads and writes of clients, and shards that other groups take over.
-
-A write is checked and then appended to the log as the bytes that came. Permissions of users are checked when it is
-applied (state_machine/users), so that all members decide alike.
-"""
+"""Handles the requests to a group: reads and sessions of clients, and shards that other groups take over."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from itertools import compress, takewhile
-from typing import Any, Final, NamedTuple, Protocol
+from itertools import compress
+from typing import Any, Final
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
-from twisted_kv.errors import Reason, reason_in
+from twisted_kv.constants import MIB
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
     AnswerFunction,
     HandlerContext,
-    Handlers,
     unchanged,
 )
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
-from twisted_kv.replica.handlers.lock_queue import QueuedCall
+from twisted_kv.replica.handlers.group_writes import CHECKED_AT_ONCE_BYTES, GroupWrites, IGroupMachine, with_locked
+from twisted_kv.replica.handlers.long_work import NeedsPermit, Patience
 from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.handlers.turns import Turns
-from twisted_kv.replica.log.fair_queue import FairQueue
-from twisted_kv.replica.log.pending import ReadAbandoned
+from twisted_kv.replica.log.fair_queue import WAIT_SECONDS, FairQueue
 from twisted_kv.replica.log.proposals import Hold
-from twisted_kv.replica.log.work_queue import in_turns, never
-from twisted_kv.scheduling.callers import CALLER, Caller
-from twisted_kv.state_machine.bulk_writes import check_bulk_write
+from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     GROUP_COMMANDS,
@@ -43,12 +35,8 @@ from twisted_kv.state_machine.commands import (
     OPENS,
     READS,
     SCANS,
-    Begin,
-    Done,
     KeepHistory,
     Open,
-    Operation,
-    Outcome,
     RangePage,
     Read,
     ReadAt,
@@ -56,19 +44,13 @@ from twisted_kv.state_machine.commands import (
     ReadSteps,
     Refused,
     Scan,
-    Write,
-    WrongGroup,
-    decode_write,
 )
-from twisted_kv.state_machine.configuration import Configuration, shard_of
-from twisted_kv.state_machine.feature_level import PIECES_LEVEL, lacks_transaction_rules
-from twisted_kv.state_machine.group.extents import Extent, extent_of, extent_of_jobs, is_long, may_be_long
-from twisted_kv.state_machine.group.group_state import Controllers
-from twisted_kv.state_machine.group.used_shards import keys_of, used_shards
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.feature_level import lacks_transaction_rules
+from twisted_kv.state_machine.group.extents import count_many_steps, extent_of, is_long
+from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.keys.footprints import access_of_write
-from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
-from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
+from twisted_kv.state_machine.keys.transaction_checks import check_steps
 from twisted_kv.state_machine.move_commands import (
     DROPS,
     PULL_FORMAT,
@@ -78,9 +60,8 @@ from twisted_kv.state_machine.move_commands import (
     PullAnswer,
     PullRows,
 )
-from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key
-from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, Work, finish, one_slice
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
+from twisted_kv.state_machine.operations import check_key
+from twisted_kv.state_machine.slices import SLICE_WORK, Work
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
     KV_CONTROLLERS,
@@ -101,59 +82,15 @@ from twisted_kv.transport.protocol import (
 
 _CHUNK_WORK: Final = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
-CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
-"""The transactions of a longer request are checked in slices, and its keys are read in a job of the replica."""
-_COMPOSITE_VERBS: Final = TRANSACTION_VERBS | {CHANGE_JOB, CHANGE_LEASE, WRITE_BULK}
+READ_WINDOW_BYTES: Final = MIB
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
 """A command without an effect. A long read holds its shards from this place in the log on."""
 
 
-class CheckedWrite(NamedTuple):
-    """A valid batch of writes.
-
-    Attributes:
-        body: the encoded command.
-        extents: place of an operation → its extent, unless it changes just one key.
-    """
-
-    command: Write
-    body: bytes
-    extents: dict[int, Extent]
-    caller: Caller | None
+ScanQuery = Scan | ReadRange | ReadSteps | ReadAt
 
 
-class IGroupMachine(Protocol):
-    """The state machine of a group (state_machine/group/shard_group), as its request handlers use it."""
-
-    @property
-    def configuration(self) -> Configuration: ...
-
-    @property
-    def controllers(self) -> Controllers: ...
-
-    @property
-    def level(self) -> int: ...
-
-    @property
-    def servers_num(self) -> int: ...
-
-    def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None: ...
-
-    def is_frozen(self, shard: int, num: int) -> bool: ...
-
-    def sort_some(self, shards: Iterable[int]) -> bool: ...
-
-    def prepare_some(self, extents: Iterable[Extent]) -> bool: ...
-
-    @property
-    def held(self) -> frozenset[int]: ...
-
-    def uses_held(self, value: Any) -> bool: ...
-
-    def count_leased(self, key: str, lease: int) -> int: ...
-
-
-class GroupHandlers(Handlers):
+class GroupHandlers(GroupWrites):
     """Request handlers of one member of a group.
 
     Args:
@@ -173,13 +110,11 @@ class GroupHandlers(Handlers):
         turns: Turns | None = None,
         capacity: Callable[[], int] = lambda: 0,
     ) -> None:
-        super().__init__(context)
+        super().__init__(context, machine, turns)
         self._follower_reads = follower_reads
-        self._turns = turns
         self._capacity = capacity
-        self._machine = machine
         self._asked_at = asked_at
-        self._reads = FairQueue(self._clock)
+        self._reads = FairQueue(self._clock, READ_WINDOW_BYTES)
         self._older_groups = OlderGroups()
 
     @property
@@ -223,151 +158,6 @@ class GroupHandlers(Handlers):
         WHO_REQUEST.decode(body)
         return self._answer(PresentControllers(self._node, self._machine.controllers.endpoints))
 
-    def write(self, body: bytes) -> Deferred[Any]:
-        """Handle KV_WRITE: the body becomes the log command."""
-        command = decode_write(body)
-        return self.check_write(command, body, self.submit_write)
-
-    def check_write(
-        self, command: Write, body: bytes, proceed: Callable[[CheckedWrite], Deferred[Any]]
-    ) -> Deferred[Any]:
-        """Refuse a batch of writes that must not be logged; otherwise proceed."""
-        if foreign := self._wrong_cluster(command.cluster):
-            return foreign
-        if not command.operations:
-            return self._reject("not a batch of writes")
-        if referred := self._refer_to_leader():
-            return referred
-        (value_bytes_max, shards), level = self._limits(), self._machine.level
-        is_composite = False
-        for operation in command.operations:
-            refused = check_request(operation, value_bytes_max, shards, level)
-            if refused is not None:
-                return self.refuse(refused)
-            if operation.verb != "p" and operation.verb in _COMPOSITE_VERBS:
-                is_composite = True
-        write = CheckedWrite(command, body, {}, CALLER.get())
-        if not is_composite:
-            return proceed(write)
-
-        def after_check(refused: Refused | None) -> Deferred[Any]:
-            return proceed(write) if refused is None else self.refuse(refused)
-
-        if len(body) <= CHECKED_AT_ONCE_BYTES:
-            return after_check(finish(self._check_composite(write)))
-        return ensureDeferred(in_turns(self._check_composite(write), self._clock)).addCallback(after_check)
-
-    def _check_composite(self, write: CheckedWrite) -> Work[Refused | None]:
-        """Check the steps of transactions, and fill in the extents."""
-        (value_bytes_max, shards), level = self._limits(), self._machine.level
-        for place, operation in enumerate(write.command.operations):
-            if operation.verb == CHANGE_JOB:
-                write.extents[place] = extent_of_jobs(operation.key)
-            elif operation.verb == CHANGE_LEASE:
-                if (change := LEASE_CHANGES.decode(operation.value)).action == "revoke":
-                    write.extents[place] = Extent(self._machine.count_leased(operation.key, change.lease), [])
-            elif operation.verb == WRITE_BULK:
-                bulk = check_bulk_write(operation, value_bytes_max, shards)
-                if isinstance(bulk, Refused):
-                    return bulk
-                write.extents[place] = Extent(len(bulk.values), [])
-                yield len(bulk.values) * KEY_WORK + len(operation.value or "")
-            elif operation.verb in TRANSACTION_VERBS:
-                key = operation.key if operation.verb == TRANSACT else None
-                checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)
-                if isinstance(checked, Refused):
-                    return checked
-                write.extents[place] = extent_of(checked, key)
-        return None
-
-    def refuse(self, refused: Refused) -> Deferred[Any]:
-        """Answer a request that has failed its check."""
-        if reason_in(refused.text) is Reason.OLD_SERVERS:
-            return self._reject_level()
-        return self._reject(refused.text, refused.error)
-
-    def submit_write(self, write: CheckedWrite, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
-        """Order the keys of the ranges of a batch, and log it. ``calls``: its operations in the queue for locks."""
-        if write.extents and any(extent.ranges for extent in write.extents.values()):
-            prepared = ensureDeferred(self.prepare(write.extents.values()))
-            return prepared.addCallback(lambda _: self._refer_to_leader() or self._log_write(write, calls))
-        return self._log_write(write, calls)
-
-    def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
-        """Log the operations that can be executed now. The others get LOCKED, and come again in a held request."""
-        command, body, extents, caller = write
-        turned_away = self._machine.wrong_group_outcomes(command)
-        if turned_away is not None:
-            return self._answer(self._outcomes(turned_away))
-        turns = self._turns
-        if turns is not None and turns.reserved:
-            calls = calls or [turns.mark(call_of_write(operation)) for operation in command.operations]
-        elif not self._machine.held and not (extents and may_be_long(extents.values())):
-            return self._submit(body, self._outcomes, None, caller)
-        passing, long_place = self._find_passing(write, calls)
-        if not passing and long_place is not None:
-            return self._log_long(write, long_place, partial(self._merge_outcomes, write, calls, [long_place]))
-        answer = partial(self._merge_outcomes, write, calls, passing)
-        if not passing:
-            return self._answer(answer(()))
-        if len(passing) < len(command.operations):
-            operations = tuple([command.operations[place] for place in passing])
-            command = Write(operations, command.caller, command.cluster)
-            if (turned_away := self._machine.wrong_group_outcomes(command)) is not None:
-                return self._answer(answer(turned_away))
-            body = GROUP_COMMANDS.encode(command)
-        return self._submit(body, answer, None, caller)
-
-    def _find_passing(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> tuple[list[int], int | None]:
-        """Return the places of the operations that need not wait and are short together, and that of a long one."""
-        held, shards = self._machine.held, len(self._machine.configuration.shards)
-        passing: list[int] = []
-        long_place, total = None, 0
-        for place, operation in enumerate(write.command.operations):
-            keys = write.extents[place].keys if place in write.extents else 0
-            if calls and calls[place].is_behind_turn:
-                continue
-            if held and not held.isdisjoint(
-                shards_of([operation.key] if is_long(keys) else keys_of(operation), shards)
-            ):
-                continue
-            if not is_long(total + keys):
-                passing.append(place)
-                total += keys
-            elif is_long(keys) and long_place is None:
-                long_place = place
-        return passing, long_place
-
-    def _log_long(self, write: CheckedWrite, place: int, answer: Callable[[Any], Any]) -> Deferred[Any]:
-        """Log a long operation, and hold its shard. If it has several, it is only begun (long_parts)."""
-        operation, caller, cluster = write.command.operations[place], write.command.caller, write.command.cluster
-        command, hold = Write((operation,), caller, cluster), None
-        if (turned_away := self._machine.wrong_group_outcomes(command)) is not None:
-            return self._answer(answer(turned_away))
-        if operation.verb != TRANSACT_SPANNING:
-            hold = Hold(frozenset(used_shards(command, len(self._machine.configuration.shards))))
-        elif self._machine.level >= PIECES_LEVEL:
-            command = Begin((operation,), caller, cluster)
-        return self._submit(GROUP_COMMANDS.encode(command), answer, hold, write.caller)
-
-    def _merge_outcomes(
-        self, write: CheckedWrite, calls: Sequence[QueuedCall], passing: Sequence[int], executed: Sequence[Outcome]
-    ) -> Outcomes:
-        """Answer LOCKED for the operations that were left out, and end the turns of the commits."""
-        outcomes: list[Outcome] = [LOCKED] * len(write.command.operations)
-        for place, outcome in zip(passing, executed, strict=True):
-            outcomes[place] = outcome
-            if calls and self._turns is not None and isinstance(outcome, Done | Refused):
-                self._turns.end(calls[place].turn)
-        return self._outcomes(tuple(outcomes))
-
-    def _limits(self) -> tuple[int, int]:
-        """Return the limit of a value, and the number of shards; 0: the group has no configuration yet."""
-        configuration = self._machine.configuration
-        if not configuration.num:
-            return VALUE_BYTES_CEILING, 0
-        return configuration.value_bytes_max, len(configuration.shards)
-
     def read(self, body: bytes) -> Deferred[Any]:
         """Handle KV_READ."""
         query = READS.decode(body)
@@ -390,25 +180,58 @@ class GroupHandlers(Handlers):
             return self._read(query, self._outcomes)
         is_free = [shard not in held for shard in shards_of(query.keys, len(self._machine.configuration.shards))]
         free = replace(query, keys=tuple(compress(query.keys, is_free)))
-        return self._read(free, lambda found: self._outcomes(_with_locked(found, is_free)))
+        return self._read(free, lambda found: self._outcomes(with_locked(found, is_free)))
 
     def open(self, command: Open) -> Deferred[Any]:
-        """Handle KV_OPEN."""
+        """Handle KV_OPEN. Held shards get LOCKED. If all are held, the request first waits for the end of that."""
         if len(command.nonce) != 16:
             return self._reject("not a request for sessions")
+        if command.shards and self._machine.held.issuperset(command.shards):
+            released = self._long_polls.wait_until(
+                lambda: not self._machine.held.issuperset(command.shards), WAIT_SECONDS
+            )
+            return released.addCallback(lambda _: self._open_free(command))
+        return self._open_free(command)
+
+    def _open_free(self, command: Open) -> Deferred[Any]:
         is_free = [shard not in self._machine.held for shard in command.shards]
         free = GROUP_COMMANDS.encode(replace(command, shards=tuple(compress(command.shards, is_free))))
-        return self._submit(free, lambda opened: Outcomes(self._node, _with_locked(opened, is_free), OPENED_LEVEL))
-
-    def _group_facts(self) -> tuple[int, int]:
-        return self._machine.servers_num, self._machine.level
+        return self._submit(free, lambda opened: Outcomes(self._node, with_locked(opened, is_free), OPENED_LEVEL))
 
     def scan(self, body: bytes) -> Deferred[Any]:
         """Handle KV_SCAN: keys and values in key order, a part at a time."""
         query = SCANS.decode(body)
-        return self._wrong_cluster(query.cluster) or ensureDeferred(self._scan(query))
+        return self.with_permit_if_long(query, partial(self.read_part, query), Patience())
 
-    async def _scan(self, query: Scan | ReadRange | ReadSteps | ReadAt) -> Any:
+    def with_permit_if_long(
+        self, query: ScanQuery, read: Callable[[bool], Deferred[Any]], patience: Patience
+    ) -> Deferred[Any]:
+        """Answer a query of KV_SCAN by a function that learns whether it has a permit, and may raise NeedsPermit."""
+        if (foreign := self._wrong_cluster(query.cluster)) or not isinstance(query, ReadSteps):
+            return foreign or read(False)
+        caller, name = CALLER.get(), hash(query.transaction)
+
+        async def answer(transaction: bytes) -> Any:
+            keys = count_many_steps(transaction)
+            try:
+                if not is_long(keys):
+                    return await read(False)
+            except NeedsPermit as needed:
+                (keys,) = needed.args
+            if not self._is_leader() or not await self.long_work.begin(caller, name, keys, patience):
+                return await (self._refer_to_leader() or self._answer(LOCKED))
+            try:
+                return await read(True)
+            finally:
+                self.long_work.end(name)
+
+        return ensureDeferred(answer(query.transaction))
+
+    def read_part(self, query: ScanQuery, has_permit: bool) -> Deferred[Any]:
+        """Answer a query of KV_SCAN. Fails with NeedsPermit if it is long and lacks a permit."""
+        return ensureDeferred(self._scan(query, has_permit))
+
+    async def _scan(self, query: ScanQuery, has_permit: bool) -> Any:
         if isinstance(query, ReadSteps):
             if referred := self._refer_to_leader():
                 return await referred
@@ -419,8 +242,10 @@ class GroupHandlers(Handlers):
                 return Rejected(self._node, checked.error, checked.text)
             extent = extent_of(checked, key)
             await self.prepare([extent])
-            if extent.is_long and shards and not self._machine.uses_held(query):
+            if has_permit and shards:
                 return await self._read_long(query)
+            if extent.is_long and shards:
+                raise NeedsPermit(extent.keys)
         elif isinstance(query, ReadAt):
             await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
         elif isinstance(query, Scan):
@@ -439,7 +264,7 @@ class GroupHandlers(Handlers):
                     await self._sort(other.shards)
         return await self._read_page(query, unchanged)
 
-    def _read_page(self, query: Scan | ReadRange | ReadSteps | ReadAt, answer: Callable[[Any], Any]) -> Deferred[Any]:
+    def _read_page(self, query: ScanQuery, answer: Callable[[Any], Any]) -> Deferred[Any]:
         if not self._machine.uses_held(query):
             return self._in_turn(partial(self._read, query, answer))
         if isinstance(query, ReadRange):
@@ -451,7 +276,7 @@ class GroupHandlers(Handlers):
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
         shards = frozenset(used_shards(query, len(self._machine.configuration.shards)))
-        return self._submit(NOTHING, unchanged, Hold(shards, lambda _: replica.query_in_slices(query)))
+        return self._submit(NOTHING, unchanged, Hold(shards, lambda _: replica.query_in_slices(query)), BEGUN_WORK)
 
     def _with_capacity(self, page: RangePage) -> RangePage:
         for usage in page.values:
@@ -466,18 +291,6 @@ class GroupHandlers(Handlers):
     async def _sort(self, shards: Iterable[int], may_read: Callable[[], bool] | None = None) -> None:
         """Sort the keys of these shards, as long as this member may read them; None: as the leader."""
         await self._between_entries(lambda: self._machine.sort_some(shards), may_read or self._is_leader)
-
-    async def prepare(self, extents: Collection[Extent]) -> None:
-        """Order and count the keys of the ranges that a request uses, as long as this member leads."""
-        if any(extent.ranges for extent in extents):
-            await self._between_entries(lambda: self._machine.prepare_some(extents), self._is_leader)
-
-    async def _between_entries(self, do_slice: Callable[[], bool], is_wanted: Callable[[], bool]) -> None:
-        """Do slices of work until one returns True. Each is a job of its own, so entries are applied in between."""
-        replica = self._replica()
-        with suppress(ReadAbandoned):
-            while replica is not None and is_wanted() and not await replica.run(one_slice(do_slice), never):
-                await deferLater(self._clock, 0)
 
     def pull(self, body: bytes) -> Deferred[Any]:
         """Handle SHARD_PULL. A frozen shard never changes, so any replica may send it; one in use only the leader."""
@@ -522,20 +335,3 @@ class GroupHandlers(Handlers):
         command = DROPS.decode(body)
         wrong = self._wrong_server(command.gid or self._gid) or self._wrong_cluster(command.cluster)
         return wrong or self._submit(body, unchanged)
-
-
-def _with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tuple[Outcome, ...]:
-    """Return the outcomes of a request, with LOCKED for what was left out. They end where the given ones do.
-
-    >>> _with_locked([Done(1), Done(2)], [True, False, True, True, False]) == (Done(1), LOCKED, Done(2))
-    True
-    """
-    left = iter(outcomes)
-    merged: list[Any] = [next(left, None) if each else LOCKED for each in is_executed]
-    return tuple(takewhile(lambda outcome: outcome is not None, merged))
-
-
-def call_of_write(operation: Operation) -> QueuedCall:
-    """Return the call of a valid operation, without its shards."""
-    turn = turn_of(operation.value) if operation.verb in TRANSACTION_VERBS else 0
-    return QueuedCall(access_of_write(operation), turn=turn)

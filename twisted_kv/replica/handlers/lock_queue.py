@@ -85,7 +85,7 @@ class LockQueue:
     """The requests that wait, and those that were admitted and are not answered yet.
 
     Args:
-        is_paused: returns whether no new lock may be taken.
+        is_paused: returns whether no further transaction may take locks.
     """
 
     def __init__(
@@ -162,7 +162,7 @@ class LockQueue:
         if call.locks_for is not None:
             if not self._spanning.needs_lock(call.locks_for, call.shards):
                 return True  # it is answered without a log entry
-            if self._is_paused():
+            if self._is_paused() and not self._spanning.has_lock(call.locks_for, call.shards):
                 return False
         return (call.has_turn or not waiting.excludes(call)) and self._is_free(call, running)
 

@@ -3,33 +3,40 @@
 The protocol does not change (docs/internals/two-phase-commit.md): each shard has a lock of its own in any case, and a
 part can be locked or finished in only some of its shards if others are moving. A shard whose own work is long is held.
 
-The pieces wait in a fair queue of their own. Its window lets more of them be in the log if the members are far apart.
+A request locks pieces only for a short time, and then answers UNDECIDED for the parts that are not complete. The home
+repeats it if the transaction is still open. So the home sees the progress, and the work of an aborted transaction ends.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any, NamedTuple
+from math import inf
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
+from twisted_kv.constants import MIB
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.group_handlers import NOTHING, GroupHandlers
-from twisted_kv.replica.log.fair_queue import WINDOW_BYTES_MIN, FairQueue
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.scheduling.callers import Share
+from twisted_kv.scheduling.callers import BEGUN_WORK
 from twisted_kv.scheduling.waiting import wait_for_all
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, Done, Outcome
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, UNDECIDED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import VOTES, CommitSteps, Decide, FinishPart, LockPart
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
-from twisted_kv.state_machine.group.extents import Extent, extent_of, in_pieces, is_long, piece_keys
+from twisted_kv.state_machine.group.extents import Extent, extent_of, in_pieces, is_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import ShardVotes
 from twisted_kv.state_machine.slices import PASS_WORK, Work, returning
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
+
+LOCKING_SECONDS: Final = 0.3
+LOCKING_BYTES_PER_SECOND: Final = MIB
+"""A request takes locks for LOCKING_SECONDS, and longer if its parts are large, since each repetition checks them."""
+PIECES_AT_ONCE: Final = 2
+"""Of one request: one is applied while the next one is saved."""
 
 
 class ShardWork(NamedTuple):
@@ -56,7 +63,6 @@ class LongParts(Handlers):
         self._machine = machine
         self._spanning = machine.spanning
         self._keys = keys
-        self._pieces = FairQueue(self._clock)
 
     def _group_facts(self) -> tuple[int, int]:
         return self._machine.servers_num, self._machine.level
@@ -83,13 +89,20 @@ class LongParts(Handlers):
                 else:
                     failed.setdefault(place, vote or LOCKED)
 
+        ends_at, seconds = inf, LOCKING_SECONDS + min(len(step.part) for step in steps) / LOCKING_BYTES_PER_SECOND
+
         def lock_piece(whole: Sequence[ShardWork]) -> Deferred[Any]:
+            nonlocal ends_at
+            if self._clock.seconds() > ends_at:
+                failed.update({each.place: UNDECIDED for each in whole if each.place not in failed})
             piece = [each for each in whole if each.place not in failed]
             locks = [
                 replace(steps[place], part=TRANSACTIONS.encode(by_shard[place][shard]))
                 for place, shard, _ in piece
-                if needed[place]
+                if needed[place] and not self._spanning.has_lock(steps[place].id, (shard,))
             ]
+            if locks:
+                ends_at = min(ends_at, self._clock.seconds() + seconds)
             return self._log(locks, piece, vote_on) if piece else succeed(None)
 
         if (refusal := await self._in_pieces(work, lock_piece)) is not None:
@@ -142,7 +155,7 @@ class LongParts(Handlers):
                         outcomes[each.place] = outcome
 
             some = [replace(steps[place], tokens=((shard, tokens[place][shard]),)) for place, shard, _ in piece]
-            return self._submit(GROUP_COMMANDS.encode(CommitSteps(tuple(some))), note, _hold_of(piece))
+            return self._submit_piece(GROUP_COMMANDS.encode(CommitSteps(tuple(some))), note, piece, _hold_of(piece))
 
         return await self._in_pieces(work, finish_piece) or self._outcomes(tuple(outcomes))
 
@@ -150,11 +163,22 @@ class LongParts(Handlers):
         self, work: Sequence[ShardWork], execute: Callable[[Sequence[ShardWork]], Deferred[Any]]
     ) -> Any:
         """Execute all pieces. Each has the result None or a refusal; return the first refusal, if there is one."""
-        share, running = Share(), []
-        for piece in in_pieces(work, _count_keys):
-            size = WINDOW_BYTES_MIN * sum(map(_count_keys, piece)) // piece_keys()
-            running.append(self._pieces.run(share, size, partial(execute, piece), may_refuse=False))
-        return next(filter(None, await wait_for_all(running)), None)
+        pieces = in_pieces(work, _count_keys)
+
+        async def execute_some() -> Any:
+            for piece in pieces:
+                if (refusal := await execute(piece)) is not None:
+                    return refusal
+            return None
+
+        return next(
+            filter(None, await wait_for_all([ensureDeferred(execute_some()) for _ in range(PIECES_AT_ONCE)])), None
+        )
+
+    def _submit_piece(
+        self, command: bytes, make_answer: Callable[[Any], Any], piece: Sequence[ShardWork], hold: Hold | None = None
+    ) -> Deferred[Any]:
+        return self._submit(command, make_answer, hold, BEGUN_WORK, sum(map(_count_keys, piece)))
 
     def _log(
         self,
@@ -165,13 +189,13 @@ class LongParts(Handlers):
         """Log the locks of a piece, and vote on it. Fire with None, or with the refusal of the whole request."""
         command = GROUP_COMMANDS.encode(CommitSteps(tuple(locks))) if locks else NOTHING
         if hold := _hold_of(piece, lambda _: vote_on(piece)):
-            return self._submit(command, unchanged, hold)
+            return self._submit_piece(command, unchanged, piece, hold)
         shards = {each.shard for each in piece}
 
         def vote(_: object) -> Deferred[Any]:
             return self._run(vote_on(piece), lambda: not self._machine.held.isdisjoint(shards))
 
-        return self._submit(command, vote) if locks else self._refer_to_leader() or vote(None)
+        return self._submit_piece(command, vote, piece) if locks else self._refer_to_leader() or vote(None)
 
 
 def _count_keys(work: ShardWork) -> int:

@@ -14,10 +14,12 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext, Handlers
-from twisted_kv.replica.handlers.group_handlers import CheckedWrite, GroupHandlers, call_of_write
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers, ScanQuery
+from twisted_kv.replica.handlers.group_writes import CheckedWrite, call_of_write
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_parts import LongParts
+from twisted_kv.replica.handlers.long_work import Patience
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.work_queue import in_turns, never
 from twisted_kv.state_machine.commands import (
@@ -28,8 +30,6 @@ from twisted_kv.state_machine.commands import (
     UNDECIDED,
     Done,
     Outcome,
-    ReadAt,
-    ReadRange,
     ReadSteps,
     Refused,
     Scan,
@@ -117,18 +117,31 @@ class TransactionHandlers(Handlers):
             read = replace(READS.decode(held.body), caller=held.caller)
             calls = [self._located(QueuedCall(Access(Footprint((key,))))) for key in read.keys]
             return self._queue.run(calls, seconds, partial(self._keys.read, READS.encode(read)))
+        now = self._clock.seconds()
         if held.kind == "scan":
             scan = replace(SCANS.decode(held.body), caller=held.caller)
-            call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))
-            return self._queue.run([call], seconds, partial(self._keys.scan, SCANS.encode(scan)))
+            queue_scan = partial(self._queue_scan, scan, now + seconds)
+            return self._keys.with_permit_if_long(scan, queue_scan, Patience(now + seconds))
         write = replace(decode_write(held.body), caller=held.caller)
         # An older Clerk asks to be held for half of its time, up to the limit.
         seconds_left = held.seconds_left or (2 * seconds if seconds < LOCK_HELD_SECONDS else inf)
-        queue = partial(self._queue_write, seconds, seconds_left)
-        return self._keys.check_write(write, GROUP_COMMANDS.encode(write), queue)
+        patience = Patience(now + seconds, now + seconds_left)
+        return self._keys.check_write(
+            write, GROUP_COMMANDS.encode(write), partial(self._queue_write, patience), patience
+        )
 
-    def _queue_write(self, seconds: float, seconds_left: float, write: CheckedWrite) -> Deferred[Any]:
+    def _queue_scan(self, scan: ScanQuery, until: float, has_permit: bool) -> Deferred[Any]:
+        """A long read does not wait here: it has waited for the permit, and would keep that from others."""
+        if has_permit:
+            return self._keys.read_part(scan, has_permit)
+        call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))
+        return self._queue.run([call], until - self._clock.seconds(), partial(self._keys.read_part, scan, has_permit))
+
+    def _queue_write(self, patience: Patience, write: CheckedWrite) -> Deferred[Any]:
         calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.command.operations]
+        if write.end_permit and self._ages.has_silent_home() and self._ages.is_behind_old_lock(calls[0].access):
+            write.end_permit()  # other long work need not wait for a group that is down
+        seconds, seconds_left = [each - self._clock.seconds() for each in patience]
         return self._turns.hold(calls, seconds, seconds_left, partial(self._keys.submit_write, write, calls))
 
     def _located(self, call: QueuedCall, *keys: str) -> QueuedCall:
@@ -302,7 +315,7 @@ def _limited(seconds: float) -> float:
     return min(seconds, LOCK_HELD_SECONDS) if seconds > 0 else 0.0
 
 
-def _footprint_of_scan(query: Scan | ReadRange | ReadSteps | ReadAt) -> Footprint:
+def _footprint_of_scan(query: ScanQuery) -> Footprint:
     if isinstance(query, ReadSteps):
         transaction = TRANSACTIONS.decode(query.transaction)
         return footprint_of(transaction.when + transaction.then + transaction.otherwise)

@@ -1,17 +1,24 @@
-"""Shares the time of a leader among its callers, by start-time fair queueing (Goyal, Vin and Cheng, 1996).
+"""The queue in which commands wait for the log (docs/internals/design.md, "The order of a leader's work").
 
-Only a *window* of bytes is in progress at a time, and further requests wait. The request of the caller that has used
-least goes first, however many requests the others have sent. The window is as large as the leader can handle without
-making requests wait inside it, so it follows the speed of the processor, the disks and the links.
+Three ranks go in this order:
 
-The small requests of a caller do not wait at all, as long as it has few of them in progress.
+1. The *duties* of the group, and the commands whose turn has come while they were blocked.
+2. The *pieces* of work that has begun, in the order of their arrival.
+3. The commands of callers. That of the caller that has used least goes first, however many the others have sent. This
+   is start-time fair queueing (Goyal, Vin and Cheng, 1996).
+
+Pieces and callers each have a *window*: only so many bytes of them are in progress. So neither can stop the other, and
+a small command waits behind little. The windows are fixed. They do not follow the measured delay, because a leader
+cannot tell a slow link from a long queue.
+
+A duty starts at once, and so does a small command of a caller that has few of them in progress. A command that is
+*blocked*, for example by a held shard, is passed over and takes no room in a window. Reads have a queue of their own.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
-from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, maybeDeferred
@@ -20,6 +27,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.memory.request_memory import request_memory
+from twisted_kv.replica.log.work_queue import Conflicts, never
 from twisted_kv.scheduling.callers import Share
 
 REQUEST_BYTES: Final = 256
@@ -28,20 +36,16 @@ SMALL_BYTES: Final = 8 * KIB
 """A caller may have so much in progress outside the window."""
 ALL_SMALL_BYTES: Final = 256 * KIB
 """All callers together may have so much in progress outside the window."""
-WINDOW_BYTES_MIN: Final = 64 * KIB
-WINDOW_BYTES_MAX: Final = 4 * MIB
-DELAY_SECONDS: Final = 0.01
-"""The window shrinks if a request takes longer than one that runs alone by this time, plus half of that one's time."""
-SLOW_SECONDS: Final = 0.04
-"""Where a request takes longer than this alone, it may take that time once more, because it often waits for the end of
-an earlier save, however small the window is."""
 WAIT_SECONDS: Final = 0.5
 WAIT_BYTES_PER_SECOND: Final = 2 * MIB
-"""A client's request is refused after it has waited for WAIT_SECONDS, and longer according to its size. The client
+"""A caller's request is refused after it has waited for WAIT_SECONDS, and longer according to its size. The client
 would soon send it again in any case, and then not know whether it was executed."""
 WAITING_BYTES_MAX: Final = 64 * MIB
 RETRY_SECONDS: Final = 0.05
 _OVERLOADED: Final = "the leader has more requests than it can execute"
+_DUTY: Final = 0
+_PIECE: Final = 1
+_CALLER: Final = 2
 
 Start = Callable[[], "Deferred[Any]"]
 
@@ -49,118 +53,160 @@ Start = Callable[[], "Deferred[Any]"]
 class _Waiting:
     """A request that waits. ``start`` is None when it has begun, or was cancelled or refused."""
 
-    def __init__(self, share: Share, cost: int, start: Start, cancel: Callable[[_Waiting], None]) -> None:
+    def __init__(
+        self, share: Share | None, cost: int, start: Start, is_blocked: Conflicts, cancel: Callable[[_Waiting], None]
+    ) -> None:
         self.share = share
         self.cost = cost
         self.start: Start | None = start
+        self.is_blocked = is_blocked
         self.timer: IDelayedCall | None = None
         self.done: Deferred[Any] = Deferred(lambda _: cancel(self))
 
 
 class FairQueue:
-    """The requests of one kind at one member.
+    """The requests that wait at one member.
+
+    The methods that take a function ``start`` call it now or at the request's turn, and count the request until the
+    Deferred of that call has fired. They return a Deferred with the same result.
 
     Args:
-        window_bytes_max: with 1, one request is in progress at a time.
+        window_bytes: of the callers. The pieces have half as much.
     """
 
-    def __init__(self, clock: IReactorTime, window_bytes_max: int = WINDOW_BYTES_MAX) -> None:
+    def __init__(self, clock: IReactorTime, window_bytes: int) -> None:
         self._clock = clock
-        self._window_max = window_bytes_max
-        self._window = min(WINDOW_BYTES_MIN, window_bytes_max)
-        self._running_bytes = self._small_bytes = self._waiting_bytes = 0
-        self._alone_seconds = inf
+        self._window = window_bytes
+        self._running_bytes = self._piece_bytes = self._small_bytes = self._waiting_bytes = 0
         # The virtual time: what a caller would have used if it had always been waiting.
         self._now = 0
         self._count = 0
-        # A heap of (virtual time of its start, its place among equals, a unique number, request).
-        self._waiting: list[tuple[int, int, int, _Waiting]] = []
-        self._is_starting = False
+        # A heap of (rank, virtual time of its start, its place among equals, a unique number, request).
+        self._waiting: list[tuple[int, int, int, int, _Waiting]] = []
+        self._is_advancing = self._has_changed = False
 
-    def run(self, share: Share, size: int, start: Start, may_refuse: bool = True) -> Deferred[Any]:
-        """Call ``start`` now or at the caller's turn, and count the request until the Deferred of that call has fired.
+    def run_duty(self, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
+        """Run a command of the group itself."""
+        return self._add(_DUTY, None, 0, start, is_blocked).done if is_blocked() else start()
 
-        Returns:
-            a Deferred with the same result. It fails with Overloaded if ``start`` was not called.
+    def run_piece(self, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
+        """Run a command of work that has begun. With the size 0, it needs no room in the window."""
+        request = self._add(_PIECE, None, size, start, is_blocked)
+        self.advance()
+        return request.done
+
+    def run(self, share: Share, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
+        """Run a request of a caller. The Deferred fails with Overloaded if its turn has not come in time.
+
         Raises:
             whatever ``start`` raises if it is called at once.
         """
         cost = size + REQUEST_BYTES
         if share.small_bytes + cost <= SMALL_BYTES and self._small_bytes < ALL_SMALL_BYTES:
-            done = start()
+            done = self.run_duty(start, is_blocked) if is_blocked() else start()
             share.small_bytes += cost
             self._small_bytes += cost
             return done.addBoth(self._end_small, share, cost)
         # A caller saves nothing up while it is idle. But one that was refused keeps its place.
         begins_at = share.used_until if share.kept_number else max(share.used_until, self._now)
-        self._count += 1
-        number, share.kept_number, share.used_until = share.kept_number or self._count, 0, begins_at + cost
-        if not self._waiting_bytes and self._running_bytes < self._window:
-            return self._start(begins_at, cost, start)
-        request = _Waiting(share, cost, start, self._withdraw)
-        self._waiting_bytes += cost
-        heapq.heappush(self._waiting, (begins_at, number, self._count, request))
-        if may_refuse and request_memory.exceeds(self._waiting_bytes, WAITING_BYTES_MAX):
-            self._refuse(request, number)
-        elif may_refuse:
-            request.timer = self._clock.callLater(
-                WAIT_SECONDS + cost / WAIT_BYTES_PER_SECOND, self._refuse, request, number
-            )
+        number, share.kept_number, share.used_until = share.kept_number or self._count + 1, 0, begins_at + cost
+        if not self._waiting_bytes and self._running_bytes < self._window and not is_blocked():
+            return self._start(begins_at, share, cost, start)
+        request = self._add(_CALLER, share, cost, start, is_blocked, begins_at, number)
+        if request_memory.exceeds(self._waiting_bytes, WAITING_BYTES_MAX):
+            self._refuse(request, share, number)
+        else:
+            seconds = WAIT_SECONDS + cost / WAIT_BYTES_PER_SECOND
+            request.timer = self._clock.callLater(seconds, self._refuse, request, share, number)
+            self.advance()
         return request.done
 
-    def _refuse(self, request: _Waiting, number: int) -> None:
+    def advance(self) -> None:
+        """Start the requests that fit and are not blocked. The owner calls this when a cause of blocking has ended."""
+        self._has_changed = True
+        if self._is_advancing:  # a request has ended at once; a recursion would overflow the stack
+            return
+        self._is_advancing, waiting = True, self._waiting
+        while self._has_changed:
+            self._has_changed, passed = False, []
+            while waiting and not self._has_changed:
+                rank, begins_at, number, count, request = waiting[0]
+                if rank == _CALLER and self._running_bytes >= self._window:
+                    break
+                heapq.heappop(waiting)
+                if (start := request.start) is None:
+                    continue
+                _stop_timer(request)
+                is_full = rank == _PIECE and request.cost > 0 and 2 * self._piece_bytes >= self._window
+                if is_full or request.is_blocked():
+                    passed.append((_PIECE if rank == _PIECE else _DUTY, begins_at, number, count, request))
+                else:
+                    self._stop_waiting(request)
+                    started = maybeDeferred(self._start, begins_at, request.share, request.cost, start)
+                    started.addBoth(_pass_on, request.done)
+            for each in passed:
+                heapq.heappush(waiting, each)
+        self._is_advancing = False
+
+    def _add(
+        self,
+        rank: int,
+        share: Share | None,
+        cost: int,
+        start: Start,
+        is_blocked: Conflicts,
+        at: int = 0,
+        place: int = 0,
+    ) -> _Waiting:
+        request = _Waiting(share, cost, start, is_blocked, self._withdraw)
+        self._count += 1
+        self._waiting_bytes += 0 if share is None else cost
+        heapq.heappush(self._waiting, (rank, at, place, self._count, request))
+        return request
+
+    def _refuse(self, request: _Waiting, share: Share, number: int) -> None:
         self._withdraw(request)
-        request.share.kept_number = number
+        share.kept_number = number
         request.done.errback(Overloaded(_OVERLOADED, RETRY_SECONDS))
 
     def _withdraw(self, request: _Waiting) -> None:
         if request.start is not None:
             self._stop_waiting(request)
-            request.share.used_until -= request.cost
+            if request.share is not None:
+                request.share.used_until -= request.cost
 
     def _stop_waiting(self, request: _Waiting) -> None:
         request.start = None
-        self._waiting_bytes -= request.cost
-        if request.timer is not None and request.timer.active():
-            request.timer.cancel()
+        self._waiting_bytes -= 0 if request.share is None else request.cost
+        _stop_timer(request)
 
-    def _start(self, begins_at: int, cost: int, start: Start) -> Deferred[Any]:
-        # The others of a larger window may share its log entry, so that its time would let the window grow without end.
-        is_alone, began = not self._running_bytes and self._window <= WINDOW_BYTES_MIN, self._clock.seconds()
+    def _start(self, begins_at: int, share: Share | None, cost: int, start: Start) -> Deferred[Any]:
         done = start()
         self._now = max(self._now, begins_at)
-        self._running_bytes += cost
-        return done.addBoth(self._end, cost, began, is_alone)
+        self._count_running(share, cost)
+        return done.addBoth(self._end, share, cost)
+
+    def _count_running(self, share: Share | None, cost: int) -> None:
+        if share is None:
+            self._piece_bytes += cost
+        else:
+            self._running_bytes += cost
+
+    def _end(self, result: Any, share: Share | None, cost: int) -> Any:
+        self._count_running(share, -cost)
+        if self._waiting:
+            self.advance()
+        return result
 
     def _end_small(self, result: Any, share: Share, cost: int) -> Any:
         share.small_bytes -= cost
         self._small_bytes -= cost
         return result
 
-    def _end(self, result: Any, cost: int, began: float, was_alone: bool) -> Any:
-        self._running_bytes -= cost
-        seconds = self._clock.seconds() - began
-        # A lone request may have waited for other work, so this time rises only in steps.
-        alone = self._alone_seconds
-        self._alone_seconds = alone = min(seconds, 1.25 * alone + DELAY_SECONDS if was_alone else alone)
-        if seconds > (1.5 if alone < SLOW_SECONDS else 2.5) * alone + DELAY_SECONDS:
-            self._window = max(self._window - cost // 2, WINDOW_BYTES_MIN)
-        elif self._waiting_bytes:
-            self._window += cost // 2
-        self._window = min(self._window, self._window_max)
-        if not self._is_starting:
-            self._start_waiting()
-        return result
 
-    def _start_waiting(self) -> None:
-        """Start the requests that fit. One that ends at once must not call this again, or the stack would overflow."""
-        self._is_starting = True
-        while self._waiting and self._running_bytes < self._window:
-            begins_at, _, _, request = heapq.heappop(self._waiting)
-            if (start := request.start) is not None:
-                self._stop_waiting(request)
-                maybeDeferred(self._start, begins_at, request.cost, start).addBoth(_pass_on, request.done)
-        self._is_starting = False
+def _stop_timer(request: _Waiting) -> None:
+    if request.timer is not None and request.timer.active():
+        request.timer.cancel()
 
 
 def _pass_on(result: Any, done: Deferred[Any]) -> None:

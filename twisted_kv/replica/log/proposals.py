@@ -1,41 +1,45 @@
-"""Decides when a leader proposes a command, so that no caller delays the others for long.
+"""Puts the commands of a leader into its log, so that no command delays the others for long.
 
-Three rules apply to a command on its way into the log (docs/internals/design.md, "Fair shares" and "Long work"):
+Each command waits for its turn in one queue (fair_queue). Two kinds of commands exclude others meanwhile:
 
-1. It waits for its caller's turn (fair_queue).
-2. A large command is logged in fragments, between which the commands of others pass (state_machine/fragments).
-3. A command whose execution takes long *holds* its shards. The leader applies it beside the later commands, and until
-   then proposes none that uses these shards. Commands on different shards commute, so the followers reach the same
-   state although they apply all of them in order.
+- A large command is logged in *fragments*, between which other commands pass (state_machine/fragments). The state
+  machine collects the fragments of one command at a time.
+- A command whose execution takes long *holds* its shards. The leader applies it beside the later commands, and until
+  then proposes none that uses these shards. Commands on different shards commute, so the followers reach the same
+  state although they apply all of them in order. There is one hold at a time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NotLeader, Ticket
-from twisted_kv.constants import KIB
-from twisted_kv.replica.log.fair_queue import SMALL_BYTES, FairQueue
+from twisted_kv.constants import ELECTION_TICKS, KIB
+from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.callers import Caller
-from twisted_kv.scheduling.tasks import Occurrence
+from twisted_kv.scheduling.callers import BEGUN_WORK, Caller
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
+from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.slices import Work, returning
 
 LARGE_BYTES = 640 * KIB
 """A longer command is logged in fragments. A Clerk's batch of several calls is shorter."""
 FRAGMENT_BYTES = 128 * KIB
 """Neither is a constant: in some simulated runs they are small."""
+WINDOW_BYTES: Final = 512 * KIB
+"""For round trips of up to 0.1 s. It grows with ``--round-trip-ms``."""
+PIECE_BYTES: Final = 64 * KIB
+"""To apply the keys of one piece of long work takes about as long as to log so many bytes."""
 _SET_MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 
 
@@ -64,6 +68,24 @@ class Hold:
         return (yield from self._then(reply))
 
 
+class _Proposal:
+    """A command that waits.
+
+    Attributes:
+        logged: the command or its last fragment; None: it needs fragments, of which none is logged yet.
+        blocked_by: the hold whose shards it uses, if it has met one.
+    """
+
+    __slots__ = ("blocked_by", "command", "has_waited", "hold", "logged")
+
+    def __init__(self, command: bytes, logged: bytes | None, hold: Hold | None) -> None:
+        self.command = command
+        self.logged = logged
+        self.hold = hold
+        self.has_waited = False
+        self.blocked_by: Hold | None = None
+
+
 class Proposals:
     """The commands of one replica that are not in its log yet.
 
@@ -88,34 +110,65 @@ class Proposals:
         self._propose = propose
         self._pending = pending
         self._on_released = on_released
-        self._queue = FairQueue(parts.clock)
-        # The state machine collects the fragments of one command at a time.
-        self._large_queue = FairQueue(parts.clock, window_bytes_max=1)
-        self._own = Caller()  # the fragments use its share, so that their caller's small commands pass them
-        self._released = Occurrence()
+        self._queue = FairQueue(parts.clock, WINDOW_BYTES * max(ELECTION_TICKS, parts.election_ticks) // ELECTION_TICKS)
+        self._is_fragmenting = self._is_releasing = False
         self.hold: Hold | None = None
 
-    def submit(self, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
+    def submit(self, command: bytes, caller: Caller | None, hold: Hold | None, keys: int) -> Deferred[Any]:
         """As ``Replica.submit``."""
-        if len(command) > LARGE_BYTES and self._may_fragment(command):
-            share, start = (caller or self._own).large_writes, partial(self._start_fragments, command, hold)
-            return self._large_queue.run(share, SMALL_BYTES + len(command), start, caller is not None)
-        return self._submit(command, command, caller, hold)
+        is_large = len(command) > LARGE_BYTES and self._may_fragment(command)
+        size = len(command) + (keys and keys * PIECE_BYTES // piece_keys())
+        return self._enqueue(_Proposal(command, None if is_large else command, hold), caller, size)
 
     def release(self, hold: Hold) -> None:
-        """End a hold, and continue with the commands that have waited for it."""
+        """End a hold. All that have waited for its shards go on before the next long request may hold any."""
         if hold is self.hold:
-            self.hold = None
+            self.hold, self._is_releasing = None, True
             self._machine.hold(frozenset())
-            # Commands that begin to wait during the next call wait for another hold.
-            released, self._released = self._released, Occurrence()
+            self._queue.advance()
             self._on_released()
-            released.happen()
+            self._is_releasing = False
+            self._queue.advance()
 
     def stop(self) -> None:
         """Let all waiting commands fail. The shards stay held, since their command may be applied only in part."""
         self.hold = None
-        self._released.happen()
+        self._queue.advance()
+
+    def _enqueue(self, proposal: _Proposal, caller: Caller | None, size: int) -> Deferred[Any]:
+        start, is_blocked = partial(self._start, proposal), partial(self._is_blocked, proposal, caller)
+        if caller is None:
+            done = self._queue.run_duty(start, is_blocked)
+        elif caller is not BEGUN_WORK:
+            done = self._queue.run(caller.writes, size, start, is_blocked)
+        else:  # a hold lasts long, and a large command needs the window for its fragments
+            is_plain = proposal.hold is None and proposal.logged is not None
+            done = self._queue.run_piece(size if is_plain else 0, start, is_blocked)
+        proposal.has_waited = True
+        return done
+
+    def _is_blocked(self, proposal: _Proposal, caller: Caller | None) -> bool:
+        if proposal.logged is None:
+            return self._is_fragmenting
+        if proposal.hold is not None:
+            return self.hold is not None or (self._is_releasing and caller is not None)
+        if self.hold is None:
+            return False
+        if proposal.blocked_by is not self.hold and self._machine.uses_held(GROUP_COMMANDS.decode(proposal.command)):
+            proposal.blocked_by = self.hold
+        return proposal.blocked_by is self.hold
+
+    def _start(self, proposal: _Proposal) -> Deferred[Any]:
+        """Log a command. A write is not logged if all its shards have left while it waited."""
+        if proposal.logged is None:
+            return ensureDeferred(self._submit_fragments(proposal.command, proposal.hold))
+        if proposal.has_waited and self._is_group and proposal.logged is proposal.command:
+            write = GROUP_COMMANDS.decode(proposal.command)
+            if type(write) is Write and (turned_away := self._machine.wrong_group_outcomes(write)) is not None:
+                return succeed(turned_away)
+        if proposal.hold is not None:
+            return self._append_held(proposal.logged, proposal.hold)
+        return self._append(proposal.logged)
 
     def _may_fragment(self, command: bytes) -> bool:
         """A SetMembers stays whole, since recovery looks for it in the entries of a log."""
@@ -126,9 +179,6 @@ class Proposals:
         except Malformed:
             return True
         return False
-
-    def _start_fragments(self, command: bytes, hold: Hold | None) -> Deferred[Any]:
-        return ensureDeferred(self._submit_fragments(command, hold))
 
     async def _submit_fragments(self, command: bytes, hold: Hold | None) -> Any:
         """Log all fragments. The last one executes the command, so the rules for the command apply to that one."""
@@ -141,41 +191,19 @@ class Proposals:
         def log(number: int) -> Deferred[Any]:
             return self._append(encode(number))
 
-        last = len(starts) - 1
+        last, self._is_fragmenting = len(starts) - 1, True
         try:
-            run = partial(self._queue.run, self._own.writes, FRAGMENT_BYTES, may_refuse=False)
-            await wait_for_all([run(partial(log, number)) for number in range(last)])
-        except (LeadershipLost, Overwritten):
-            raise Overwritten from None  # without its last fragment the command has no effect
-        reply = await self._submit(encode(last), command, None, hold)
+            try:
+                await wait_for_all([self._queue.run_piece(FRAGMENT_BYTES, partial(log, each)) for each in range(last)])
+            except (LeadershipLost, Overwritten):
+                raise Overwritten from None  # without its last fragment the command has no effect
+            reply = await self._enqueue(_Proposal(command, encode(last), hold), BEGUN_WORK, FRAGMENT_BYTES)
+        finally:
+            self._is_fragmenting = False
+            self._queue.advance()
         if reply is INCOMPLETE:
             raise Overwritten
         return reply
-
-    def _submit(self, logged: bytes, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
-        """Log a command, or its last fragment. What waits for a hold takes no room in the queue meanwhile."""
-        if self.hold is not None and (hold is not None or self._machine.uses_held(GROUP_COMMANDS.decode(command))):
-            return self._released.wait().addCallback(lambda _: self._continue(logged, command, caller, hold))
-        if hold is not None:
-            return self._append_held(logged, hold)
-        if caller is None:
-            return self._append(logged)
-        # A hold may begin while the command is in the queue.
-        has_waited = False
-
-        def start() -> Deferred[Any]:
-            return (self._continue if has_waited else self._submit)(logged, command, None, None)
-
-        done = self._queue.run(caller.writes, len(logged), start)
-        has_waited = True
-        return done
-
-    def _continue(self, logged: bytes, command: bytes, caller: Caller | None, hold: Hold | None) -> Deferred[Any]:
-        """Go on with a command that has waited. A write is not logged if all its shards have left meanwhile."""
-        write = GROUP_COMMANDS.decode(command) if self._is_group and logged is command else None
-        if type(write) is Write and (turned_away := self._machine.wrong_group_outcomes(write)) is not None:
-            return succeed(turned_away)
-        return self._submit(logged, command, caller, hold)
 
     def _append(self, logged: bytes, hold: Hold | None = None) -> Deferred[Any]:
         try:

@@ -45,7 +45,7 @@ from twisted_kv.replica.log.pending import LeadershipLost, PendingCommands, Pend
 from twisted_kv.replica.log.proposals import Hold, Proposals
 from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.callers import Caller
+from twisted_kv.scheduling.callers import BEGUN_WORK, Caller
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.commands import Done, SetMembers
@@ -82,7 +82,7 @@ class Replica:
 
     Attributes:
         members: of its group; the listener keeps them up to date.
-        check_write: gets the size of each command of a caller, and may raise Overloaded.
+        check_write: gets the size of each write, and may raise Overloaded. Work in pieces calls it before it begins.
         is_replacing_state: whether a snapshot is replacing the state, which belongs to no index meanwhile.
     """
 
@@ -223,12 +223,15 @@ class Replica:
         self._commands.abandon(NOBODY)
         self._reads.fail_all()
 
-    def submit(self, command: bytes, caller: Caller | None = None, hold: Hold | None = None) -> Deferred[Any]:
+    def submit(
+        self, command: bytes, caller: Caller | None = None, hold: Hold | None = None, keys: int = 0
+    ) -> Deferred[Any]:
         """Append a command to the log, when it is its turn (proposals).
 
         Args:
-            caller: whose share it uses; None: this member itself, whose commands wait only for a hold.
+            caller: whose share it uses, or BEGUN_WORK; None: it is a duty of the group.
             hold: given if the command takes long.
+            keys: the number of keys that it visits, as far as its size does not show them.
         Returns:
             a Deferred with the machine's reply; fails with Overwritten or LeadershipLost (replica/log/pending), or with
             Overloaded if it has waited too long.
@@ -237,9 +240,9 @@ class Replica:
         """
         if not self.is_leader:
             raise NotLeader(self._standing.leader)
-        if caller is not None:
+        if caller is not None and caller is not BEGUN_WORK:
             self.check_write(len(command))
-        return self._proposals.submit(command, caller, hold)
+        return self._proposals.submit(command, caller, hold, keys)
 
     def _propose(self, command: bytes) -> Ticket:
         if not self._takes_requests:

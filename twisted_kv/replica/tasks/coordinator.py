@@ -21,11 +21,12 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
+from twisted_kv.replica.handlers.long_work import LongWork
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
-from twisted_kv.state_machine.commands import Done, Outcome, Refused, WrongGroup
+from twisted_kv.state_machine.commands import Done, Outcome, Refused, Undecided, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     VOTES,
@@ -51,7 +52,7 @@ _log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
 CHECK_SECONDS: Final = 0.1
 RETRY_SECONDS: Final = 0.05
 FIRST_VOTE_SECONDS = 2.0
-"""A transaction is aborted if no group has voted after this time."""
+"""A transaction is aborted if no group has voted after this time, or reported that it has locked further keys."""
 OTHER_VOTES_SECONDS = 1.0
 """It is also aborted so long after each vote: a group may be down, and a move can cause a deadlock."""
 VOTE_SECONDS: Final = 0.2
@@ -76,6 +77,7 @@ class _Voting:
     Attributes:
         shards: key → shard.
         extra_seconds: the time that its size and ``--round-trip-ms`` add to each limit.
+        advanced_at: when it has last made progress.
         votes: shard → the vote of its group.
         parts: the shards of one group → their step.
         waits_for: each group that is asked → why it has not voted.
@@ -87,6 +89,7 @@ class _Voting:
     transaction: Transaction
     shards: dict[str, int]
     extra_seconds: float
+    advanced_at: float = inf
     abort_at: float = inf
     votes: dict[int, Vote] = field(default_factory=dict)
     parts: dict[tuple[int, ...], LockPart] = field(default_factory=dict)
@@ -97,6 +100,10 @@ class _Voting:
     @property
     def tokens(self) -> Tokens:
         return tuple(sorted({token for vote in self.votes.values() for token in vote.tokens}))
+
+    def advance(self, now: float, seconds: float) -> None:
+        """Note some progress, and allow so much time for the next."""
+        self.advanced_at, self.abort_at = now, now + seconds + self.extra_seconds
 
     def divide(self, row: Begun, groups: Sequence[tuple[int, ...]]) -> Work[None]:
         """Make the steps for these groups of shards."""
@@ -127,6 +134,7 @@ class Coordinator:
         machine: GroupMachine,
         sender: StepSender,
         ages: LockAges,
+        long_work: LongWork,
         is_leader: Callable[[], bool],
         clock: IReactorTime,
     ) -> None:
@@ -139,6 +147,7 @@ class Coordinator:
         self._running: dict[tuple[Any, Any], Deferred[None]] = {}
         self._votings: dict[TransactionId, _Voting] = {}
         self._ages = ages
+        self._long_work = long_work
         self._doubted_until: dict[int, float] = {}
         self._doubting = 0
         self._checks = Periodic(clock, CHECK_SECONDS, self._check)
@@ -183,6 +192,8 @@ class Coordinator:
         self._continue([id_ for id_, _ in self._spanning.homed()])
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
+            if now >= (voting.advanced_at + voting.abort_at) / 2:
+                self._long_work.end(id_)  # other long work need not wait for a transaction that is stuck
             if now >= voting.abort_at and self._is_open(id_):
                 self._run(self._time_out, id_, voting)
         old: dict[TransactionId, dict[AskHome, SeenLock]] = {}
@@ -219,7 +230,7 @@ class Coordinator:
     async def _collect_votes(self, id_: TransactionId, row: Begun) -> None:
         """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
         voting = self._votings[id_] = await in_turns(self._begin_voting(id_, row), self._clock)
-        voting.abort_at = self._clock.seconds() + FIRST_VOTE_SECONDS + voting.extra_seconds
+        voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
         all_shards = sorted({*voting.shards.values()})
         try:
             while self._is_open(id_):
@@ -248,6 +259,8 @@ class Coordinator:
     async def _ask(self, voting: _Voting, steps: dict[int, LockPart]) -> None:
         """Take the next step with the groups that have not voted, which are given in ascending order."""
         now, gids = self._clock.seconds(), [*steps]
+        if not self._sender.silent.isdisjoint(gids):
+            self._long_work.end(voting.id)
         doubted = [gid for gid in gids if self._doubted_until.get(gid, 0.0) > now and gid not in voting.probed]
         # To wait for the first group costs others nothing, since the transaction has no lock until that has voted.
         unprobed = [gid for gid in doubted if voting.votes or gid != gids[0]]
@@ -282,7 +295,7 @@ class Coordinator:
             if outcome.value is not None:  # an older server has locked the part
                 await self._count_vote(voting, gid, outcome.value, is_slow=False)
         if not voting.waits_for:
-            voting.abort_at = self._clock.seconds() + FIRST_VOTE_SECONDS + voting.extra_seconds
+            voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
         elif is_crowded:
             await self._time_out(voting.id, voting)
         else:
@@ -302,6 +315,9 @@ class Coordinator:
             voting.waits_for.pop(gid, None)
             await self._count_vote(voting, gid, outcome.value, is_slow)
             return
+        if type(outcome) is Undecided:  # the group has locked some more keys (replica/handlers/long_parts)
+            voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
+            return
         voting.waits_for[gid] = _reason(outcome)
         # A part does not wait in a queue that is full, nor for the hold of a shard that it has locked already.
         if voting.waits_for[gid] != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
@@ -310,7 +326,7 @@ class Coordinator:
     async def _count_vote(self, voting: _Voting, gid: int, encoded: bytes, is_slow: bool) -> None:
         """``is_slow``: the transaction locks out of order, so in a deadlock it must outlast the other one."""
         vote, id_ = VOTES.decode(encoded), voting.id
-        voting.abort_at = self._clock.seconds() + (1 + is_slow) * OTHER_VOTES_SECONDS + voting.extra_seconds
+        voting.advance(self._clock.seconds(), (1 + is_slow) * OTHER_VOTES_SECONDS)
         voting.votes.update({shard: vote for shard, _ in vote.tokens})
         if not self._is_open(id_):
             # The vote came too late. Without this, its keys would stay locked until their leader asks.

@@ -36,7 +36,7 @@ class ExpiryClock(Periodic):
     """Checks regularly whether the clock of the group must advance, and logs that while its replica leads."""
 
     def __init__(self, replica: Replica, machine: GroupMachine, clock: IReactorTime) -> None:
-        super().__init__(clock, CHECK_SECONDS, self._check)
+        super().__init__(clock, CHECK_SECONDS, self.check)
         self._replica = replica
         self._machine = machine
         self._clock = clock
@@ -46,7 +46,8 @@ class ExpiryClock(Periodic):
         self._interval = LOGGED_MS_MIN
         self._next_shard = 0
 
-    def _check(self) -> None:
+    def check(self) -> None:
+        """Log the time if that is due. Also called when a hold has ended, because the clock leaves held shards out."""
         if self._machine.clock != self._time:
             self._time, self._reached = self._machine.clock, self._clock.seconds()
         if not self._replica.is_leader:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.handlers.lock_ages import LockAges
+from twisted_kv.replica.handlers.long_work import LongWork
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
@@ -25,12 +27,12 @@ from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
 from twisted_kv.replica.tasks.memory_watch import MemoryWatch
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners
-from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady, Tasks, task_key
+from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS, ClaimState, NotReady, Tasks, task_key
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.replica.tasks.session_eviction import SessionEviction
 from twisted_kv.replica.tasks.step_sender import StepSender
-from twisted_kv.scheduling.callers import Caller
+from twisted_kv.scheduling.callers import BEGUN_WORK
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -57,9 +59,11 @@ from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_
 _log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
 NEW_OWNER_TIMEOUT_SECONDS = 10.0
 """Long enough for the new owner to elect a leader. A shard that is frozen early is unavailable until it is copied."""
+NEWEST_SECONDS: Final = 1.0
+"""While a new owner is silent, the controllers are asked so often whether a later configuration waits."""
 WAITING_SECONDS = 3.0
 """While shards of other groups are copied, the old owners of the waiting ones get a request so often: after
-NEW_OWNER_TIMEOUT_SECONDS without one they would freeze them."""
+NEW_OWNER_TIMEOUT_SECONDS without one they might freeze them."""
 NO_ROOM_SECONDS = 0.4
 """The pause before a shard that does not fit into the memory is asked for again."""
 CUT_OFF_SECONDS = 10.0
@@ -93,6 +97,7 @@ class GroupTasks(Tasks):
         take_steps: Callable[[CommitSteps], Deferred[Any]],
         pauses: BackupPauses,
         ages: LockAges,
+        long_work: LongWork,
     ) -> None:
         gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
         assert ask_controllers is not None
@@ -109,7 +114,6 @@ class GroupTasks(Tasks):
         self._machine = machine
         self._asked_at = asked_at
         self._pauses = pauses
-        self._moves = Caller()  # all moving shards together get the share of one client
         self._memory_watch = MemoryWatch(parts, replica, machine)
         self._session_eviction = SessionEviction(parts, replica, machine)
         self._has_limit = parts.memory.is_limited
@@ -120,7 +124,7 @@ class GroupTasks(Tasks):
         )
         self._reporter = Reporter(gid, replica, ask_controllers, partial(self._configuration, -1, gid), clock)
         sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock, parts.extra_seconds)
-        self.coordinator = Coordinator(gid, machine, sender, ages, lambda: replica.is_leader, clock)
+        self.coordinator = Coordinator(gid, machine, sender, ages, long_work, lambda: replica.is_leader, clock)
         # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
         self._copying: list[tuple[int, int]] = []
         self._waiting: set[tuple[int, int]] = set()
@@ -350,7 +354,8 @@ class GroupTasks(Tasks):
         """Append a chunk to the log; return whether it was the next one of the state."""
         facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
         install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts))
-        reply = await self._replica.submit(install, self._moves)
+        self._replica.check_write(len(install))
+        reply = await self._replica.submit(install, BEGUN_WORK)
         self._count_chunk((task.shard, task.num), len(install), answer.last)
         return bool(reply == Done(True))
 
@@ -397,20 +402,28 @@ class GroupTasks(Tasks):
         return answer
 
     async def freeze_abandoned(self, task: HandOver) -> None:
-        """Freeze all shards for a new owner that has asked for none of them for long.
+        """Freeze all shards for a new owner that has asked for none of them for long, if a later configuration waits.
 
-        Otherwise no later configuration could be applied.
+        That configuration cannot be applied before. Without one, this group goes on serving the shards.
         """
         gid, now = task.taker.gid, self._clock.seconds
         self._asked_at[gid] = now()
         try:
-            while (seconds := self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()) > 0:
-                await deferLater(self._clock, seconds)
+            while True:
+                seconds = self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()
+                if seconds <= 0 and await self._is_configuration_waiting():
+                    break
+                await deferLater(self._clock, max(seconds, NEWEST_SECONDS))
         finally:
             del self._asked_at[gid]
         for each in self._machine.tasks():
             if isinstance(each, HandOver) and each.taker.gid == gid:
                 await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num)))
+
+    async def _is_configuration_waiting(self) -> bool:
+        with suppress(*REPEATED_ERRORS):
+            return not await self._is_newest(self._machine.configuration.num)
+        return False
 
     async def delete_at_source(self, task: AskDrop) -> None:
         """Have the old owner delete a shard that was taken over, and record that in the log."""

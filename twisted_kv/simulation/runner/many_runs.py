@@ -51,7 +51,7 @@ PLANS: Final[Mapping[str, AnyPlan]] = {
     OVERLOAD_PLAN.name: OVERLOAD_PLAN,
     CORES_PLAN.name: CORES_PLAN,
 }
-"""The plans of ``ALL`` by name: those for clusters, for hosts, for neighbours, for overload, and for consensus cores alone."""
+"""The plans of ``ALL`` by name: those for clusters, hosts, neighbours, overload, and consensus cores alone."""
 NAMED_PLANS: Final[Mapping[str, AnyPlan]] = {**PLANS, **NEIGHBOURS_PLANS}
 """Also the plans that run only if they are named."""
 

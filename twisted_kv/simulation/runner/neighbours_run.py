@@ -55,6 +55,7 @@ SCALED_LIMITS: Final = (
     "DELETED_AT_ONCE",
     "_PUTS_AT_ONCE",
     "_CHECKED_AT_ONCE",
+    "_CHUNK_WORK",
 )
 """Names of the constants of state machines and replicas that divide work. They shrink with the speed of processors."""
 

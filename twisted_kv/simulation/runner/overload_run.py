@@ -2,7 +2,7 @@
 
 Machines and limits are those of runner/neighbours_run.py. The parties are each heavy caller, a light client, and the
 duties of the group (workloads/overload.py). The run lasts until all duties are done, and each caller has finished some
-work. Together the callers must finish at least half as much as they would one after the other.
+work. Together the callers must finish nearly as much as they would one after the other.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ LIGHT_SECONDS: Final = 2.0
 CALLERS: Final = (30, 60)
 """So many have the main kind of work, besides one of each other kind."""
 IMPATIENT_CALLERS: Final = 5
+FINISHED_SHARE_MIN: Final = 0.8
+"""Of the work that the callers would finish one after the other."""
 
 
 class OverloadPlan(msgspec.Struct, frozen=True):
@@ -100,7 +102,7 @@ class OverloadRun(ClusterRun):
             share /= world.clock.seconds() - began
             self._figures = {"calls": light.calls, "longest": round(light.longest_seconds, 2), "share": round(share, 2)}
             if not problems():
-                if share < 0.5:
+                if share < FINISHED_SHARE_MIN:
                     text = f"{self._count} times {self._kind} finish only {share:.0%} of what they would in a row"
                     self.recorded_violations.append(Violation(ALL_ADVANCE, text))
                 recovery.wait_for_calls([light, *kinds])

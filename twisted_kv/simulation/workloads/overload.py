@@ -26,7 +26,7 @@ from twisted_kv.state_machine.key_shards import shard_of
 
 LONG_KEYS: Final = 3000 // SCALE
 LARGE_BYTES: Final = 2_000_000 // SCALE
-IMPATIENT_SECONDS: Final = 3.0
+IMPATIENT_SECONDS: Final = 5.0
 """The timeout of a caller whose work often cannot begin in time."""
 DUTY_SECONDS: Final = 3.0
 """For a duty that takes one log entry."""
@@ -44,6 +44,8 @@ def busy_gid(cluster: Cluster) -> int:
 
 class HeavyCaller(Actor):
     """Repeats one kind of work, on keys of its own. Each call must succeed, unless the caller is impatient.
+
+    Its error must then be definite, unless a leader has changed meanwhile, as one does when its memory is too small.
 
     Attributes:
         finished: the number of its calls that have succeeded.
@@ -76,15 +78,17 @@ class HeavyCaller(Actor):
             "large value": lambda: clerk.put(tagged, bytes(LARGE_BYTES), timeout=context.timeout),
         }
         self.call = calls[kind]
+        self._leaders = lambda: [cluster.leader(gid) for gid in sorted({*owners})]
 
     async def _act(self) -> None:
+        leaders = self._leaders()
         try:
             await self.call()
             self.finished += 1
         except GroupFull:
             await deferLater(self._clock, POLL_SECONDS)
         except KVError as error:
-            if self.is_patient or not error.definite:
+            if self.is_patient or (not error.definite and self._leaders() == leaders):
                 self.violations.append(f"{self.name} failed at {self._clock.seconds():.2f} s: {error!r}")
 
 
@@ -142,11 +146,16 @@ class DutyTimer:
         """The log is short, so the new member needs a snapshot."""
         cluster, context, name = self._cluster, self._context, self._cluster.add_server(self._gid)
         call_leader = LeaderPool(self._clock, context.random, self._clerk.router.network)
-        admin = MemberAdmin(self._gid, cluster.endpoints(self._gid), call_leader, self._clock, WORK_SECONDS_MAX, len)
+        admin = MemberAdmin(
+            self._gid, cluster.endpoints(self._gid), call_leader, self._clock, WORK_SECONDS_MAX, lambda _: None
+        )
         adding = admin.add_learner(cluster.node_of(name), cluster.peer_endpoint(name))
         await self._finish("a change of the members", adding, DUTY_SECONDS)
         stats = cluster.running(name).member.parts.stats
         await self._wait("the transfer of a snapshot", lambda: stats.snapshots_installed > 0, TRANSFER_SECONDS)
+        cluster.expect_removal(name)
+        await self._finish("a change of the members", admin.remove(cluster.node_of(name)), DUTY_SECONDS)
+        cluster.forget(name)
 
     async def _fill(self) -> None:
         members = self._cluster.groups[self._gid]

@@ -7,13 +7,15 @@ shard. A request that did it itself would delay all later ones.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from sys import maxsize
 from typing import NamedTuple, TypeVar
 
+from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.keys.jobs import range_of_kind
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.slices import Work
-from twisted_kv.state_machine.transactions import Condition, Step, Transaction
+from twisted_kv.state_machine.transactions import Condition, Step, Transaction, count_outer_parts
 
 LONG_KEYS = 2000
 """Work on more keys is *long*. No constant: in some simulated runs it is small."""
@@ -69,6 +71,14 @@ def is_long(keys: int) -> bool:
 def may_be_long(extents: Collection[Extent]) -> bool:
     """Return whether some work is long in all, or has ranges that are not counted yet."""
     return is_long(sum([extent.keys for extent in extents])) or any(extent.ranges for extent in extents)
+
+
+def count_many_steps(transaction: object) -> int:
+    """Return the number of steps of an encoded transaction, without decoding them; 0 if they fit into a piece."""
+    with suppress(Malformed):
+        if isinstance(transaction, bytes) and len(transaction) > piece_keys():
+            return count if (count := count_outer_parts(transaction)) > piece_keys() else 0
+    return 0
 
 
 def extent_of(transaction: Transaction, key: str | None = None) -> Extent:

@@ -330,6 +330,14 @@ class SpanningTransactions:
         """Return whether all these transactions are open, in a home that is served here."""
         return all(type(self.row_of(id_)) is Begun for id_ in ids)
 
+    def has_begun(self, id_: TransactionId, caller: str) -> bool:
+        """Return whether an operation of any kind has a stored result, or is an open transaction."""
+        return type(self._decision(id_, caller)) is not WrongGroup
+
+    def has_lock(self, id_: TransactionId, shards: Iterable[int]) -> bool:
+        """Return whether a transaction has a lock in one of these shards."""
+        return any(id_ in contents.keys.locks.rows for contents in map(self._served, shards) if contents is not None)
+
     def row_of(self, id_: TransactionId) -> Begun | Decided | None:
         """Return the row of a transaction; None if there is none, or its home is not served here."""
         home = self._served(id_[0])

@@ -1,0 +1,122 @@
+"""Every party advances under much long work (docs/internals/design.md, "The order of a leader's work")."""
+
+from itertools import count, islice
+
+import pytest
+from twisted.internet.defer import DeferredList
+
+from twisted_kv import Increment, Put
+from twisted_kv.errors import KVError, Overloaded, WrongType
+from twisted_kv.replica.log import work_queue
+from twisted_kv.state_machine import slices
+from twisted_kv.state_machine.group import extents
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.testing import SimulatedCluster
+
+SHARDS, KEYS, TAG = 16, 12, "{busy}"
+
+
+class Store:
+    """Two groups, in which a transaction of KEYS keys is long and takes about 0.3 s."""
+
+    def __init__(self, cluster, monkeypatch):
+        self.cluster, self.run, self.clerk = cluster, cluster.run, cluster.clerk()
+        self.owners = self.run(cluster.controller_clerk().query()).shards
+        self.gid = self.owners[shard_of(TAG, SHARDS)]
+        (self.other_gid,) = {*self.owners} - {self.gid}
+        self.wait_until(lambda: all(self.machine(gid).level >= 3 for gid in self.owners), 30)
+        self.is_running = True
+        monkeypatch.setattr(extents, "LONG_KEYS", 8)
+        monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * slices.KEY_WORK)
+        monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.02)
+
+    def machine(self, gid=0):
+        return self.cluster._open_cluster.machine(self.cluster.groups[gid or self.gid][0])
+
+    def wait_until(self, condition, seconds):
+        assert self.cluster._pass_until(condition, seconds)
+
+    def puts(self, prefix, *gids, number=KEYS):
+        """Return steps in these groups. The first group is their home."""
+        keys = {
+            gid: (key for n in count() if self.owners[shard_of(key := f"{prefix}{n}", SHARDS)] == gid) for gid in gids
+        }
+        return [Put(key, "x") for gid in gids for key in islice(keys[gid], number // len(gids))]
+
+    def keep_busy(self, *all_steps):
+        """Let a caller for each list of steps repeat its transaction."""
+
+        async def repeat(clerk, steps):
+            while self.is_running:
+                try:
+                    await clerk.transact((), steps, timeout=30)
+                except KVError:
+                    await self.cluster.sleep(0.1)
+
+        for steps in all_steps:
+            self.cluster.start(repeat(self.cluster.clerk(), steps))
+
+    def keep_shard_held(self):
+        self.keep_busy(*[self.puts(f"{TAG}{number}/", self.gid) for number in range(4)])
+        self.wait_until(lambda: self.machine().held, 5)
+
+
+@pytest.fixture
+def store(monkeypatch):
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
+        store = Store(cluster, monkeypatch)
+        yield store
+        store.is_running = False
+
+
+def test_a_configuration_waits_for_one_long_write(store):
+    store.keep_shard_held()
+    shard = next(shard for shard, gid in enumerate(store.owners) if gid == store.other_gid)
+    num = store.run(store.cluster.controller_clerk().move(shard, store.gid)).num
+    store.wait_until(lambda: store.machine().configuration.num == num, 1)
+
+
+def test_a_new_client_takes_a_lease_in_a_shard_that_is_nearly_always_held_and_it_expires(store):
+    store.keep_shard_held()
+    lease = store.run(store.clerk.lease(3))
+    store.run(store.clerk.put(TAG, "", lease=lease, timeout=2))
+    lease.close()
+    store.wait_until(lambda: not store.machine().count_leased(TAG, lease.number), 5)
+
+
+@pytest.mark.parametrize("groups", [1, 2])
+def test_many_long_transactions_commit_one_after_the_other(store, groups):
+    gids = (store.gid, store.other_gid)[:groups]
+    calls = [store.clerk.transact((), store.puts(f"{number}/", *gids), timeout=60) for number in range(25)]
+    assert all(succeeded for succeeded, _ in store.run(DeferredList(calls, consumeErrors=True)))
+    assert store.machine().spanning.aborted == 0
+
+
+def test_what_cannot_begin_in_time_is_refused_and_has_no_effect(store):
+    calls = [store.cluster.clerk().transact((), store.puts(f"{n}/", store.gid), timeout=6) for n in range(25)]
+    results = store.run(DeferredList(calls, consumeErrors=True))
+    assert {result.type for succeeded, result in results if not succeeded} == {Overloaded}
+    assert store.run(store.clerk.count("")) == KEYS * sum(succeeded for succeeded, _ in results) > 0
+
+
+def test_a_transaction_is_not_aborted_while_another_group_locks_its_keys(store):
+    steps = [*store.puts("home", store.gid, number=1), *store.puts("far", store.other_gid, number=50)]
+    log_disk, _ = store.cluster._open_cluster.disks(store.cluster.leader(store.other_gid))
+    log_disk.seconds, began = (0.3, 0.3), store.cluster.now
+    store.run(store.clerk.transact((), steps, timeout=30))
+    assert store.cluster.now > began + 2 and store.machine().spanning.aborted == 0
+
+
+def test_transactions_that_need_a_group_which_is_down_do_not_keep_the_permits(store):
+    store.cluster.kill(store.cluster.leader(store.other_gid))
+    store.keep_busy(*[store.puts(f"{n}/", store.gid, store.other_gid, number=24) for n in range(6)])
+    store.cluster.pass_time(5)
+    store.run(store.clerk.transact((), store.puts(TAG, store.gid), timeout=3))
+
+
+def test_the_text_of_a_key_does_not_change_a_stored_refusal(store):
+    """Members of all versions must store the same one."""
+    key = "log/the results have more than 16777216 bytes"
+    store.run(store.clerk.put(key, "text"))
+    with pytest.raises(WrongType):
+        store.run(store.clerk.transact((), [Increment(key), Put("one", ""), Put("two", "")]))

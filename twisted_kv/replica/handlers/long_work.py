@@ -1,0 +1,123 @@
+"""Lets a leader begin long work only when earlier work has ended (docs/internals/design.md).
+
+A request is long if it has many keys or many bytes. It waits for a *permit* before it is even checked, so waiting costs
+the leader little, and the request has no effect until then. The permits go to the callers in turn, and to the requests
+of one caller in the order of their arrival.
+
+A client waits in several short attempts. So the leader remembers since when each of its calls has waited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from math import inf
+from typing import Final, NamedTuple
+
+from twisted.internet.task import deferLater
+
+from twisted_kv.constants import WAITING_SHARE
+from twisted_kv.errors import Overloaded
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.scheduling.callers import Caller
+from twisted_kv.state_machine.group.extents import piece_keys
+
+PIECES_MAX: Final = 10
+"""No permit is given while the requests that have one are as large as so many pieces."""
+REMEMBERED_MAX: Final = 4096
+"""Of the calls of one caller. A call that its client has given up is remembered until it is the oldest of so many."""
+
+
+class NeedsPermit(Exception):
+    """A request has turned out to be long, and has done nothing. Its handler repeats it with a permit.
+
+    The arguments are the number of its keys, and the operation if it is a write.
+    """
+
+
+class Patience(NamedTuple):
+    """For how long a request can wait.
+
+    Attributes:
+        until: the time at which the client expects an answer to this attempt.
+        deadline: the time at which its call times out.
+    """
+
+    until: float = 0.0
+    deadline: float = inf
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    caller: Caller
+    name: Hashable
+    keys: float
+    since: float
+
+
+class LongWork:
+    """The permits of one member, and the requests that wait for one."""
+
+    def __init__(self, long_polls: LongPolls, is_leader: Callable[[], bool]) -> None:
+        self._long_polls = long_polls
+        self._is_leader = is_leader
+        self._own = Caller()
+        self._permitted: list[_Request] = []
+        self._waiting: dict[_Request, None] = {}
+
+    async def begin(self, caller: Caller | None, name: Hashable, keys: float, patience: Patience) -> bool:
+        """Wait for a permit, and return whether the request has got one. It must then call ``end``.
+
+        Args:
+            name: of the call, and the same in all its attempts.
+        Raises:
+            Overloaded: the call has too little time left.
+        """
+        clock, caller = self._long_polls.clock, caller or self._own
+        request = _Request(caller, name, keys, caller.long_calls.setdefault(name, (clock.seconds(), keys))[0])
+        if len(caller.long_calls) > REMEMBERED_MAX:
+            del caller.long_calls[next(iter(caller.long_calls))]
+        caller.permitted_at = min(caller.permitted_at, clock.seconds())
+        latest = request.since + WAITING_SHARE * (patience.deadline - request.since)
+        self._waiting[request] = None
+        self._give_permits()
+        try:
+            if request in self._waiting and (seconds := min(patience.until, latest) - clock.seconds()) > 0:
+                await self._long_polls.wait_until(
+                    lambda: request not in self._waiting or not self._is_leader(), seconds
+                )
+                await deferLater(clock, 0)  # if many requests ended at once, each would call the next one
+        except BaseException:
+            if request not in self._waiting:
+                self.end(name)
+            raise
+        finally:
+            has_permit = request not in self._waiting
+            self._waiting.pop(request, None)
+        if not has_permit and clock.seconds() >= latest:
+            raise Overloaded("the leader has more long work than it can begin in time")
+        return has_permit
+
+    def end(self, name: Hashable) -> None:
+        """Take back the permit of the call with this name, if it has one."""
+        for request in self._permitted:
+            if request.name == name:
+                self._permitted.remove(request)
+                self._give_permits()
+                self._long_polls.check()
+                return
+
+    def is_hurried(self, keys: int) -> bool:
+        """Return whether a transaction should be one log entry, although that delays all other calls.
+
+        In pieces it takes twice the work. That is too much while others wait, unless it is very long.
+        """
+        return bool(self._waiting) and keys < PIECES_MAX * piece_keys()
+
+    def _give_permits(self) -> None:
+        while self._waiting and sum([each.keys for each in self._permitted]) < PIECES_MAX * piece_keys():
+            request = min(self._waiting, key=lambda each: (each.caller.permitted_at, each.since))
+            del self._waiting[request]
+            self._permitted.append(request)
+            request.caller.long_calls.pop(request.name, None)
+            request.caller.permitted_at = self._long_polls.clock.seconds()
