@@ -3,6 +3,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
+from typing import Any
 
 import click
 import pytest
@@ -175,3 +176,30 @@ def test_an_argument_that_begins_with_a_dash_follows_two_dashes(command_line: Co
     assert status == 2 and "begins with a dash: twisted-kv put -- KEY VALUE" in errors
     assert command_line.run("put", "--", "balance", "-5")[0] == 0
     assert command_line.calls == [("put", "balance", "-5", {"timeout": 10.0})]
+
+
+@pytest.mark.parametrize("path", list(helps(all_commands.cli)), ids=lambda path: " ".join(path) or "twisted-kv")
+def test_no_option_takes_the_last_of_two_values(command_line: CommandLine, path: tuple[str, ...]) -> None:
+    command: Any = all_commands.cli
+    for name in path:
+        command = command.commands[name]
+    for option in command.params:
+        if isinstance(option, click.Option) and not (option.multiple or option.is_flag):
+            first, last = option.opts[0], option.opts[-1]
+            status, _, errors = command_line.run(*path, first, *"1" * option.nargs, last, *"2" * option.nargs)
+            assert status == 2 and f"{last} is given more than once" in errors
+
+
+def test_the_same_value_may_be_repeated_and_an_overridden_one_is_named(command_line: CommandLine) -> None:
+    command_line.answer = "v"
+    assert command_line.run("--timeout=3", "get", "k", "--timeout=3", "--timeout", "3", "--json", "--json")[2] == ""
+    status, _, errors = command_line.run("--timeout=3", "get", "k", "--timeout=4")
+    assert status == 0 and "--timeout before the command is overridden" in errors
+    assert command_line.calls[-1][-1]["timeout"] == 4
+
+
+@pytest.mark.parametrize(
+    ("seconds", "bounds"), [(5, "at least 10 ("), (2**64, "at least 10 and at most 18,446,744,073,709,551,615 (")]
+)
+def test_the_bounds_of_a_number_are_readable(command_line: CommandLine, seconds: int, bounds: str) -> None:
+    assert f"it must be {bounds}" in command_line.run("host", "set", "--backup-every", str(seconds))[2]

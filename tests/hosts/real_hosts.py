@@ -89,7 +89,8 @@ class RealHosts(RealServers):
 
     def found(self, *options, count=1, servers=1, host_options=()):
         """Start so many hosts as a cluster that replaces a lost host soon, and return the token."""
-        return self.found_with(lambda _: host_options, "--replace-after", 10, *options, count=count, servers=servers)
+        soon = () if "--replace-after" in options else ("--replace-after", 10)
+        return self.found_with(lambda _: host_options, *soon, *options, count=count, servers=servers)
 
     def found_with(self, options_of, *options, count, servers=1):
         """Start so many hosts as a cluster, and return the token.

@@ -58,7 +58,7 @@ VALID = {
     "kv-controller": ["--data", "d", *LISTEN, *PEERS],
     "kv-group": ["--data", "d", *LISTEN, *PEERS, "--gid", "1", "--controller", "tcp:127.0.0.1:3"],
 }
-# Options that are added to a valid command line, and what the error must contain.
+# Options that are set in a valid command line, and what the error must contain.
 BAD = {
     ("--nonsense",): "--nonsense",
     ("--nonsense", "3"): "--nonsense",
@@ -113,7 +113,10 @@ def test_a_bad_command_line_is_one_line(tmp_path, service):
     (tmp_path / "wrong-type.toml").write_text('insecure = "yes"\n')
     (tmp_path / "bad-value.toml").write_text("log-bytes-max = 1.5\n")
     before = sorted(tmp_path.iterdir())
-    cases = {(*VALID[service], *bad): words for bad, words in (BAD | BAD_MORE[service]).items()}
+    cases = {
+        (*without(VALID[service], None if bad[0] == "--peer" else bad[0]), *bad): words
+        for bad, words in (BAD | BAD_MORE[service]).items()
+    }
     cases |= {tuple(without(VALID[service], option)): f"{option} is missing" for option in REQUIRED[service]}
     starts = [[service, *arguments] for arguments in cases]
     for (status, out, stderr), arguments, words in zip(

@@ -8,6 +8,7 @@ from twisted.application.app import ServerOptions
 from twisted_kv._version import __version__
 from twisted_kv.server.controller import Options as ControllerOptions
 from twisted_kv.server.group import Options as GroupOptions
+from twisted_kv.server.host import Options as HostOptions
 from twisted_kv.server.node import Options as NodeOptions
 from twisted_kv.server.options import ServiceOptions
 from twisted_kv.settings.server_settings import options_of
@@ -166,3 +167,16 @@ def test_errors_in_a_file_name_it(tmp_path: Path, line: str, text: str) -> None:
     with pytest.raises(SystemExit) as caught:
         GroupOptions().parseOptions(["--config", str(file)])
     assert str(caught.value).startswith(f"kv-group: --config {file}: {text}")
+
+
+@pytest.mark.parametrize("service", [ControllerOptions, GroupOptions, NodeOptions, HostOptions])
+def test_no_option_takes_the_last_of_two_values(service: type[ServiceOptions]) -> None:
+    for name in ["config", *[each.name for each in options_of(service.kind) if not (each.flag or each.repeats)]]:
+        with pytest.raises(SystemExit, match=f"^kv-{service.kind}: --{name} is given more than once"):
+            service().parseOptions([f"--{name}", "1", f"--{name}=2"])
+
+
+def test_the_same_value_may_be_repeated() -> None:
+    options = NodeOptions()
+    options.parseOptions(["--data", "d", "--shards", "9", "--shard=9"])
+    assert options.settings.shards == 9

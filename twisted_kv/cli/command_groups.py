@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from itertools import groupby
 from typing import Any, Final
 
@@ -52,7 +53,23 @@ COMMANDS: Final = {
 """Module in ``cli/commands`` → its commands. The help lists them in this order."""
 
 
-class Subcommand(click.Command):
+class _SingleValues(click.Command):
+    """Refuses two values for an option that takes one, where click would use the last."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        collecting = [copy(each) for each in self.params]
+        singles = [each for each in collecting if isinstance(each, click.Option) and not each.multiple]
+        for option in singles:
+            option.multiple = True
+        given = click.Command(self.name, params=collecting).make_parser(ctx).parse_args([*args])[0]
+        for option in singles:
+            values = given.get(option.name or "", [])
+            if any(value != values[0] for value in values) and not ctx.resilient_parsing:
+                ctx.fail(f"{option.opts[-1]} is given more than once, but takes only one value.")
+        return super().parse_args(ctx, args)
+
+
+class Subcommand(_SingleValues):
     """A command whose help lists its own options, and only refers to the common ones."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -62,7 +79,7 @@ class Subcommand(click.Command):
                 formatter.write_text(COMMON_OPTIONS_HELP)
 
 
-class SubcommandGroup(click.Group):
+class SubcommandGroup(_SingleValues, click.Group):
     """A group of commands, such as ``twisted-kv member``."""
 
     command_class = Subcommand
@@ -78,7 +95,7 @@ def _write_summaries(formatter: click.HelpFormatter, title: str, commands: Itera
         formatter.write_dl([(str(command.name), command.get_short_help_str(sys.maxsize)) for command in commands])
 
 
-class SectionedGroup(click.Group):
+class SectionedGroup(_SingleValues, click.Group):
     """A click group whose help lists the commands by section.
 
     Args:

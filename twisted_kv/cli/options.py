@@ -1,7 +1,8 @@
 """Options that all commands share, such as controllers and credentials.
 
-The options can stand before or after the name of the command. The later one wins, and the environment counts only if
-neither is given. Secrets are read from files, because other users can see the command line.
+The options can stand before or after the name of the command. The later one wins, with a warning, so that it can
+override that of an alias. The environment counts only if neither is given. Secrets are read from files, because other
+users can see the command line.
 """
 
 from __future__ import annotations
@@ -155,9 +156,19 @@ def pass_connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
     def command(context: click.Context, /, **arguments: Any) -> Any:
         check_utf8(context)
         _, typed = split_by_source(context, {name: arguments.pop(name) for name in _OPTION_NAMES})
-        return function(context.obj.with_options(typed), **arguments)
+        options = context.obj.with_options(typed)
+        _warn_of_overridden(context.find_root(), options)
+        return function(options, **arguments)
 
     return command
+
+
+def _warn_of_overridden(root: click.Context, options: ConnectionOptions) -> None:
+    """Name the options before the command that do not count, because of one after it."""
+    _, typed = split_by_source(root, root.params)
+    for option in root.command.params:
+        if (name := option.name) in _OPTION_NAMES and typed.get(name) and typed[name] != getattr(options, name):
+            write_error(f"warning: {option.opts[-1]} before the command is overridden by an option after it")
 
 
 def split_by_source(context: click.Context, options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -195,6 +206,8 @@ _CREDENTIAL_OPTIONS: Final = (
     ("secret-file", "FILE", "File with the password of --user; - reads standard input."),
 )
 _OPTION_NAMES: Final = tuple(field.name for field in fields(ConnectionOptions))
+_TECHNICAL_BOUND_MIN: Final = 10**12
+"""An upper bound of this size is named only to a user who has exceeded it."""
 
 
 class NumberRange(click.ParamType):  # type: ignore[type-arg]  # of a later click than the oldest allowed
@@ -223,14 +236,15 @@ class NumberRange(click.ParamType):  # type: ignore[type-arg]  # of a later clic
         is_low = number < self._least or (self._min_open and number == self._least)
         is_high = self._most is not None and (number > self._most or (self._max_open and number == self._most))
         if is_low or is_high:
-            self.fail(f"{value} is out of range: it must be {self._bounds()}", param, ctx)
+            self.fail(f"{value} is out of range: it must be {self._bounds(is_low)}", param, ctx)
         return number
 
-    def _bounds(self) -> str:
-        lower = f"{'above' if self._min_open else 'at least'} {self._least:,.12g}"
-        if self._most is None:
+    def _bounds(self, is_low: bool) -> str:
+        least, most = (f"{bound or 0:,}".removesuffix(".0") for bound in (self._least, self._most))
+        lower = f"{'above' if self._min_open else 'at least'} {least}"
+        if self._most is None or (is_low and self._most >= _TECHNICAL_BOUND_MIN):
             return lower
-        return f"{lower} and {'below' if self._max_open else 'at most'} {self._most:,.12g}"
+        return f"{lower} and {'below' if self._max_open else 'at most'} {most}"
 
 
 class IntegerRange(NumberRange):

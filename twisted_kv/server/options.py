@@ -6,7 +6,9 @@ help text first, on standard output.
 
 from __future__ import annotations
 
+import getopt
 import sys
+from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, NoReturn
 
@@ -44,6 +46,7 @@ class ServiceOptions(usage.Options):
             SystemExit: with one line that says what is wrong.
         """
         try:
+            self._refuse_two_values(sys.argv[1:] if options is None else options)
             super().parseOptions(options)
         except usage.UsageError as error:
             raise SystemExit(self._error_line(f"{error} (--help lists the options)")) from None
@@ -78,6 +81,14 @@ class ServiceOptions(usage.Options):
             return json_observer(self.parent)
         except JsonLogUnsupported as error:
             raise SystemExit(self._error_line(str(error))) from None
+
+    def _refuse_two_values(self, words: list[str]) -> None:
+        """Twisted would use the last one."""
+        repeating, first = {f"--{each.name}" for each in options_of(self.kind) if each.repeats}, dict[str, str]()
+        with suppress(getopt.GetoptError):  # Twisted reports it
+            for name, value in getopt.getopt(words, self.shortOpt, self.longOpt)[0]:
+                if name not in repeating and first.setdefault(name, value) != value:
+                    raise usage.UsageError(f"{name} is given more than once, but takes only one value")
 
     def _error_line(self, text: str) -> str:
         return f"kv-{self.kind}: {' '.join(text.split())}"
