@@ -18,10 +18,12 @@ from twisted_kv.cluster_status.report import NO_REPORT, MemberStatus, Outage
 from twisted_kv.cluster_status.versions import version_lines
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary, StepSummary
+from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary, StepSummary, as_answer
 from twisted_kv.hosts.overview import judge
 from twisted_kv.placement.layout import Action
 from twisted_kv.state_machine.hosts import PlacementSettings
+from twisted_kv.state_machine.members import ServerProgress, formed_members, report_of
+from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, ChangeMember
 from twisted_kv.web.console_state import placement_part
 
 BLOCKED = StepSummary(Action.BLOCKED, "add a host")
@@ -205,3 +207,33 @@ def test_an_old_leader_of_the_controllers_gets_one_host_at_a_time(action, names,
     assert changed == accepted
     if error:
         assert error_line(results[0].value).rstrip("; ").endswith(error)
+
+
+@pytest.mark.parametrize(
+    ("voters", "replicas", "dead", "change", "is_refused"),
+    [
+        (3, 3, 0, {"action": "remove", "node": 2}, True),
+        (3, 3, 0, {"action": "replace", "node": 2}, True),
+        (2, 2, 0, {"action": "set", "replicas": 3}, True),
+        (3, 3, 0, {"action": "remove", "node": 1}, False),
+        (3, 3, 2, {"action": "remove", "node": 2}, False),
+        (5, 5, 0, {"action": "remove", "node": 2}, False),
+        (3, 3, 0, {"action": "promote", "node": 4}, False),
+    ],
+)
+def test_no_change_of_members_needs_a_host_in_maintenance(voters, replicas, dead, change, is_refused):
+    """That host has node 1."""
+    nodes, sent = range(1, voters + 1), []
+    members = formed_members(dict.fromkeys(nodes, "x"), {node: f"e{node}" for node in nodes}).with_replicas(replicas)
+    progress = tuple(ServerProgress(node, node != dead, None if node == dead else 0) for node in nodes[1:])
+    admin, server = HostAdmin(None, None, Clock(), 1), ServerSummary("group-1-1", 1, 1, "e1", "leader")
+    admin._request = lambda *_: succeed(with_first(maintenance_seconds=60, servers=(server,)))
+    admin._call_leader = lambda *call: (
+        sent.append(CHANGE_MEMBERS.decode(call[2]).action) or succeed(as_answer(report_of(members, 1, progress)))
+    )
+    failures = []
+    admin.call_leader(["e1"], ADM_MEMBERS, CHANGE_MEMBERS.encode(ChangeMember(1, **change)), 1).addErrback(
+        failures.append
+    )
+    assert sent == ["show", change["action"]][: 1 if is_refused else 2]
+    assert ["without kv0, which is in maintenance" in each.value.text for each in failures] == [True] * is_refused

@@ -21,7 +21,9 @@ from twisted_kv.placement.layout import (
     PlacementStep,
     Timing,
 )
+from twisted_kv.placement.occupancy import Occupancy
 from twisted_kv.placement.room import GroupRoom
+from twisted_kv.placement.survival import find_stop_obstacle
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, ChangeHosts, CreateCluster
@@ -205,7 +207,11 @@ class ModelCluster:
         self.taken[step.action] += 1
         before = layout.groups.get(step.gid)
         if step.action in MEMBER_ACTIONS:
+            promised = self.may_stop(layout)
             self._change_members(step, layout.header.settings.replicas)
+            # A leader on a late host is a copy only as long as it leads.
+            if promised and not (self.late and step.action is Action.LEAD):
+                assert promised <= self.may_stop(self.layout()), f"{step.text}: a host in maintenance may not stop"
             self._check_failures_survived(step, before, layout)
             return
         self._check_table_step(step, layout)
@@ -214,6 +220,11 @@ class ModelCluster:
         for row in hosts.rows:
             gids = [server.gid for server in row.servers]
             assert len(gids) == len({*gids}), f"two servers of a group on {row.id}"
+
+    def may_stop(self, layout):
+        """Return the hosts in maintenance, if all of them may stop."""
+        hosts = [host for host in layout.hosts if host.maintenance_seconds]
+        return set() if any(find_stop_obstacle(Occupancy(layout), host) for host in hosts) else {*self.maintained}
 
     def _change_members(self, step, replicas):
         members = self.members[step.gid]

@@ -152,6 +152,27 @@ def test_a_maintenance_delays_the_replacement_of_no_other_host():
     assert any(f"because {C} is silent" in step.text for step in cluster.steps()[1])
 
 
+@pytest.mark.parametrize(
+    ("replicas", "disturb"),
+    [
+        (3, lambda cluster: cluster.set(replicas=1)),
+        (2, lambda cluster: cluster.set(replicas=3)),
+        (2, lambda cluster: cluster.remove_host(A)),
+        (3, lambda cluster: cluster.failing.add((1, cluster.node_on(1, A)))),
+    ],
+    ids=["fewer replicas", "the end of a pair", "a host is removed", "a server keeps ending"],
+)
+def test_a_step_waits_if_a_host_in_maintenance_could_not_stop_after_it(replicas, disturb):
+    cluster = cluster_of(3, replicas=replicas)
+    maintained = cluster.hosts_of(1)[-1]
+    cluster.maintained.add(maintained)
+    disturb(cluster)
+    waiting = [step.text for step in cluster.settle() if step.action is Action.WAIT]
+    assert waiting[0].startswith(f"after the maintenance of {maintained}: ") and not obstacle(cluster, maintained)
+    cluster.maintained.clear()
+    assert all(step.action is not Action.WAIT for step in cluster.settle())
+
+
 @pytest.mark.long
 @settings(max_examples=60)
 @given(st.integers(0, 2**32))

@@ -7,7 +7,8 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
@@ -31,7 +32,8 @@ from twisted_kv.hosts.messages import (
 from twisted_kv.hosts.overview import judge
 from twisted_kv.hosts.tokens import CLUSTER_CHARACTERS, JoinToken
 from twisted_kv.placement.balance import Imbalance, find_imbalance
-from twisted_kv.placement.layout import group_text
+from twisted_kv.placement.layout import ObservedGroup, group_text
+from twisted_kv.placement.survival import find_needed_hosts
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_changes import moved_shards
 from twisted_kv.state_machine.members import CONTROLLERS, MembersReport
@@ -125,7 +127,7 @@ class HostAdmin:
 
         async def ask(action: Any, **fields: Any) -> MembersReport:
             body = CHANGE_MEMBERS.encode(ChangeMember(server.gid, action, cluster=overview.cluster, **fields))
-            answer = await self._call_leader([*hosted.values()], ADM_MEMBERS, body, self._seconds)
+            answer = await self.call_leader([*hosted.values()], ADM_MEMBERS, body, self._seconds)
             return from_answer(answer, MembersReport)
 
         members = await ask("show")
@@ -133,6 +135,29 @@ class HostAdmin:
             raise BadRequest(f"{group_text(server.gid)} has members that run on no host: use twisted-kv member replace")
         await ask("remove", node=server.node, identity=members.identity)
         return server, len(members.voters)
+
+    def call_leader(self, endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
+        """A LeaderCall that refuses a change of members after which a host in maintenance could no longer stop."""
+
+        async def call() -> Any:
+            request = CHANGE_MEMBERS.decode(body) if verb == ADM_MEMBERS else None
+            if request is not None and request.action in ("remove", "replace", "promote", "set"):
+                await self._check_maintenance(endpoints, request)
+            return await self._call_leader(endpoints, verb, body, timeout)
+
+        return ensureDeferred(call())
+
+    async def _check_maintenance(self, endpoints: Sequence[str], request: ChangeMember) -> None:
+        hosts = [host for host in (await self.overview()).hosts if host.maintenance_seconds]
+        if maintained := {each.node: host.name for host in hosts for each in host.servers if each.gid == request.gid}:
+            body = CHANGE_MEMBERS.encode(replace(request, action="show"))
+            members = from_answer(await self._call_leader(endpoints, ADM_MEMBERS, body, self._seconds), MembersReport)
+            change = request.action, request.node, request.replicas
+            if names := find_needed_hosts(ObservedGroup(members), maintained, *change):
+                raise BadRequest(
+                    f"after this change, {group_text(request.gid)} would have no majority without {names}, which is in "
+                    "maintenance and may stop at any time: wait, or end that with twisted-kv host maintain HOST --end"
+                )
 
     async def change_settings(self, **settings: int | str | None) -> Overview:
         """Change the settings that are not None; their names are fields of HostsRequest."""

@@ -91,6 +91,11 @@ class HostState(NamedTuple):
         return min(self.memory_bytes - SERVER_BYTES, (self.disk_bytes - SERVER_BYTES) // 2)
 
 
+def voters_needed(voters: int, replicas: int) -> int:
+    """Return with how many of its voters a group can serve. A group of two also needs the controllers to continue."""
+    return 1 if replicas == PAIR == voters else voters // 2 + 1
+
+
 class ObservedGroup(NamedTuple):
     """A group, or the controllers, as its leader has reported it.
 
@@ -120,9 +125,8 @@ class ObservedGroup(NamedTuple):
 
     @property
     def voters_needed(self) -> int:
-        """With how many voters it can serve. A group of two also needs the controllers to continue."""
-        voters = len(self.members.voters)
-        return 1 if self.members.replicas == PAIR == voters else voters // 2 + 1
+        """With how many voters it can serve."""
+        return voters_needed(len(self.members.voters), self.members.replicas)
 
     @property
     def failures_survived(self) -> int:

@@ -35,6 +35,7 @@ from twisted_kv.placement.layout import (
 from twisted_kv.placement.leaders import move_leaders, spread_leaders
 from twisted_kv.placement.occupancy import Occupancy, Placed, zone_of
 from twisted_kv.placement.room import RECEIVING_SHARE, find_overflow, find_relief
+from twisted_kv.placement.survival import respect_maintenance
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 from twisted_kv.state_machine.controller.rebalance import rebalance
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR
@@ -53,7 +54,8 @@ def steps(layout: Layout) -> Iterator[PlacementStep]:
         return
     occupancy = Occupancy(layout)
     repairs = [*_retirements(layout)]
-    repairs += [step for gid in occupancy.gids if (step := _Repair(occupancy, gid).step())]
+    found = (_Repair(occupancy, gid).step() for gid in occupancy.gids)
+    repairs += [respect_maintenance(occupancy, step) for step in found if step]
     # A group that only waits may wait because of its leader, which does not reach a member.
     changing = {step.gid for step in repairs if step.action not in IDLE_ACTIONS}
     led = [gid for gid in occupancy.gids if gid in layout.groups and not occupancy.is_manual(gid)]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from itertools import combinations
 
-from twisted_kv.placement.layout import HostState, group_text
+from twisted_kv.placement.layout import Action, HostState, ObservedGroup, PlacementStep, group_text, voters_needed
 from twisted_kv.placement.occupancy import Occupancy, zone_of
 from twisted_kv.state_machine.members import CONTROLLERS
+
+Reaches = Callable[[int, int], bool]
+"""Returns whether the link between two members of a group works."""
 
 
 def failures_survived(occupancy: Occupancy) -> tuple[int, bool | None]:
@@ -62,11 +65,58 @@ def find_stop_obstacle(occupancy: Occupancy, host: HostState) -> str:
     return ""
 
 
+def respect_maintenance(occupancy: Occupancy, step: PlacementStep) -> PlacementStep:
+    """Return a step, or a WAIT if a host in maintenance could no longer stop after it."""
+    layout, gid = occupancy.layout, step.gid
+    if gid not in layout.groups or (gid != CONTROLLERS and gid not in layout.ever_joined):
+        return step
+    maintained = {node: each.host.name for node, each in occupancy.needed(gid).items() if each.host.maintenance_seconds}
+    change = step.action, step.node, layout.header.settings.replicas
+    if names := find_needed_hosts(layout.groups[gid], maintained, *change, _links_of(occupancy, gid)):
+        return PlacementStep(Action.WAIT, f"after the maintenance of {names}: {step.text}", gid)
+    return step
+
+
+def find_needed_hosts(
+    group: ObservedGroup,
+    maintained: Mapping[int, str],
+    action: str,
+    node: int,
+    replicas: int,
+    reaches: Reaches = lambda *_: True,
+) -> str:
+    """Return the hosts in maintenance whose stop a group would not survive because of a change; "" if it is harmless.
+
+    A change that makes nothing worse is harmless, such as the removal of a dead voter.
+
+    Args:
+        maintained: node → name of its host, of the members on hosts in maintenance.
+        action, node, replicas: as in ChangeMember.
+    """
+    members, staying = group.members, group.copies - maintained.keys()
+    voters = {*members.incarnations}
+    before = _largest_quorum(staying, reaches) - group.voters_needed
+    if action in (Action.REMOVE, "replace"):
+        voters.discard(node)
+    elif action == Action.PROMOTE:
+        voters.add(node)
+        staying |= {node} - maintained.keys()
+    needed = voters_needed(len(voters), replicas if action == Action.SET_REPLICAS else members.replicas)
+    is_worse = _largest_quorum(staying & voters, reaches) - needed < min(0, before)
+    return ", ".join(sorted({maintained[each] for each in voters & maintained.keys()})) if is_worse else ""
+
+
 def _can_serve(occupancy: Occupancy, gid: int, nodes: Collection[int]) -> bool:
-    """Return whether one of these voters reaches enough of them to lead."""
+    return _largest_quorum(nodes, _links_of(occupancy, gid)) >= occupancy.layout.groups[gid].voters_needed
+
+
+def _largest_quorum(nodes: Collection[int], reaches: Reaches) -> int:
+    """Return how many of these voters the best one of them reaches, with itself."""
+    return max((sum(reaches(leader, node) for node in nodes) for leader in nodes), default=0)
+
+
+def _links_of(occupancy: Occupancy, gid: int) -> Reaches:
     layout, servers = occupancy.layout, occupancy.servers.get(gid, {})
-
-    def reaches(one: int, other: int) -> bool:
-        return not (one in servers and other in servers and layout.is_cut(servers[one].host, servers[other].host))
-
-    return any(sum(reaches(leader, node) for node in nodes) >= layout.groups[gid].voters_needed for leader in nodes)
+    return lambda one, other: (
+        not (one in servers and other in servers and layout.is_cut(servers[one].host, servers[other].host))
+    )

@@ -20,7 +20,10 @@ from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connect
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.change_plan import with_warnings
 from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
+from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.interfaces import LeaderCall
 from twisted_kv.settings.option_values import split_numbered
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR, MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
@@ -73,9 +76,13 @@ def member() -> None:
     """
 
 
-async def open_servers(options: ConnectionOptions, clients: CommandClients, gid: int) -> GroupServers:
-    """Return the servers of a group."""
-    call_leader = LeaderPool(clients.reactor, Random(), clients.network)
+async def open_servers(
+    options: ConnectionOptions, clients: CommandClients, gid: int, report: ClusterReport | None = None
+) -> GroupServers:
+    """Return the servers of a group. If a report shows hosts, changes respect their maintenance."""
+    call_leader: LeaderCall = LeaderPool(clients.reactor, Random(), clients.network)
+    if report is not None and report.placement is not None:
+        call_leader = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds).call_leader
     servers = await open_group(
         clients.admin, gid, clients.endpoints, call_leader, clients.reactor, options.timeout_seconds, write_error
     )
@@ -83,13 +90,20 @@ async def open_servers(options: ConnectionOptions, clients: CommandClients, gid:
     return servers
 
 
+async def _collect(options: ConnectionOptions, clients: CommandClients) -> ClusterReport:
+    """Return the status, once the controllers have a leader: only that one reports the hosts."""
+    await clients.admin.owner(CONTROLLERS, timeout=options.timeout_seconds)
+    return await StatusCollector(clients.network, clients.endpoints).collect()
+
+
 def run_member_command(
-    options: ConnectionOptions, gid: int, work: Callable[[GroupServers], Awaitable[MembersReport]]
+    options: ConnectionOptions, gid: int, work: Callable[[GroupServers], Awaitable[MembersReport]], sets: bool = False
 ) -> int:
-    """Do something with the servers of a group, and print them."""
+    """Do something with the servers of a group, and print them. ``sets``: it changes how many voters are needed."""
 
     async def command(clients: CommandClients) -> int:
-        write_members(await work(await open_servers(options, clients, gid)), options.as_json)
+        report = await _collect(options, clients) if sets else None
+        write_members(await work(await open_servers(options, clients, gid, report)), options.as_json)
         return ExitStatus.DONE
 
     return run_with_clients(options, command)
@@ -99,8 +113,8 @@ def change_servers(options: ConnectionOptions, change: ServerChange) -> int:
     """Add, remove or replace a server, and print the servers."""
 
     async def command(clients: CommandClients) -> int:
-        servers = await open_servers(options, clients, change.gid)
-        before = await StatusCollector(clients.network, clients.endpoints).collect()
+        before = await _collect(options, clients)
+        servers = await open_servers(options, clients, change.gid, before)
         try:
             members = await servers.complete(change)
         except CancelledError:
@@ -246,7 +260,7 @@ def set_replicas(options: ConnectionOptions, group: int, replicas: int) -> int:
     \b
     twisted-kv member set 100 --replicas 2
     """
-    return run_member_command(options, group, lambda servers: servers.admin.set_replicas(replicas))
+    return run_member_command(options, group, lambda servers: servers.admin.set_replicas(replicas), sets=True)
 
 
 @plan.group("member")
