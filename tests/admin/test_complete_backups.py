@@ -14,10 +14,12 @@ from test_directory_keys import stopped
 from test_restore import no_preparation, restore_into, take_backup
 
 from twisted_kv.admin import key_pages
+from twisted_kv.admin.backup import read_users
 from twisted_kv.admin.backup_directory import USERS, ArchiveWriter, DamagedBackup
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import dump, load
-from twisted_kv.admin.restore import CheckCounts, RestoreCounts, check_restore, differing_users, restore, restore_users
+from twisted_kv.admin.restore import RestoreCounts, differing_users, restore, restore_users
+from twisted_kv.admin.restore_comparison import CheckCounts, KeySelection, check_restore
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.client.calls import bulk
 from twisted_kv.errors import CommandRefused
@@ -105,11 +107,21 @@ def test_users_come_back_with_their_rights_and_passwords(tmp_path: Path) -> None
     assert stat.S_IMODE((archive.directory / USERS).stat().st_mode) == 0o600
     with small_cluster(2) as new:
         admin = new.controller_clerk()
+        network = new._open_cluster.hub.at(new._world.host("administrator"))
+
+        def differing():
+            group, version = new.run(admin.query()).members[0], new.run(admin.users()).version
+            return differing_users(users, new.run(read_users(network, new.clock, group, version, 5)))
+
         new.run(admin.set_user("ann", reads=["ann/"]))
-        assert new.run(differing_users(admin, users, 5)) == ["ann", "shop"]
+        assert differing() == ["ann", "shop"]
         assert new.run(restore_users(admin, users, False, 5)) == (["shop"], ["ann"])
-        assert new.run(differing_users(admin, users, 5)) == ["ann"]
+        assert differing() == ["ann"]
+        other_password = Verifier(bytes(16), 1 << 14, b"t" * 32, b"k" * 32)
+        new.run(admin.set_user("shop", reads=[""], writes=["shop/"], verifier=other_password))
+        assert differing() == ["ann", "shop"]
         assert new.run(restore_users(admin, users, True, 5)) == (["ann", "shop"], [])
+        assert differing() == []
         new.settle()
         assert take_backup(new, tmp_path / "again").read_users() == users
     assert (users[1].writes, users[1].verifier) == (("shop/",), VERIFIER)
@@ -131,7 +143,10 @@ def test_a_prefix_undoes_the_mistake_of_one_application(tmp_path: Path) -> None:
 
         def restored(mode):
             configuration = cluster.run(clerk.configuration())
-            return cluster.run(restore(clerk, configuration, archive, mode, 5, print, no_preparation, prefix="shop/"))
+            steps = print, no_preparation
+            return cluster.run(
+                restore(clerk, configuration, archive, mode, 5, *steps, selection=KeySelection(["shop/"]))
+            )
 
         with pytest.raises(CommandRefused, match="holds 1 keys that are not in the backup and 1 with another value"):
             restored("empty")
@@ -160,7 +175,7 @@ def test_a_job_that_has_changed_its_state_is_left_as_it_is(tmp_path: Path) -> No
         states = [(job.id, job.state) for job in cluster.run(queue.jobs())]
         assert sorted(states) == [("done", "waiting"), ("failed", "failed"), ("retried", "waiting")]
         counts = cluster.run(queue.counts())
-        assert (counts.waiting, counts.failed, done.written, done.kept) == (2, 1, 2, 4)
+        assert (counts.waiting, counts.failed, done.written, done.kept) == (2, 1, 2 + 3, 4), "the 3 ids expire"
 
 
 def test_the_check_finds_missing_and_different_keys_but_allows_expired_and_other_ones(tmp_path: Path) -> None:
@@ -171,12 +186,14 @@ def test_the_check_finds_missing_and_different_keys_but_allows_expired_and_other
     with small_cluster(2) as new:
         clerk = restore_into(new, archive, NOW)
         new.run(clerk.put("other", "x"))
-        assert new.run(check_restore(clerk, archive, "", NOW, 5, print)) == CheckCounts(keys=21, same=21)
+        assert new.run(check_restore(clerk, archive, KeySelection(), NOW, 5, print)) == CheckCounts(keys=21, same=21)
         new.pass_time(10)
-        assert new.run(check_restore(clerk, archive, "", NOW, 5, print)).examples == ["brief"], "it cannot have expired"
+        assert new.run(check_restore(clerk, archive, KeySelection(), NOW, 5, print)).examples == ["brief"], (
+            "it cannot have expired"
+        )
         new.run(clerk.put("k1", "é".encode()))
         new.run(clerk.delete("k2"))
-        found = new.run(check_restore(clerk, archive, "", NOW + timedelta(seconds=10), 5, print))
+        found = new.run(check_restore(clerk, archive, KeySelection(), NOW + timedelta(seconds=10), 5, print))
         assert sorted(found.examples) == ["k1", "k2"]
         assert found == CheckCounts(21, same=18, expired=1, missing=1, different=1, examples=found.examples)
 

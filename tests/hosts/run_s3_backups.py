@@ -98,9 +98,8 @@ def back_up_and_lose_all(hosts, storage):
     for bucket in ("backups", "forbidden"):
         storage.mkdir(bucket)
     storage.pipe_file(f"{TARGET}/notes.txt", b"not ours")
-    hosts.kv("host", "set", "--backup-to", "s3://forbidden/kv", "--backup-every", 10, "--backup-keep", 2)
-    assert "Denied" in wait_until(lambda: backups(hosts).get("error"), "the refusal is reported")
-    hosts.kv("host", "set", "--backup-to", TARGET)
+    assert "Denied" in hosts.kv("host", "set", "--backup-to", "s3://forbidden/kv", status=1)
+    hosts.kv("host", "set", "--backup-to", TARGET, "--backup-every", 10, "--backup-keep", 2)
     first = wait_until(lambda: backups(hosts).get("last"), "there is a backup")
     assert f"The last good backup, {TARGET}/backup-" in hosts.kv("status")
 
@@ -133,7 +132,11 @@ def restore(hosts, file):
 
     hosts.kv("backup", "s3://backups/by-hand")
     assert "is not empty" in hosts.kv("backup", "s3://backups/by-hand", status=1)
-    hosts.kv("restore", "s3://backups/by-hand")
+    hosts.kv("put", "key-2000", "a mistake")
+    assert "1 other keys" in hosts.kv(
+        "restore", "--replace", "--prefix", "key-", "s3://backups/by-hand", input="replace"
+    )
+    hosts.kv("restore", "--replace", "--users", "--check", "s3://backups/by-hand")
     hosts.kv("host", "set", "--backup-to", TARGET, "--backup-keep", 1)
     wait_until(lambda: backups(hosts).get("last"), "the new cluster has a backup")
     assert "backups of 2 clusters" in hosts.kv("restore", TARGET, status=1)

@@ -248,6 +248,15 @@ def test_a_new_leader_does_not_call_most_hosts_silent_before_they_could_report()
     assert "half of the hosts or more are silent" in leader.ask("list").steps[0].text
 
 
+def test_a_maintenance_is_not_decided_while_a_step_is_taken():
+    leader = at_leaders_level(HostRow("a", "", ADDRESS))
+    leader.deciding.acquire()
+    leader.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest("maintain", "kv2", maintenance_seconds=9)))
+    assert not leader.machine.hosts.hosts["a"].maintenance_ends_at
+    leader.deciding.release()
+    assert leader.machine.hosts.hosts["a"].maintenance_ends_at
+
+
 def test_a_maintenance_delays_the_replacement_of_one_host_for_a_bounded_time():
     others = [HostRow(id, hash_of("secret"), replace(ADDRESS, host=id)) for id in "cde"]
     leader = at_leaders_level(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER), *others)

@@ -10,16 +10,18 @@ from click.testing import CliRunner
 from real_hosts import RealHosts, wait_until
 from test_host_commands import run_with, three_hosts
 from test_host_registry import ADDRESS, Leader
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.errors import BadRequest
-from twisted_kv.hosts.backup_schedule import LIMIT_SECONDS_MIN, BackupOutcome
+from twisted_kv.hosts.backup_schedule import LIMIT_SECONDS_MIN, TRIAL_KEPT_SECONDS, BackupOutcome
+from twisted_kv.hosts.messages import HOSTS_REQUESTS, HostsRequest
 from twisted_kv.hosts.overview import judge
 from twisted_kv.state_machine.commands import RaiseLevel
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
 from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import HostRow, HostsChange
+from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, Busy
 from twisted_kv.web.console_state import placement_part
 
 
@@ -28,12 +30,15 @@ class BackingUp(Leader):
 
     def __init__(self):
         super().__init__(HostRow("a", "", ADDRESS), take_backup=self._take)
+        self.trial = lambda: succeed(BackupOutcome(""))
         self.begun, self.cancelled, self._began_at = [], 0, self.clock.seconds()
         self.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(LEADERS_LEVEL, "")))
         self.ask("set", backup_target="s3://bucket/kv/", backup_seconds=100)
         self.run(0)
 
-    def _take(self, *_):
+    def _take(self, settings, _):
+        if not settings.keep:
+            return self.trial()
         self.begun.append(self.clock.seconds() - self._began_at)
         self.running = Deferred(lambda _: setattr(self, "cancelled", self.cancelled + 1))
         return self.running
@@ -137,6 +142,27 @@ def test_a_setting_that_cannot_work_is_refused(fields, reason):
         leader.ask("set", **fields)
 
 
+def test_a_target_is_set_only_after_its_trial():
+    leader, trials = BackingUp(), []
+    leader.trial = lambda: trials.append(Deferred()) or trials[-1]
+
+    def set_target():
+        request = HOSTS_REQUESTS.encode(HostsRequest("set", backup_target="/a", replicas=5))
+        return ANSWERS.decode(leader.handlers[ADM_HOSTS](request).result)
+
+    assert [type(set_target()) for _ in range(2)] == [Busy, Busy]
+    trials[0].callback(FAILED)
+    assert "access denied; nothing was changed" in set_target().text
+    set_target()
+    trials[1].callback(FAILED)
+    leader.clock.advance(TRIAL_KEPT_SECONDS + 1)
+    assert isinstance(set_target(), Busy), "an outcome that nobody has waited for is outdated"
+    assert (leader.overview().backups.target, leader.overview().settings.replicas) == ("s3://bucket/kv", 3)
+    trials[2].callback(BackupOutcome(""))
+    set_target()
+    assert (leader.overview().backups.target, len(trials)) == ("/a", 3)
+
+
 def test_the_setting_waits_until_all_controllers_know_it():
     with pytest.raises(BadRequest, match="needs feature level 3"):
         Leader(HostRow("a", "", ADDRESS)).ask("set", backup_target="/a")
@@ -167,9 +193,10 @@ def test_backups_go_on_when_the_host_that_took_them_has_died(tmp_path):
     with RealHosts(tmp_path) as hosts:
         hosts.found(count=3)
         hosts.kv("put", "greeting", "hello")
-        hosts.kv("host", "set", "--backup-to", folder, "--backup-every", 10, "--backup-keep", 1)
-        wait_until(lambda: "create it, or mount it" in backups().get("error", ""), "the failure is shown")
+        setting = "host", "set", "--backup-to", folder, "--backup-every", 10, "--backup-keep", 1
+        assert "create it, or mount it; nothing was changed" in hosts.kv(*setting, status=1)
         folder.mkdir()
+        hosts.kv(*setting)
         wait_until(lambda: backups().get("last"), "there is a backup")
         [taker] = [number for number in (1, 2, 3) if " is complete" in hosts.log(number)][-1:]
         hosts.kill(taker)

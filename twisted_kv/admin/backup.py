@@ -9,7 +9,9 @@ of the table of users, of which the newest is kept.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from random import Random
@@ -31,6 +33,7 @@ from twisted_kv.admin.backup_directory import (
 from twisted_kv.admin.backup_snapshots import RETRY_SECONDS, GroupSnapshots, GroupUnreadable, ask_server
 from twisted_kv.admin.backup_sources import FoundCopy, is_complete, is_of_old_server, parse_copy, select_copies
 from twisted_kv.admin.key_pages import Progress
+from twisted_kv.admin.restore_marks import refuse_unfinished_restore
 from twisted_kv.client.routing.cluster_vote import query_newest
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
@@ -40,6 +43,7 @@ from twisted_kv.interfaces import INetwork
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.key_value_hash import format_hash
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
@@ -106,7 +110,7 @@ class Backup:
         self._on_progress = on_progress
         self._cluster = ""
         self._finished: dict[int, ShardEntry] = {}
-        self._has_ttl = False
+        self._has_ttl = self._has_unordered_jobs = False
         self._users = Users()
         self._keys_read = self._shards_read = 0
         self.has_old_servers = False
@@ -139,6 +143,8 @@ class Backup:
         }
         if self._users.users:
             plain["users"] = self._archive.write_users(self._users.users)
+        if self._has_unordered_jobs:
+            plain["unordered_jobs"] = True
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
         if self.has_old_servers and not self._has_ttl:
             manifest = manifest.in_format_1()
@@ -257,11 +263,12 @@ class Backup:
             CommandRefused: the group belongs to another cluster.
         """
         part: ShardFile | None = None
-        reading = ensureDeferred(self._read_rows(endpoint, snapshot.gid, cut, None))
+        read_rows = partial(_read_rows, self._network, self._seconds, endpoint, snapshot.gid, cut)
+        reading = ensureDeferred(read_rows(None))
         try:
             while not (answer := await reading).last:
                 # The server reads the next rows while these are written.
-                reading = ensureDeferred(self._read_rows(endpoint, snapshot.gid, cut, answer.rows[-1].key))
+                reading = ensureDeferred(read_rows(answer.rows[-1].key))
                 await deferLater(self._clock, 0)
                 part = self._write_rows(snapshot, part, answer, wanted)
         finally:
@@ -276,6 +283,8 @@ class Backup:
         for (shard, _, space), rows in groupby(answer.rows, _PLACE):
             values: dict[str, Any] = {row.name: row.value for row in rows}
             if space == _KEY and part is not None:
+                refuse_unfinished_restore(values)
+                self._has_unordered_jobs |= not answer.created and bool(keys_that_offer_jobs(values))
                 self._keys_read += len(values)
                 part.add(values, answer.created)
             elif space == EXPIRY_SPACE and part is not None:
@@ -289,8 +298,7 @@ class Backup:
                 for state in values.values():
                     self._check_cluster(snapshot.gid, state)
             elif shard == MACHINE_SHARD and space == _USERS:
-                tables = [msgspec.json.decode(table, type=Users) for table in values.values()]
-                self._users = max([self._users, *tables], key=attrgetter("version"))
+                self._users = max([self._users, *_tables_of_users(answer)], key=attrgetter("version"))
         self._on_progress(self._keys_read, min(1.0, self._shards_read / max(len(wanted), 1)))
         return part
 
@@ -312,13 +320,39 @@ class Backup:
         if is_other_cluster(self._cluster, cluster):
             raise CommandRefused(f"group {gid} belongs to cluster {cluster}, the controllers to {self._cluster}")
 
-    async def _read_rows(self, endpoint: str, gid: int, cut: Cut, after: RowKey | None) -> CutRows:
-        body = ROWS_REQUEST.encode(RowsRequest(gid, cut.snapshot, after, ROWS_CHUNK_BYTES))
-        answer = await ask_server(self._network, endpoint, ADM_ROWS, body, self._seconds, CutRows)
-        # A restarted server numbers its snapshots from 1 again. Those of the same index and term are equal.
-        if not answer.snapshot or (answer.index, answer.term) != (cut.index, cut.term):
-            raise GroupUnreadable(f"{endpoint}: the snapshot has expired")
-        return answer
+
+async def _read_rows(
+    network: INetwork, seconds: float, endpoint: str, gid: int, cut: Cut, after: RowKey | None
+) -> CutRows:
+    body = ROWS_REQUEST.encode(RowsRequest(gid, cut.snapshot, after, ROWS_CHUNK_BYTES))
+    answer = await ask_server(network, endpoint, ADM_ROWS, body, seconds, CutRows)
+    # A restarted server numbers its snapshots from 1 again. Those of the same index and term are equal.
+    if not answer.snapshot or (answer.index, answer.term) != (cut.index, cut.term):
+        raise GroupUnreadable(f"{endpoint}: the snapshot has expired")
+    return answer
+
+
+def _tables_of_users(answer: CutRows) -> list[Users]:
+    rows = [row for row in answer.rows if (row.shard, row.space) == (MACHINE_SHARD, _USERS)]
+    return [msgspec.json.decode(row.value or "", type=Users) for row in rows]
+
+
+async def read_users(network: INetwork, clock: Any, member: GroupEntry, version: int, seconds: float) -> Users:
+    """Return the users with the hashes of their passwords, which only the snapshot of a group reveals.
+
+    Raises:
+        Unavailable: the group has no table of this version or a later one within the time.
+    """
+    deadline, taker = clock.seconds() + seconds, GroupSnapshots(network, clock, Random(), "", seconds)
+    while clock.seconds() < deadline:
+        for endpoint, cut in (await taker.take([member])).values():
+            with suppress(GroupUnreadable):
+                after = RowKey(MACHINE_SHARD, 0, _USERS, "")
+                for users in _tables_of_users(await _read_rows(network, seconds, endpoint, member.gid, cut, after)):
+                    if users.version >= version:
+                        return users
+        await deferLater(clock, RETRY_SECONDS)
+    raise Unavailable(f"the passwords cannot be compared, because group {member.gid} does not return the users")
 
 
 def groups_with_data(configuration: Configuration, include_sources: bool) -> list[GroupEntry]:

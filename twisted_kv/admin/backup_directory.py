@@ -82,7 +82,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
         configuration: the newest one when the backup began: num, shards, groups. If there are users, ``users`` is the
-            SHA-256 of their file. It stands here because earlier versions refuse a manifest with further fields.
+            SHA-256 of their file. ``unordered_jobs`` is there if servers could not tell the order of waiting jobs. Both
+            stand here because earlier versions refuse a manifest with further fields.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: as in ``ShardEntry``, of all shards.
@@ -102,6 +103,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     digest: str = ""
     leased: int = 0
     revision: int = 0
+
+    @property
+    def has_order_of_jobs(self) -> bool:
+        """Whether its files have the waiting jobs in their order, which versions before 0.3 do not provide."""
+        return not (self.program.startswith(("0.1.", "0.2.")) or "unordered_jobs" in self.configuration)
 
     def with_digest(self) -> Manifest:
         """Return the manifest with its digest."""
@@ -312,7 +318,7 @@ def _create_file(path: Path) -> int:
 class DamagedBackup(CommandRefused):
     """A file of a backup is not as it was written."""
 
-    def __init__(self, path: Path, complaint: str) -> None:
+    def __init__(self, path: Path | str, complaint: str) -> None:
         super().__init__(f"{path} is damaged ({complaint}): use another backup; nothing was written")
         self.path = path
         self.reason = complaint
@@ -408,6 +414,11 @@ def open_archive(directory: Path) -> Archive:
         )
         what = "an interrupted backup, without a manifest" if unfinished else "no backup"
         raise CommandRefused(f"{directory} contains {what}: use another directory") from None
+    return Archive(directory, parse_manifest(text, path))
+
+
+def parse_manifest(text: bytes, path: Path | str) -> Manifest:
+    """Return the manifest in a file. Raises CommandRefused if it is damaged, or of a newer format."""
     try:
         fields = msgspec.json.decode(text)
         if isinstance(fields, dict) and isinstance(fields.get("format"), int) and fields["format"] > FORMAT:
@@ -424,7 +435,7 @@ def open_archive(directory: Path) -> Archive:
     for facts in manifest.shards:
         if facts.file and not _FILE_NAME.fullmatch(facts.file):
             raise DamagedBackup(path, f"it has the invalid file name {facts.file!r}")
-    return Archive(directory, manifest)
+    return manifest
 
 
 class _HashingReader:

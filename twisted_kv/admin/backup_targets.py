@@ -1,10 +1,9 @@
 """Where backups are kept: in a directory, or in object storage under a URL of fsspec, such as ``s3://bucket/kv``.
 
 A backup is always written and read in a local directory. For object storage that is a temporary one, whose files are
-uploaded afterwards or downloaded before. The manifest is uploaded last and deleted first, so a backup that has one is
-complete. A folder of regular backups has a subdirectory for each, named after its time and its cluster.
+uploaded afterwards or downloaded before. The manifest is uploaded last and deleted first.
 
-All functions block, and raise CommandRefused if the storage fails. The libraries take their secrets from the
+All functions block, and raise one of STORAGE_ERRORS if the storage fails. The libraries take their secrets from the
 environment; these are removed from the text of errors.
 """
 
@@ -12,37 +11,63 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
+from operator import call
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from threading import Thread
 from typing import Any, Final
 
+from twisted.internet.defer import CancelledError
+
+from twisted_kv.constants import MIB
 from twisted_kv.errors import CommandRefused
 from twisted_kv.storage.home_paths import expand_home
 
 MANIFEST: Final = "manifest.json"
 """As in ``backup_directory``, whose imports the servers do not need."""
-CLUSTER_CHARACTERS: Final = 8
+STORAGE_ERRORS: Final = (CommandRefused, OSError)
+CLEANUP_SECONDS = 3.0
+"""A failed or interrupted upload gets so long to delete its files, since the storage may be silent."""
+PART_BYTES: Final = 8 * MIB
+PARTS_AT_ONCE: Final = 3
+PARTS_MAX: Final = 10_000
+"""The limit of S3 for one object."""
+MOUNT_TABLES = ("/etc/fstab", "/proc/self/mounts")
+"""What should be mounted, and what is."""
 _URL: Final = re.compile(r"([a-z][a-z0-9+]+)://([^/]*)(.*)", re.DOTALL)
-_REGULAR_NAME: Final = re.compile(r"backup-[0-9]{8}T[0-9]{6}Z-([0-9a-z]+)")
+_LIKE_URL: Final = re.compile(r"\s*(s3a?|gs|gcs|az|abfs|sftp|file)(:|;|//)|[^/]*:[/\\]", re.IGNORECASE)
+_NO_STORAGE: Final = ("memory", "local", "data", "http", "https")
+"""Protocols of fsspec that accept a backup and keep nothing, or that users take for the address of a bucket."""
 _OWN_FILE: Final = re.compile(
     r"(manifest\.json|users\.json|shard-[0-9]{4}\.jsonl\.gz)(\.new)?|shard-[0-9]{4}\.[-\w]+\.new"
 )
-"""The files that ``backup_directory`` writes. No others are ever deleted."""
 _SECRET_VARIABLE: Final = re.compile("SECRET|KEY|TOKEN|PASSWORD|CONNECTION_STRING|^FSSPEC_", re.IGNORECASE)
 _SECRET_CHARACTERS_MIN: Final = 6
 
+Listing = dict[str, int | None]
+"""Name → size of a file; None for a folder."""
+Interruptibly = Callable[[Callable[[], Any]], Any]
+"""Calls a function that blocks so that the user can interrupt it, and returns its result."""
+
 
 def parse_target(text: str) -> Target:
-    """Return the target that a user has named. Nothing is contacted yet."""
-    if (url := _URL.fullmatch(text)) is None or url[1] == "file":
+    """Return the target that a user has named. Nothing is contacted yet.
+
+    An error does not repeat the text, which may contain a secret.
+    """
+    url = _URL.fullmatch(text)
+    if (url is None and _LIKE_URL.match(text)) or (url and url[1] in _NO_STORAGE):
+        raise CommandRefused(
+            "this is not the URL of a storage for backups: write s3://BUCKET/FOLDER, in lower case and with two "
+            "slashes, or begin the path of a directory with / or ./"
+        )
+    if url is None or url[1] == "file":
         try:
             return Target(expand_home(text.removeprefix("file://")))
         except ValueError as error:
             raise CommandRefused(str(error)) from None
-    # The text is not repeated, since it may contain a secret.
     if ":" in url[2] or "?" in text or "::" in text:
         raise CommandRefused(
             "the URL of a backup is like s3://BUCKET/FOLDER, without a password, a port or options: put these into the "
@@ -50,7 +75,12 @@ def parse_target(text: str) -> Target:
         )
     if not url[2]:
         raise CommandRefused(f"{text} names no bucket: write {url[1]}://BUCKET/FOLDER")
-    return ObjectTarget(text.rstrip("/"))
+    return (S3Target if url[1] in ("s3", "s3a") else ObjectTarget)(text.rstrip("/"))
+
+
+def own_files(names: Iterable[str]) -> list[str]:
+    """Return those that ``backup_directory`` writes, the manifest first. No other files of a backup are deleted."""
+    return sorted(filter(_OWN_FILE.fullmatch, names), key=lambda name: (name != MANIFEST, name))
 
 
 class Target:
@@ -67,20 +97,42 @@ class Target:
         """Return a subdirectory."""
         return type(self)(os.path.join(self.location, name))
 
-    def names(self) -> list[str]:
-        """Return the names of the files and subdirectories, in ascending order."""
-        try:
-            return sorted(os.listdir(self.location))
-        except (FileNotFoundError, NotADirectoryError):
-            return []
+    def listing(self) -> Listing | None:
+        """Return the files and subdirectories; None if the directory is not found, which proves nothing."""
+        found: Listing = {}
+        with suppress(FileNotFoundError):
+            for entry in [*os.scandir(self.location)]:
+                with suppress(FileNotFoundError):  # it was renamed or deleted meanwhile
+                    found[entry.name] = None if entry.is_dir() else entry.stat().st_size
+            return found
+        return None
+
+    def read(self, name: str) -> bytes | None:
+        """Return the content of a small file; None if it is not found."""
+        with suppress(FileNotFoundError):
+            return Path(self.location, name).read_bytes()
+        return None
+
+    def write(self, name: str, content: bytes) -> None:
+        """Write a small file."""
+        Path(self.location, name).write_bytes(content)
+
+    def delete(self, name: str) -> None:
+        """Delete a file, if it exists."""
+        Path(self.location, name).unlink(missing_ok=True)
+
+    def delete_if_empty(self) -> None:
+        """Delete the directory itself, if that is possible."""
+        with suppress(OSError):
+            os.rmdir(self.location)
+
+    def abort_uploads(self, is_ours: Callable[[str], object]) -> None:
+        """Delete the parts of unfinished files, which no listing shows. ``is_ours`` gets a path below this target."""
 
     @contextmanager
-    def writing(self, call: Callable[[Callable[[], None]], None] = lambda function: function()) -> Iterator[Path]:
-        """Yield a directory for a new backup, which is at this target when the block has ended without an error.
-
-        Args:
-            call: calls the function that uploads, so that the user can interrupt it.
-        """
+    def writing(self, interruptibly: Interruptibly = call) -> Iterator[Path]:
+        """Yield a directory for a new backup, which is at this target when the block has ended without an error."""
+        self.require_mount()
         yield Path(self.location)
 
     @contextmanager
@@ -88,42 +140,83 @@ class Target:
         """Yield a directory with the files of this target."""
         yield Path(self.location)
 
-    def delete_backup(self) -> None:
-        """Delete the files of a backup, also of an incomplete one. Other files stay."""
-        for name in sorted(filter(_OWN_FILE.fullmatch, self.names()), key=lambda name: name != MANIFEST):
-            self._delete_file(name)
-        self._delete_if_empty()
+    def require_mount(self) -> None:
+        """Refuse a directory on a mount point that is not mounted, as far as the system lists it."""
+        try:
+            wanted, mounted = map(_mount_points, MOUNT_TABLES)
+        except OSError:
+            return
+        path = Path(os.path.realpath(self.location))
+        for point in (path, *path.parents[:-1]):
+            if point in mounted:
+                return
+            if point in wanted:
+                raise CommandRefused(f"{point} is in {MOUNT_TABLES[0]}, but is not mounted: mount it")
 
-    def _delete_file(self, name: str) -> None:
-        Path(self.location, name).unlink(missing_ok=True)
 
-    def _delete_if_empty(self) -> None:
-        with suppress(OSError):
-            os.rmdir(self.location)
+def _mount_points(table: str) -> set[Path]:
+    rows = [line.split() for line in os.fsdecode(Path(table).read_bytes()).splitlines()]
+    points = [Path(row[1].replace(r"\040", " ")) for row in rows if row[1:] and not row[0].startswith("#")]
+    return {point for point in points if point.is_absolute()}
 
 
 class ObjectTarget(Target):
     """The objects whose names begin with a URL and a slash."""
 
-    def names(self) -> list[str]:
-        return sorted(self._listing())
+    def listing(self) -> Listing | None:
+        with self._storage() as (storage, path):
+            storage.invalidate_cache()
+            try:
+                entries = storage.ls(path, detail=True)
+            except FileNotFoundError:
+                return None
+        # Some tools mark a folder by an object with its own name.
+        sizes = {each["name"].strip("/"): each["size"] if each["type"] == "file" else None for each in entries}
+        return {name.rpartition("/")[2]: size for name, size in sizes.items() if name != path.strip("/")}
+
+    def read(self, name: str) -> bytes | None:
+        with self._storage() as (storage, path), suppress(FileNotFoundError):
+            return bytes(storage.cat_file(f"{path}/{name}"))
+        return None
+
+    def write(self, name: str, content: bytes) -> None:
+        with self._temporary_directory() as directory:
+            (directory / name).write_bytes(content)
+            self._put(directory / name)
+
+    def delete(self, name: str) -> None:
+        with self._storage() as (storage, path), suppress(FileNotFoundError):
+            storage.rm_file(f"{path}/{name}")
+
+    def delete_if_empty(self) -> None:
+        # Some drivers would delete a folder with its content, or a bucket.
+        with suppress(CommandRefused), self._storage() as (storage, path):
+            storage.invalidate_cache()
+            if "/" in path.strip("/") and storage.ls(path) == []:
+                storage.rmdir(path)
 
     @contextmanager
-    def writing(self, call: Callable[[Callable[[], None]], None] = lambda function: function()) -> Iterator[Path]:
-        if self.names():
+    def writing(self, interruptibly: Interruptibly = call) -> Iterator[Path]:
+        if interruptibly(lambda: self.listing() or self.read(MANIFEST) is not None):
             raise CommandRefused(f"{self.location} is not empty: use another folder")
         with self._temporary_directory() as directory:
             yield directory
+            sizes = {file.name: file.stat().st_size for file in sorted(directory.iterdir()) if file.name != MANIFEST}
             try:
-                call(lambda: self._upload(directory))
+                interruptibly(lambda: self._upload(directory, sizes))
             except BaseException:
-                with suppress(CommandRefused):
-                    self.delete_backup()
+                cleaning = Thread(target=self._discard_upload, args=(sizes,), daemon=True)
+                cleaning.start()
+                cleaning.join(CLEANUP_SECONDS)
                 raise
+            # If this fails, the backup may be complete all the same, and another host may rely on it. So it stays.
+            interruptibly(lambda: self._put(directory / MANIFEST))
+            if interruptibly(lambda: self.read(MANIFEST)) != (directory / MANIFEST).read_bytes():
+                raise self._not_kept()
 
     @contextmanager
     def reading(self) -> Iterator[Path]:
-        files = [name for name, size in self._listing().items() if size is not None]
+        files = own_files(self.listing() or ())
         with self._temporary_directory() as directory:
             # Without a manifest, the names alone tell the reader what is there.
             for name in files:
@@ -133,45 +226,41 @@ class ObjectTarget(Target):
                         storage.get_file(f"{path}/{name}", str(directory / name))
             yield directory
 
-    def _upload(self, directory: Path) -> None:
-        sizes = {file.name: file.stat().st_size for file in directory.iterdir() if file.name != MANIFEST}
-        with self._storage() as (storage, path):
-            for name in sorted(sizes):
-                storage.put_file(str(directory / name), f"{path}/{name}")
-        if self._listing() != sizes:
-            raise CommandRefused(f"{self.location} does not contain the files that were uploaded: the backup failed")
-        with self._storage() as (storage, path):
-            storage.put_file(str(directory / MANIFEST), f"{path}/{MANIFEST}")
+    def _upload(self, directory: Path, sizes: dict[str, int]) -> None:
+        for name in sizes:
+            self._put(directory / name)
+        if (self.listing() or {}) != sizes:
+            raise self._not_kept()
 
-    def _listing(self) -> dict[str, int | None]:
-        """Return name → size; None for a folder."""
+    def _put(self, file: Path, **options: int) -> None:
         with self._storage() as (storage, path):
-            storage.invalidate_cache()
-            try:
-                entries = storage.ls(path, detail=True)
-            except FileNotFoundError:
-                return {}
-        # Some tools mark a folder by an object with its own name.
-        sizes = {each["name"].strip("/"): each["size"] if each["type"] == "file" else None for each in entries}
-        return {name.rpartition("/")[2]: size for name, size in sizes.items() if name != path.strip("/")}
+            storage.put_file(str(file), f"{path}/{file.name}", **options)
 
-    def _delete_file(self, name: str) -> None:
-        with self._storage() as (storage, path), suppress(FileNotFoundError):
-            storage.rm_file(f"{path}/{name}")
+    def _discard_upload(self, names: Iterable[str]) -> None:
+        self.abort_uploads(_OWN_FILE.fullmatch)
+        with suppress(CommandRefused):
+            for name in (self.listing() or {}).keys() & names:
+                self.delete(name)
+            self.delete_if_empty()
 
-    def _delete_if_empty(self) -> None:
-        """A folder ends with its last object."""
+    def _not_kept(self) -> CommandRefused:
+        return CommandRefused(f"{self.location} does not contain the files that were uploaded: the backup failed")
+
+    def _connect(self, **options: int) -> tuple[Any, str]:
+        from fsspec import url_to_fs
+
+        return url_to_fs(self.location, **options)  # type: ignore[no-any-return]
 
     @contextmanager
     def _storage(self) -> Iterator[tuple[Any, str]]:
         try:
-            from fsspec import url_to_fs
-
-            yield url_to_fs(self.location)
+            yield self._connect()
         except ImportError as error:
-            is_s3 = self.location.startswith("s3")
+            is_s3 = isinstance(self, S3Target)
             advice = "python -m pip install 'twisted-kv[s3]'" if is_s3 else f"fsspec, and its driver ({error})"
             raise CommandRefused(f"{self.location} needs further packages: {advice}") from None
+        except CancelledError:
+            raise
         except Exception as error:  # each driver has its own errors
             raise CommandRefused(f"{self.location}: {without_secrets(str(error) or repr(error))}") from None
 
@@ -185,6 +274,54 @@ class ObjectTarget(Target):
                 raise CommandRefused(str(refusal).replace(directory, self.location)) from None
 
 
+class S3Target(ObjectTarget):
+    """A folder in S3, or in a service that is compatible with it."""
+
+    def listing(self) -> Listing | None:
+        """The listing of s3fs takes every 404 for an empty folder, and has folders whose objects are all deleted."""
+        found: Listing = {}
+        with self._storage() as (storage, path):
+            where, following = self._bucket_and_prefix(path), dict[str, str]()
+            while True:
+                page = storage.call_s3("list_objects_v2", **where, **following)
+                for each in page.get("Contents", ()):
+                    name, slash, _ = each["Key"].removeprefix(where["Prefix"]).partition("/")
+                    if not each["Key"].endswith("/"):
+                        found[name] = None if slash else each["Size"]
+                if not page.get("IsTruncated"):
+                    return found or None
+                following = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def delete_if_empty(self) -> None:
+        """A folder ends with its last object."""
+
+    def abort_uploads(self, is_ours: Callable[[str], object]) -> None:
+        """Some services cannot list them, and some keys may not. Then only a lifecycle rule deletes them."""
+        with suppress(CommandRefused), self._storage() as (storage, path):
+            where = self._bucket_and_prefix(path)
+            for each in storage.call_s3("list_multipart_uploads", **where).get("Uploads", ()):
+                key, id = each["Key"], each["UploadId"]
+                if key.startswith(where["Prefix"]) and is_ours(key.removeprefix(where["Prefix"])):
+                    with suppress(OSError):
+                        storage.call_s3("abort_multipart_upload", Bucket=where["Bucket"], Key=key, UploadId=id)
+
+    def _bucket_and_prefix(self, path: str) -> dict[str, str]:
+        bucket, _, prefix = f"{path}/".partition("/")
+        return {"Bucket": bucket, "Prefix": prefix}
+
+    def _put(self, file: Path, **options: int) -> None:
+        part_bytes = max(PART_BYTES, file.stat().st_size // PARTS_MAX + 1)
+        super()._put(file, chunksize=part_bytes, max_concurrency=PARTS_AT_ONCE)
+
+    def _connect(self, **options: int) -> tuple[Any, str]:
+        # botocore reads only the second variable, and by default sends checksums that several services reject.
+        if region := os.environ.get("AWS_REGION"):
+            os.environ["AWS_DEFAULT_REGION"] = region
+        for name in ("AWS_REQUEST_CHECKSUM_CALCULATION", "AWS_RESPONSE_CHECKSUM_VALIDATION"):
+            os.environ.setdefault(name, "when_required")
+        return super()._connect(max_concurrency=1)  # then a download is written to its file as it arrives
+
+
 def without_secrets(text: str) -> str:
     """Return a text without the values of the environment variables whose names suggest a secret."""
     values = [value for name, value in os.environ.items() if _SECRET_VARIABLE.search(name)]
@@ -193,57 +330,3 @@ def without_secrets(text: str) -> str:
     for word in sorted(words, key=len, reverse=True):
         text = text.replace(word, "***")
     return text
-
-
-# ── folders of regular backups ─────────────────────────────────────────────────────────────────────
-
-
-def find_backup(target: Target, note: Callable[[str], None]) -> Target:
-    """Return the newest complete backup in a folder of regular backups; any other target is returned itself.
-
-    Args:
-        note: is told which one that is.
-    Raises:
-        CommandRefused: several clusters have backups there. The newest may be of a new one that is still empty.
-    """
-    names = target.names()
-    if MANIFEST in names or not (regular := [*filter(_REGULAR_NAME.fullmatch, names)]):
-        return target
-    complete = [name for name in regular if MANIFEST in target.child(name).names()]
-    newest = {name.rpartition("-")[2]: target.child(name).location for name in complete}
-    if not newest:
-        raise CommandRefused(f"{target.location} contains only interrupted backups")
-    if len(newest) > 1:
-        raise CommandRefused(
-            f"{target.location} contains backups of {len(newest)} clusters, so name one of their newest: "
-            + ", ".join(sorted(newest.values()))
-        )
-    found = target.child(complete[-1])
-    before = f"; the one before it is {target.child(complete[-2]).location}" if complete[1:] else ""
-    note(f"the newest complete backup is {found.location}{before}")
-    return found
-
-
-@contextmanager
-def adding_backup(folder: Target, cluster: str, now: datetime, keep: int) -> Iterator[Target]:
-    """Yield the target of a new regular backup. If that is complete after the block, keep only the newest few.
-
-    Only earlier backups of the same cluster are deleted. So two runs at the same time cannot delete each other's.
-    """
-    if not isinstance(folder, ObjectTarget) and not os.path.isdir(folder.location):
-        raise CommandRefused(f"{folder.location} is not a directory: create it, or mount it")
-    owner = cluster[:CLUSTER_CHARACTERS]
-    new = f"backup-{now.astimezone(UTC):%Y%m%dT%H%M%SZ}-{owner}"
-    matches = filter(None, map(_REGULAR_NAME.fullmatch, folder.names()))
-    earlier = [folder.child(match[0]) for match in matches if match[1] == owner and match[0] < new]
-    # Runs that were killed must not fill the storage. The last one may still be running.
-    for backup in earlier[:-1]:
-        if MANIFEST not in backup.names():
-            with suppress(CommandRefused, OSError):  # this is tried again, and reported, after the new backup
-                backup.delete_backup()
-    yield folder.child(new)
-    if MANIFEST in folder.child(new).names():
-        kept = [backup for backup in reversed(earlier) if MANIFEST in backup.names()][: keep - 1]
-        for backup in earlier:
-            if backup not in kept:
-                backup.delete_backup()

@@ -1,21 +1,18 @@
 """``twisted-kv restore``: writes the keys of a backup into a running cluster, which may have other groups and shards.
 
-Before the first write, the digest of every file, the size of every value and the keys of the cluster are checked. No
-key is deleted, except for the pages of a collection of Redis that is replaced. Keys that already have the value of the
-backup are not written again, so after an interruption the same command continues. The cluster keeps its id,
-configurations and sessions. Its revisions continue above those that clients may have got from another cluster, as
-tokens of locks.
+Before the first write, the digest of every file, the size of every value and the keys of the cluster are checked. The
+work follows from the differences alone, so after an interruption the same command continues. Only the mode ``replace``
+deletes keys, except for the pages of a collection of Redis that is replaced. The cluster keeps its id, configurations
+and sessions. Its revisions continue above those that clients may have got from another cluster, as tokens of locks.
 """
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import product
 from math import inf
 from operator import call
 from random import Random
@@ -27,36 +24,33 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
-from twisted_kv.admin.key_pages import KeyPage, scan_pages, write_page
+from twisted_kv.admin.key_pages import KeyPage, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
-from twisted_kv.client.calls.bulk import read_many
+from twisted_kv.admin.restore_comparison import JOB_KEY, KeySelection, PresentKeys
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk, record_restored_cluster
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES, REDIS_REGISTER
+from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
 from twisted_kv.interfaces import INetwork
 from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.users import User
+from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import ADM_REVISIONS
 
 RETRY_SECONDS: Final = 0.2
-EXAMPLES_MAX: Final = 5
 _STAGES: Final = 3
 LEVEL_SECONDS: Final = 3.0
 """New controllers need a moment to raise their feature level."""
-RestoreMode = Literal["empty", "merge", "overwrite"]
+RestoreMode = Literal["empty", "merge", "overwrite", "replace"]
 RunRead = Callable[[Callable[[], Any]], Any]
 """Calls a function, and returns its result."""
-_JOB_KEY: Final = re.compile(
-    r"(queue/\{[^{}]+\}/)(value|waiting|running|worker|delayed|failed-value|failed/[^/]*)/(.+)", re.DOTALL
-)
 _STATES: Final = ("waiting", "running", "failed-value")
 """Each job has a key of exactly one of these kinds (state_machine/keys/jobs)."""
 
@@ -67,12 +61,13 @@ class RestoreCounts:
 
     Attributes:
         keys: all keys of the backup.
-        written: written by this restore; ``replaced`` of them had another value.
-        same: already had the value of the backup.
-        kept: had another value, and kept it; with the pages of such collections, and the keys of jobs that have another
+        written: written by this restore; ``replaced`` of them had another value or time to live.
+        same: already were as in the backup.
+        kept: were different, and stay so; with the pages of such collections, and the keys of jobs that have another
             state in the cluster.
-        others: keys of the cluster that are not in the backup; they were not changed. Keys with a lease do not count,
-            because no backup has them, and each listener for Redis keeps one in a new cluster.
+        deleted, others: keys of the cluster that are not in the backup, and were deleted or not changed. Keys with a
+            lease do not count, because no backup has them, and each listener for Redis keeps one in a new cluster.
+        of_queues: so many of these two kinds belong to queues.
         leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
     """
 
@@ -81,7 +76,9 @@ class RestoreCounts:
     replaced: int = 0
     same: int = 0
     kept: int = 0
+    deleted: int = 0
     others: int = 0
+    of_queues: int = 0
     leased: int = 0
 
 
@@ -95,129 +92,81 @@ async def restore(
     before_writes: Callable[[], Awaitable[None]],
     run_read: RunRead = call,
     report: Report = refuse,
-    prefix: str = "",
+    selection: KeySelection | None = None,
+    confirm: Callable[[RestoreCounts], None] = lambda _: None,
 ) -> RestoreCounts:
-    """Write the keys of a backup. Nothing else should write to the cluster meanwhile.
+    """Write the keys of a backup. Nothing else should write to them meanwhile.
 
     Args:
         configuration: the newest one of the cluster.
         mode: ``empty``: refuse a cluster with other keys or values; ``merge``: write only missing keys; ``overwrite``:
-            also replace values that differ.
+            also replace keys that differ, and give each key that expires the time that it had left; ``replace``: also
+            delete the other keys, and restore the order of the jobs.
         timeout: of each call, in seconds.
         on_progress: called with the number of keys processed.
-        before_writes: called when all checks are done.
+        before_writes: called last before the first write.
         run_read: runs each read of the files, which blocks. A command line lets Ctrl-C interrupt it.
         report: called for each collection that is not whole afterwards.
-        prefix: other keys count as absent, in the backup and in the cluster.
+        selection: other keys count as absent, in the backup and in the cluster.
+        confirm: gets the counts, except ``written``, when all checks are done. It raises to end the restore.
     Raises:
         CommandRefused: the text says why; nothing was written.
-        KVError: the first put that failed; the text says how many keys are written.
+        KVError: the first write that failed; the text says how many keys are written.
     """
     if not any(configuration.shards):
         raise CommandRefused("no group has joined this cluster: join one first; nothing was written")
-    there, leased = await _hash_values(clerk, configuration, prefix, timeout)
-    pages = partial(_read_pages, archive, prefix)
-    collections = _Collections(there, keeps_values=mode == "merge")
-    jobs = ChangedJobs(there)
+    selection = selection or KeySelection()
+    there = await selection.scan(clerk, configuration, timeout)
+    pages = partial(selection.read_pages, archive)
+    overwrites = mode in ("overwrite", "replace")
+    is_same = partial(there.is_same, passed_seconds=None if overwrites else inf)
+    # Jobs are taken in the order in which these keys were created, so all of them are created again.
+    offers = keys_that_offer_jobs(there.hashes) if mode == "replace" else []
+    for key in offers:
+        del there.hashes[key]
+    collections = _Collections(there.hashes, keeps_values=mode == "merge")
+    jobs = ChangedJobs(() if mode == "replace" else there.hashes)
     done: RestoreCounts = run_read(
-        lambda: _count_keys(pages(), there, leased, collections, jobs, configuration.value_bytes_max)
+        lambda: _count_keys(pages(), there, is_same, collections, jobs, configuration.value_bytes_max)
     )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
-            f"the cluster holds {done.others} keys that are not in the backup and {done.kept} with another value; "
-            "nothing was written: --merge writes only missing keys, --overwrite also replaces values that differ"
+            f"the cluster holds {done.others} keys that are not in the backup and {done.kept} with another value or "
+            "time to live; nothing was written: --merge writes only missing keys, --overwrite also replaces those "
+            "that differ, and --replace also deletes the others"
         )
-    if mode == "overwrite":
+    if overwrites:
         done.kept, done.replaced = 0, done.kept
     done.kept += collections.count_skipped_pages() + jobs.count_skipped()
+    added = there.added_keys() if mode == "replace" else []
+    done.deleted, done.others = len(added), done.others - len(added)
+    confirm(done)
     await before_writes()
+    try:
+        for keys in filter(None, (offers, added)):  # no worker may find a job without its value
+            await clerk.delete_many(keys, timeout=timeout)
+    except KVError as error:
+        raise type(error)(f"some keys may be deleted: run the same command again to continue ({error.text})") from None
 
-    def is_needed(key: str, value: Value) -> bool:
-        if key not in there:
+    def is_needed(key: str, page: KeyPage) -> bool:
+        if key not in there.hashes:
             return not (collections.is_skipped(key) or jobs.is_skipped(key))
-        return mode == "overwrite" and there[key] != hash_item(key, value)
+        return overwrites and not is_same(key, page)
 
     writer = _KeyWriter(
-        clerk, partial(pages, is_verified=True), is_needed if there else None, done, timeout, on_progress
+        clerk, partial(pages, is_verified=True), is_needed if there.hashes else None, done, timeout, on_progress
     )
     await writer.run(run_read)
-    done.others -= await check_collections(clerk, collections.former_pages(), timeout, report)
+    unused_pages = await check_collections(clerk, collections.former_pages(), timeout, report)
+    done.others -= 0 if mode == "replace" else unused_pages
     return done
-
-
-def _prefixes(prefix: str) -> tuple[str, ...]:
-    """Return a prefix, and that of the entries which its collections of Redis have in their register."""
-    may_have_collections = prefix and any(own.startswith(prefix) or prefix.startswith(own) for own in REDIS_PREFIXES)
-    return (prefix, REDIS_REGISTER + prefix) if may_have_collections else (prefix,)
-
-
-def _read_pages(archive: Archive, prefix: str, is_verified: bool = False) -> Iterator[tuple[str, KeyPage]]:
-    """Yield the keys of a backup that have a prefix, each page with the name of its file."""
-    prefixes = _prefixes(prefix)
-    for facts in archive.manifest.shards:
-        for page in archive.read_pages(facts, is_verified):
-            yield facts.file, page.only(lambda key: key.startswith(prefixes)) if prefix else page
-
-
-async def _hash_values(
-    clerk: Clerk, configuration: Configuration, prefix: str, timeout: float
-) -> tuple[dict[str, int], set[str]]:
-    """Return key → hash of its value, of the keys of the cluster that have a prefix; and those that have a lease."""
-    there: dict[str, int] = {}
-    leased: set[str] = set()
-    for (shard, holder), start in product(enumerate(configuration.holders), _prefixes(prefix)):
-        if holder is not None:
-            async for page in scan_pages(clerk, shard, timeout, start):
-                there |= {key: hash_item(key, value) for key, value in {**page.values, **page.leased}.items()}
-                leased.update(page.leased)
-    return there, leased
-
-
-@dataclass
-class CheckCounts:
-    """The keys of a backup, by what a cluster has of them.
-
-    Attributes:
-        expired: absent, and the time that they had left has passed since the backup.
-        examples: some of those that are ``missing`` or ``different``.
-    """
-
-    keys: int = 0
-    same: int = 0
-    expired: int = 0
-    missing: int = 0
-    different: int = 0
-    examples: list[str] = field(default_factory=list)
-
-
-async def check_restore(
-    clerk: Clerk, archive: Archive, prefix: str, now: datetime, timeout: float, on_progress: Callable[[int], None]
-) -> CheckCounts:
-    """Compare the keys of a backup that have a prefix with the cluster. Raises DamagedBackup."""
-    counts, began = CheckCounts(), clerk.router.clock.seconds()
-    age_seconds = (now - datetime.fromisoformat(archive.manifest.begun)).total_seconds()
-    for _, page in _read_pages(archive, prefix):
-        # The listeners for Redis keep their own notes in the register.
-        values = page.only(lambda key: _stage_of(key) < 2).values if page.mentions(REDIS_REGISTER) else page.values
-        found = await read_many(clerk.router, [*values], timeout)
-        unequal = [key for key, value in values.items() if found.get(key) != value]
-        passed = age_seconds + clerk.router.clock.seconds() - began
-        wrong = [key for key in unequal if key in found or page.ttls.get(key, inf) > passed]
-        counts.keys += len(values)
-        counts.same += len(values) - len(unequal)
-        counts.expired += len(unequal) - len(wrong)
-        counts.different += sum(key in found for key in wrong)
-        counts.missing += sum(key not in found for key in wrong)
-        counts.examples = (counts.examples + wrong)[:EXAMPLES_MAX]
-        on_progress(counts.keys)
-    return counts
 
 
 class _Collections:
     """Decides for each collection of Redis as a whole whether it is written, kept or replaced.
 
     Args:
-        there: as of ``_hash_values``.
+        there: key → the hash of its value, of the cluster.
         keeps_values: whether a key with another value is kept.
     """
 
@@ -259,21 +208,22 @@ class _Collections:
 
 def _count_keys(
     pages: Iterable[tuple[str, KeyPage]],
-    there: dict[str, int],
-    leased: set[str],
+    there: PresentKeys,
+    is_same: Callable[[str, KeyPage], bool],
     collections: _Collections,
     jobs: ChangedJobs,
     value_bytes_max: int,
 ) -> RestoreCounts:
     """Read all files to the end, and return the numbers of keys that are equal or differ."""
-    found = RestoreCounts(others=len(there) - len(leased))
+    found = RestoreCounts()
     for file, page in pages:
         values = page.values
         found.leased += len(page.leased)
         found.keys += len(values)
+        there.note(page)
         for key in values if page.mentions("redis:") else ():
             collections.note(key, values[key])
-        for key in values if there and page.mentions("queue/{") else ():
+        for key in values if there.hashes and page.mentions("queue/{") else ():
             jobs.note(key)
         for key in values if 4 * max(map(len, values.values()), default=0) > value_bytes_max else ():
             if size_of(values[key]) > value_bytes_max:
@@ -281,12 +231,12 @@ def _count_keys(
                     f"{file}: the value of {quote(key)} is larger than the {value_bytes_max} bytes that this cluster "
                     "accepts; nothing was written. Restore into a cluster with a higher --value-bytes-max"
                 )
-        for key in values.keys() & there.keys():
-            found.others -= key not in leased
-            if there[key] == hash_item(key, values[key]):
+        for key in values.keys() & there.hashes.keys():
+            if is_same(key, page):
                 found.same += 1
             else:
                 found.kept += 1
+    found.others, found.of_queues = len(there.others), sum(key.startswith("queue/{") for key in there.others)
     return found
 
 
@@ -306,7 +256,7 @@ class _KeyWriter:
         self,
         clerk: Clerk,
         pages: Callable[[], Iterator[tuple[str, KeyPage]]],
-        is_needed: Callable[[str, Value], bool] | None,
+        is_needed: Callable[[str, KeyPage], bool] | None,
         done: RestoreCounts,
         timeout: float,
         on_progress: Callable[[int], None],
@@ -351,7 +301,7 @@ class _KeyWriter:
             self._processed += len(page.values) + len(page.leased)
             needed = page
             if self._is_needed is not None:
-                needed = KeyPage({key: value for key, value in page.values.items() if self._is_needed(key, value)})
+                needed = KeyPage({key: value for key, value in page.values.items() if self._is_needed(key, page)})
             values |= needed.values
             ttls |= page.ttls
             size += needed.size
@@ -453,7 +403,8 @@ async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) ->
 class ChangedJobs:
     """The jobs whose state in the cluster is not that in the backup.
 
-    A restore deletes no key. So it leaves such a job as it is, which would otherwise be both waiting and failed, say.
+    Without ``--replace``, a restore deletes no key. So it leaves such a job as it is, which would otherwise be both
+    waiting and failed, say.
 
     Args:
         there: the keys of the cluster.
@@ -461,21 +412,21 @@ class ChangedJobs:
 
     def __init__(self, there: Collection[str]) -> None:
         self._there = there
-        matches = [found for key in there if (found := _JOB_KEY.match(key)) and found[2] in _STATES]
+        matches = [found for key in there if (found := JOB_KEY.match(key)) and found[2] in _STATES]
         # Each job of the cluster → the number of its keys that only the backup has.
         self._missing = Counter({(found[1], found[3]): 0 for found in matches})
         self._changed: set[tuple[str, str]] = set()
 
     def note(self, key: str) -> None:
         """Take note of a key of the backup."""
-        if key not in self._there and (found := _JOB_KEY.match(key)) and (job := (found[1], found[3])) in self._missing:
+        if key not in self._there and (found := JOB_KEY.match(key)) and (job := (found[1], found[3])) in self._missing:
             self._missing[job] += 1
             if found[2] in _STATES:
                 self._changed.add(job)
 
     def is_skipped(self, key: str) -> bool:
         """Return whether a key belongs to such a job."""
-        found = _JOB_KEY.match(key) if self._changed else None
+        found = JOB_KEY.match(key) if self._changed else None
         return found is not None and (found[1], found[3]) in self._changed
 
     def count_skipped(self) -> int:
@@ -501,7 +452,6 @@ async def restore_users(admin: ControllerClerk, users: Sequence[User], replaces:
     return done
 
 
-async def differing_users(admin: ControllerClerk, users: Sequence[User], timeout: float) -> list[str]:
-    """Return the names of the users that the cluster lacks, or has with other rights. It reveals no passwords."""
-    present = (await admin.users(timeout=timeout)).by_name
-    return [user.name for user in users if present.get(user.name) != msgspec.structs.replace(user, verifier=None)]
+def differing_users(users: Sequence[User], present: Users) -> list[str]:
+    """Return the names of the users that a cluster lacks, or has with other rights or another password."""
+    return [user.name for user in users if present.by_name.get(user.name) != user]

@@ -122,6 +122,10 @@ class Arranger:
             return PAUSE_SECONDS_MIN
         await self._record_silence(self._observer.layout())
         await self._advance_backups()
+        async with self._registry.deciding:
+            return await self._take_first_step()
+
+    async def _take_first_step(self) -> float:
         layout = self._observer.layout()
         steps = [*rules.steps(layout)]
         self._log_blocked({step.text for step in steps if step.action is Action.BLOCKED})

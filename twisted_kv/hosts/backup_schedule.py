@@ -24,6 +24,10 @@ RETRY_SECONDS_MAX: Final = 3600
 """The pause after a failure is doubled up to this time, or up to the interval if that is shorter."""
 LIMIT_SECONDS_MIN: Final = 3600
 """A backup is ended when it has taken this long, and also as long as the interval."""
+TRIAL_SECONDS: Final = 30
+"""The trial of a target fails if the storage is silent for so long."""
+TRIAL_KEPT_SECONDS: Final = 3
+"""The outcome of a trial is forgotten if nobody asks for it, since the cause of a failure may have been corrected."""
 
 
 class BackupOutcome(NamedTuple):
@@ -34,7 +38,7 @@ class BackupOutcome(NamedTuple):
 
 
 TakeBackup = Callable[[BackupSettings, str], "Deferred[BackupOutcome]"]
-"""Takes a backup of the cluster with this id. A cancellation ends it."""
+"""Takes a backup of the cluster with this id; with ``keep`` 0, it only tries the target. A cancellation ends it."""
 
 
 class BackupSchedule:
@@ -50,7 +54,23 @@ class BackupSchedule:
         self._take = take
         self._wall = wall
         self._running: Deferred[BackupOutcome] | None = None
+        # Target → when its trial has ended, and its error; None while it runs.
+        self._trials: dict[str, tuple[float, str] | None] = {}
         self.stop()
+
+    def try_target(self, target: str, cluster: str) -> str | None:
+        """Return why this host cannot use a target, or "" if it can. None: the trial runs, so ask again."""
+        trials, now = self._trials, self._wall()
+        for old in [old for old, ended in trials.items() if ended and abs(now - ended[0]) > TRIAL_KEPT_SECONDS]:
+            del trials[old]
+        if target not in trials:
+            trials[target] = None
+            trying = self._take(BackupSettings(target, keep=0), cluster)
+            trying.addCallback(lambda outcome: trials.update({target: (self._wall(), outcome.error)}))
+        if (ended := trials[target]) is None:
+            return None
+        del trials[target]
+        return ended[1]
 
     def stop(self) -> None:
         """End the running backup, and forget what the table lacks."""

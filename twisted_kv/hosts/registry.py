@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import Deferred, DeferredLock, ensureDeferred
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
@@ -82,6 +82,8 @@ class HostRegistry(Handlers):
 
     Attributes:
         errors: text of a step → why its last attempt has failed. The arranger fills it.
+        deciding: held while a step is derived and executed, and while a maintenance is decided and stored. Otherwise a
+            step that knows nothing of the maintenance could follow it.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class HostRegistry(Handlers):
         self._backups = backups
         self._wall = wall
         self.errors: dict[str, str] = {}
+        self.deciding = DeferredLock()
         # (id, endpoint) of a host that wants the id or the address of another one → since when.
         self._claims: dict[tuple[str, str], float] = {}
         self._peers: tuple[object, dict[int, dict[int, str]]] = (None, {})
@@ -294,12 +297,25 @@ class HostRegistry(Handlers):
             if not self._machine.hosts.hosts:
                 raise BadRequest("this cluster has no hosts: its servers were not started by twistd kv-host")
             check_leaders_level(request, self._machine.level)
-            if request.maintenance_seconds:  # another host may have stopped since the last round
-                await self._observer.observe()
-            change, text = self._change_on_request(request)
-            if change is not None and (refusal := await self.commit(self.command(change, text, request.caller))):
+            if request.maintenance_seconds:
+                async with self.deciding:
+                    await self._observer.observe()  # another host may have stopped since the last round
+                    refusal = await self._make_change(request)
+            else:
+                refusal = await self._make_change(request)
+            if refusal:
                 return refusal
         return as_answer(self.overview())
+
+    async def _make_change(self, request: HostsRequest) -> Any:
+        change, text = self._change_on_request(request)
+        if request.action == "set" and request.backup_target:
+            target = check_backups(BackupSettings(request.backup_target)).target
+            if (error := self._backups.try_target(target, self._observer.cluster)) is None:
+                return self._try_again()
+            if error:
+                raise BadRequest(f"the host that leads cannot keep backups there: {error}; nothing was changed")
+        return change and await self.commit(self.command(change, text, request.caller))
 
     def _change_on_request(self, request: HostsRequest) -> tuple[HostsChange | None, str]:
         header, now = self._machine.hosts.header, self._wall()

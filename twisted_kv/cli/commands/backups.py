@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from random import Random
-from typing import IO, Any, BinaryIO, NamedTuple
+from typing import IO, Any, BinaryIO, Final
 
 import click
 import msgspec
@@ -18,17 +20,19 @@ from twisted.internet.defer import CancelledError
 
 from twisted_kv.admin import import_export
 from twisted_kv.admin.atomic_file import write_atomically
-from twisted_kv.admin.backup import Backup
+from twisted_kv.admin.backup import Backup, read_users
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
-from twisted_kv.admin.backup_targets import find_backup, parse_target
+from twisted_kv.admin.backup_folders import find_backups
+from twisted_kv.admin.backup_targets import MANIFEST, parse_target
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
 from twisted_kv.admin.import_formats import read_lines
 from twisted_kv.admin.key_pages import encode_page
 from twisted_kv.admin.redis_copy import RedisCopy
 from twisted_kv.admin.restore import (
+    RestoreCounts,
+    RestoredUsers,
     RestoreMode,
-    check_restore,
     differing_users,
     following_revision,
     raise_revisions,
@@ -37,10 +41,13 @@ from twisted_kv.admin.restore import (
     restore_users,
     wait_for_a_group,
 )
+from twisted_kv.admin.restore_comparison import KeySelection, check_restore
+from twisted_kv.admin.restore_marks import delete_marks, put_marks
 from twisted_kv.cli import command_runner, render
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import (
     ExitStatus,
+    ask_for,
     call_interruptibly,
     exiting_when_interrupted,
     interruptible_file,
@@ -48,13 +55,25 @@ from twisted_kv.cli.command_runner import (
 )
 from twisted_kv.cli.commands.data import DATA
 from twisted_kv.cli.options import ConnectionOptions, FileParameter, PathParameter, pass_connection_options
+from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.cluster_status.number_ranges import format_ranges
-from twisted_kv.errors import CommandRefused
+from twisted_kv.errors import CommandRefused, GroupFull, NotAuthorized
+from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import User
 
-_prefix_option = click.option("--prefix", default="", help="Only the keys that begin with this text.")
+_UNORDERED_JOBS: Final = "this backup lacks the order of the waiting jobs, which versions before 0.3 do not provide"
+
+
+class _TargetParameter(PathParameter):
+    """The directory of a backup, or its URL. Its manifest names it too, even if it has regular backups within."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if "://" in value or (self.exists and value.endswith(f"/{MANIFEST}")):
+            return value
+        parse_target(value.lstrip("~"))  # a misspelt URL is no missing directory
+        return super().convert(value, param, ctx)
 
 
 class _Problems(list[str]):
@@ -141,7 +160,7 @@ def _share_read(file: BinaryIO) -> float:
     metavar="DIR",
     help="Read the directory of a stopped server of a group, in place of the cluster.",
 )
-@_prefix_option
+@click.option("--prefix", default="", help="Only the keys that begin with this text.")
 @pass_connection_options
 def dump_command(options: ConnectionOptions, file: str, directory: str | None, prefix: str) -> int:
     """Write all keys and values as JSON lines, for load.
@@ -237,7 +256,7 @@ def _utc_time() -> str:
 
 
 @DATA.command("backup")
-@click.argument("target", metavar="DIR")
+@click.argument("target", metavar="DIR", type=_TargetParameter(file_okay=False))
 @pass_connection_options
 def backup_command(options: ConnectionOptions, target: str) -> int:
     """Write the keys and the users of the running cluster to DIR.
@@ -245,7 +264,8 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
     DIR must be new or empty. It can also be the URL of a folder in object storage. Each shard is complete, as of one
     moment, and contains every write that was acknowledged before the backup began. Keys with a lease, such as locks,
     are left out: the clients that own them store them again. An interrupted backup has no manifest, and cannot be
-    restored. Keep a backup secret, since it contains the hashes of all passwords.
+    restored. No backup is taken while a restore is unfinished. Keep a backup secret, since it contains the hashes of
+    all passwords.
 
     \b
     twisted-kv backup backups/monday
@@ -267,6 +287,8 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
             )
             manifest = await taking.take(_utc_time)
         write_manifest(manifest, options.as_json)
+        if "unordered_jobs" in manifest.configuration:
+            write_error(f"{_UNORDERED_JOBS}; twisted-kv dump keeps it")
         if taking.has_old_servers and manifest.format > 1:
             write_error(
                 "the twisted-kv command of the servers' version cannot restore this backup, because keys in it expire: "
@@ -295,12 +317,22 @@ def write_manifest(manifest: Manifest, as_json: bool) -> None:
 
 
 @contextmanager
-def _open_backup(target: str) -> Iterator[Archive]:
+def _open_backup(text: str, earlier_max: int | None) -> Iterator[Archive]:
+    """Yield a backup. Of a folder of regular ones, name the newest, and so many earlier ones."""
+    # SIGTERM would leave the downloaded files behind.
+    before = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
     try:
-        with find_backup(parse_target(target), write_error).reading() as directory:
+        target = parse_target(text.removesuffix(f"/{MANIFEST}"))
+        if found := [] if text.endswith(f"/{MANIFEST}") else find_backups(target):
+            write_error(f"the newest complete backup is {found[0].text}")
+            for earlier in found[1:][:earlier_max]:
+                write_error(f"an earlier one is {earlier.text}")
+        with (found[0].target if found else target).reading() as directory:
             yield open_archive(directory)
     except CommandRefused as refusal:
         raise click.ClickException(str(refusal)) from None
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 @DATA.command("verify-backup")
@@ -309,14 +341,17 @@ def _open_backup(target: str) -> Iterator[Archive]:
 def verify_backup_command(options: ConnectionOptions, target: str) -> int:
     """Check that the backup in DIR is complete and undamaged.
 
-    This reads every file, and needs no cluster. DIR is given as for restore. The exit status is 1 if the backup cannot
-    be restored.
+    This reads every file, and needs no cluster. Of a folder of regular backups, it lists all and checks the newest. The
+    exit status is 1 if the backup cannot be restored.
 
     \b
     twisted-kv verify-backup backups/monday
     twisted-kv verify-backup s3://backups/kv
     """
-    with _open_backup(target) as archive, render.progress_bar("verifying keys", archive.manifest.keys) as on_progress:
+    with (
+        _open_backup(target, None) as archive,
+        render.progress_bar("verifying keys", archive.manifest.keys) as on_progress,
+    ):
         for done in accumulate(archive.verify()):
             on_progress(done)
         users = len(archive.read_users())
@@ -327,116 +362,212 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
 
 
 @DATA.command("restore")
-@click.argument("target", metavar="DIR")
+@click.argument("target", metavar="DIR", type=_TargetParameter(exists=True, file_okay=False))
 @click.option("--merge", is_flag=True, help="Write only missing keys; the cluster may hold others.")
-@click.option("--overwrite", is_flag=True, help="Also replace values that differ; the cluster may hold other keys.")
-@_prefix_option
-@click.option("--users", is_flag=True, help="Also create the missing users; with --overwrite, replace the others too.")
+@click.option("--overwrite", is_flag=True, help="Also replace keys that differ; the cluster may hold other keys.")
+@click.option("--replace", is_flag=True, help="Make the keys equal to the backup: also delete those that it lacks.")
+@click.option("--prefix", "prefixes", multiple=True, help="Only the keys that begin with this text; can be repeated.")
+@click.option("--queue", "queues", multiple=True, metavar="NAME", help="Only this queue; can be repeated.")
+@click.option("--users", is_flag=True, help="Also create the missing users; when keys are replaced, so are users.")
 @click.option("--check", is_flag=True, help="Write nothing; exit with 1 unless the cluster has what the backup has.")
+@click.option("--yes", is_flag=True, help="Do not ask before --replace.")
 @pass_connection_options
 def restore_command(
-    options: ConnectionOptions, target: str, merge: bool, overwrite: bool, prefix: str, users: bool, check: bool
+    options: ConnectionOptions,
+    target: str,
+    prefixes: tuple[str, ...],
+    queues: tuple[str, ...],
+    users: bool,
+    check: bool,
+    yes: bool,
+    **modes: bool,
 ) -> int:
     """Write the keys of the backup in DIR into the running cluster.
 
-    DIR can also be the URL of a folder in object storage. Of a folder of regular backups, the newest complete one is
-    used. The cluster may have other groups and shards. If it has other keys, --merge or --overwrite is needed. All
-    files are checked before the first write. No key is deleted. After an interruption, run the same command again.
-    Revisions, and so the tokens of locks, continue above those of the lost cluster. Running clients of that cluster
-    continue with this one, if it has the same addresses.
+    DIR can also be the URL of a folder in object storage. Of a folder of regular backups, the one that was taken last
+    is used. The cluster may have other groups and shards. If it has other keys, --merge, --overwrite or --replace is
+    needed. Only --replace deletes keys, and it asks first; with --check, it finds them. All files are checked before
+    the first write. After an interruption, run the same command again. Revisions, and so the tokens of locks, continue
+    above those of the lost cluster. Running clients of that cluster continue with this one, if it has the same
+    addresses.
 
     \b
     twisted-kv restore --users backups/monday
     twisted-kv restore --users --check backups/monday
-    twisted-kv restore --overwrite --prefix shop/ backups/monday
+    twisted-kv restore --replace --prefix shop/ --queue orders backups/monday
     twisted-kv restore --users s3://backups/kv
     """
-    if merge and overwrite:
-        raise click.UsageError("--merge and --overwrite exclude each other")
-    mode: RestoreMode = "merge" if merge else "overwrite" if overwrite else "empty"
-    with _open_backup(target) as archive:
+    chosen: list[Any] = [name for name, is_given in modes.items() if is_given]
+    if len(chosen) > 1:
+        raise click.UsageError(f"{' and '.join(f'--{name}' for name in chosen)} exclude each other")
+    if modes["replace"] and "" in prefixes:
+        raise click.UsageError("--prefix is empty: leave it out to replace all keys")
+    names = {queue_prefix("queue", name): f"the queue {quote(name)}" for name in queues}
+    names |= {prefix: f"the prefix {quote(prefix)}" for prefix in prefixes}
+    with _open_backup(target, 1) as archive:
         saved_users = archive.read_users() if users else None
         if saved_users == []:
             write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
-        request = _Restore(archive, prefix, saved_users, options)
-        return run_with_clients(options, request.check if check else partial(request.write, mode))
+        request = _Restore(archive, chosen[0] if chosen else "empty", names, prefixes, saved_users, yes, options)
+        return run_with_clients(options, request.check if check else request.write)
 
 
-class _Restore(NamedTuple):
-    """What a user wants of a backup. ``users``: None if they are not wanted."""
+@dataclass
+class _Restore:
+    """What a user wants of a backup.
+
+    Attributes:
+        names: each prefix, also that of a queue → what it is called in messages.
+        prefixes: the values of ``--prefix``.
+        users: None if they are not wanted.
+    """
 
     archive: Archive
-    prefix: str
+    mode: RestoreMode
+    names: dict[str, str]
+    prefixes: tuple[str, ...]
     users: list[User] | None
+    is_confirmed: bool
     options: ConnectionOptions
+    _problems: _Problems = field(default_factory=_Problems)
 
-    async def write(self, mode: RestoreMode, clients: CommandClients) -> int:
+    def __post_init__(self) -> None:
+        self._manifest, self._timeout = self.archive.manifest, self.options.timeout_seconds
+        self._selection = KeySelection(self.names)
+        self._total = self._manifest.keys if self._selection.is_all else None
+        self._scope = "" if self._selection.is_all else f" with {' or '.join(self.names.values())}"
+        self._origin = f"the backup of {self._manifest.begun}, which has {self._manifest.keys} keys"
+        self._is_marked = False
+
+    async def write(self, clients: CommandClients) -> int:
         """Restore it."""
-        clerk, network, reactor = clients.clerk, clients.network, clients.reactor
-        manifest, timeout, problems = self.archive.manifest, self.options.timeout_seconds, _Problems()
-        admin = ControllerClerk(clients.endpoints, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
-
-        async def continue_revisions() -> None:
-            # This ends the history of all watches, which a repair of some keys need not do to other applications.
-            is_repair = self.prefix and manifest.cluster == clerk.cluster
-            if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
-                await raise_revisions(clerk, reactor, network, revision, timeout, write_error)
-
+        clerk, reactor, manifest, timeout = clients.clerk, clients.reactor, self._manifest, self._timeout
+        admin, is_all = _admin_of(clients), self._selection.is_all
         configuration = await wait_for_a_group(clerk, reactor, timeout)
-        with (
-            _explaining_interrupt("run the same command again to continue"),
-            render.progress_bar("restoring keys", None if self.prefix else manifest.keys) as on_progress,
-        ):
-            steps = (on_progress, continue_revisions, call_interruptibly, problems.report)
-            done = await restore(clerk, configuration, self.archive, mode, timeout, *steps, prefix=self.prefix)
-        users = None if self.users is None else await restore_users(admin, self.users, mode == "overwrite", timeout)
-        if manifest.cluster not in ("", clerk.cluster) and not self.prefix:
+        with _explaining_interrupt("run the same command again to continue"), ExitStack() as stack:
+            bars: list[Callable[[int], None]] = []  # it appears only after the question
+
+            async def begin() -> None:
+                await self._begin(clients, configuration)
+                bars.append(stack.enter_context(render.progress_bar("restoring keys", self._total)))
+
+            steps = (lambda count: bars[0](count), begin, call_interruptibly, self._problems.report)
+            done = await restore(
+                clerk, configuration, self.archive, self.mode, timeout, *steps, self._selection, self._confirm
+            )
+            replaces = self.mode in ("overwrite", "replace")
+            users = None if self.users is None else await restore_users(admin, self.users, replaces, timeout)
+            for other in await delete_marks(clerk, self._selection.prefixes, timeout) if self._is_marked else ():
+                write_error(f"warning: {other}")
+        if manifest.cluster not in ("", clerk.cluster) and is_all:
             await record_restore(admin, reactor, manifest.cluster, timeout, write_error)
-        leased = done.leased + (0 if self.prefix else manifest.leased)
-        self._require_keys(done.keys, problems)
-        if manifest.format == 1:
-            write_error("this backup has format 1, without times to live: none of its keys expires")
+        done.leased += manifest.leased if is_all else 0
         if self.options.as_json:
             facts = {"from": manifest.cluster, "content": manifest.content, "users": users and users._asdict()}
-            render.write_json({**vars(done), **facts, "leased": leased})
-            return problems.status
-        scope = f" with the prefix {quote(self.prefix)}" if self.prefix else ""
-        render.write_line(
-            f"{done.keys} keys{scope} in the backup: {done.written} written ({done.replaced} replaced another value), "
-            f"{done.same} were there, {done.kept} had another value and were left"
+            render.write_json({**vars(done), **facts, **self._facts()})
+        else:
+            self._write_summary(done, users)
+        return self._problems.status
+
+    def _confirm(self, plan: RestoreCounts) -> None:
+        self._report_unused_prefixes()
+        if self._manifest.format == 1:
+            write_error("this backup has format 1, without times to live: none of its keys expires")
+        if self._selection.has_jobs and not self._manifest.has_order_of_jobs:
+            write_error(_UNORDERED_JOBS)
+        if self.mode != "replace":
+            return
+        write_error(
+            f"to make {f'the keys{self._scope}' if self._scope else 'ALL keys'} equal to {self._origin}, this deletes "
+            f"{plan.deleted} keys ({plan.of_queues} of queues), replaces {plan.replaced}, and writes "
+            f"{plan.keys - plan.same - plan.replaced} more"
         )
-        render.write_line(f"{done.others} other keys{scope} are there, untouched")
-        if leased:
-            render.write_line(leased_text(leased))
+        if not (self.is_confirmed or ask_for("replace", "to go on")):
+            raise CommandRefused("nothing was changed; --yes goes on without the question")
+
+    async def _begin(self, clients: CommandClients, configuration: Configuration) -> None:
+        clerk, manifest, timeout = clients.clerk, self._manifest, self._timeout
+        if not (self.archive.directory / MANIFEST).exists():
+            raise CommandRefused(f"{self.archive.directory} was deleted meanwhile; nothing was written")
+        # This ends the history of all watches, which a repair of some keys need not do to other applications.
+        is_repair = not self._selection.is_all and manifest.cluster == clerk.cluster
+        if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
+            await raise_revisions(clerk, clients.reactor, clients.network, revision, timeout, write_error)
+        try:
+            self._is_marked = await put_marks(clerk, configuration, self._selection.prefixes, timeout)
+        except (NotAuthorized, GroupFull) as error:
+            text = f"this restore cannot keep backups from being taken before it has ended: {error.text}"
+            if self.mode == "replace":
+                raise CommandRefused(f"{text}; nothing was changed") from None
+            write_error(f"warning: {text}")
+
+    def _write_summary(self, done: RestoreCounts, users: RestoredUsers | None) -> None:
+        render.write_line(
+            f"{done.keys} keys{self._scope} in the backup: {done.written} written ({done.replaced} replaced another "
+            f"value or time to live), {done.same} were there, {done.kept} were different and were left"
+        )
+        if self.mode == "replace":
+            render.write_line(f"{done.deleted} other keys{self._scope} were deleted")
+        else:
+            render.write_line(f"{done.others} other keys{self._scope} are there, untouched")
+            if done.of_queues:
+                render.write_line(
+                    f"{done.of_queues} of them are later jobs and ids of queues, and a job is not added while its id "
+                    "is known: to delete them, use --replace, or queue clear before the restore"
+                )
+        if done.leased:
+            render.write_line(leased_text(done.leased))
         if users is not None:
             render.write_line(f"{len(users.written)} users written; {len(users.kept)} were there and were left")
-        elif "users" in manifest.configuration and not self.prefix:
+        elif "users" in self._manifest.configuration and self._selection.is_all:
             render.write_line("the users of the backup were not restored: add --users for that")
-        return problems.status
+        render.write_line(f"restored from {self._origin}")
 
-    def _require_keys(self, count: int, problems: _Problems) -> None:
-        if self.prefix and not count:
-            problems.report(f"this backup has no key with the prefix {quote(self.prefix)}; an older one may have")
+    def _facts(self) -> dict[str, Any]:
+        return {"begun": self._manifest.begun, "backup_keys": self._manifest.keys}
+
+    def _report_unused_prefixes(self) -> None:
+        """A queue may well have been empty, and ``--replace`` may be meant to delete all keys with a prefix."""
+        selection = self._selection
+        for prefix in [prefix for prefix in self.names if prefix and prefix not in selection.in_backup]:
+            is_meant = prefix not in self.prefixes or (self.mode == "replace" and prefix in selection.in_cluster)
+            report = write_error if is_meant else self._problems.report
+            report(f"this backup has no key with {self.names[prefix]}; an older one may have")
 
     async def check(self, clients: CommandClients) -> int:
         """Compare it with the cluster."""
-        clerk, network, reactor = clients.clerk, clients.network, clients.reactor
-        timeout, problems = self.options.timeout_seconds, _Problems()
-        with render.progress_bar("comparing keys", None if self.prefix else self.archive.manifest.keys) as on_progress:
-            found = await check_restore(clerk, self.archive, self.prefix, datetime.now(UTC), timeout, on_progress)
-        self._require_keys(found.keys, problems)
-        admin = ControllerClerk(clients.endpoints, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
-        wrong_users = await differing_users(admin, self.users, timeout) if self.users else []
+        clerk, timeout, finds_added = clients.clerk, self._timeout, self.mode == "replace"
+        with render.progress_bar("comparing keys", self._total) as on_progress:
+            now = datetime.now(UTC)
+            found = await check_restore(clerk, self.archive, self._selection, now, timeout, on_progress, finds_added)
+        self._report_unused_prefixes()
+        wrong_users = []
+        if self.users:
+            version = (await _admin_of(clients).users(timeout=timeout)).version
+            group = (await wait_for_a_group(clerk, clients.reactor, timeout)).members[0]
+            present = await read_users(clients.network, clients.reactor, group, version, timeout)
+            wrong_users = differing_users(self.users, present)
         if self.options.as_json:
-            render.write_json({**vars(found), "different_users": wrong_users})
+            render.write_json({**vars(found), "different_users": wrong_users, **self._facts()})
         else:
             render.write_line(
                 f"{found.keys} keys in the backup: the cluster has {found.same} with the same value and "
-                f"{found.different} with another one; {found.missing} are missing, and {found.expired} have expired"
+                f"{found.different} with another one, another time to live or another place in their queue; "
+                f"{found.missing} are missing, and {found.expired} have expired"
+                + f"; {found.added} were added"
+                * finds_added
             )
             if found.examples:
-                render.write_line(f"missing or different are, for example, {', '.join(map(quote, found.examples))}")
+                render.write_line(f"not as in the backup are, for example, {', '.join(map(quote, found.examples))}")
             if self.users:
                 differing = ", ".join(wrong_users) or "none"
-                render.write_line(f"{len(self.users)} users in the backup; missing or with other rights: {differing}")
-        return ExitStatus.NO if found.examples or wrong_users else problems.status
+                render.write_line(f"{len(self.users)} users in the backup; missing or different: {differing}")
+            render.write_line(f"compared with {self._origin}")
+        return ExitStatus.NO if found.examples or wrong_users else self._problems.status
+
+
+def _admin_of(clients: CommandClients) -> ControllerClerk:
+    clerk = clients.clerk
+    return ControllerClerk(
+        clients.endpoints, clients.reactor, Random(), clients.network, own_cluster=lambda: clerk.cluster
+    )

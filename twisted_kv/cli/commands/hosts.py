@@ -28,6 +28,7 @@ from twisted_kv.cluster_status.versions import version_lines
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable
+from twisted_kv.hosts.backup_schedule import TRIAL_SECONDS
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
 from twisted_kv.hosts.messages import (
@@ -383,7 +384,8 @@ def replace_server(options: ConnectionOptions, name: str) -> int:
     """Replace one server, such as one with damaged files, and wait until its successor has the data.
 
     SERVER is its name, as 'host list' shows it. Its directory is deleted, and its group gets a new server, on the same
-    host if no other one is better. The command is refused if the group could not serve without it.
+    host if no other one is better. The command is refused if the group could not serve without it and the hosts in
+    maintenance.
 
     \b
     twisted-kv host replace group-1-2
@@ -492,6 +494,8 @@ def set_command(
 ) -> int:
     """Change the settings of the cluster, and show them.
 
+    The host that leads tries the folder of --backup-to. If it cannot keep a file there, nothing is changed.
+
     \b
     twisted-kv host set --replicas 5
     twisted-kv host set --no-leaders 10.0.0.3
@@ -499,6 +503,7 @@ def set_command(
     """
     if target := given["backup_target"]:  # one with a secret must not be sent
         check_backups(BackupSettings(str(target)))
+        options = replace(options, timeout=options.timeout or 2 * TRIAL_SECONDS)
 
     async def work(admin: HostAdmin) -> int:
         hosts = {"no_leaders": " ".join(no_leaders), "allow_leaders": " ".join(allow_leaders)}

@@ -1,0 +1,252 @@
+"""Folders of regular backups: which backup is the newest, and which ones may be deleted.
+
+A folder has a subdirectory for each backup. The time in its name is only for people, since clocks can be wrong. Backups
+are ordered by the revisions of their shards, which never go back in a cluster.
+
+Nothing is deleted because something is not found. A complete backup is deleted when enough later ones were read and
+found whole. One without a manifest may still be written by another host. So it first gets the file GIVEN_UP, and is
+deleted if a listing then shows that file and no manifest. A backup with that file never counts as one that is kept.
+
+All functions block, and raise one of STORAGE_ERRORS.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from twisted_kv.admin.backup_directory import USERS, DamagedBackup, parse_manifest
+from twisted_kv.admin.backup_targets import MANIFEST, STORAGE_ERRORS, Listing, ObjectTarget, Target, own_files
+from twisted_kv.errors import CommandRefused
+
+CLUSTER_CHARACTERS: Final = 8
+GIVEN_UP: Final = "unfinished"
+TRIED: Final = ".twisted-kv"
+"""A directory has this file until its first backup. So one that is empty is not the one that was tried."""
+_NAME: Final = re.compile(rf"backup-[0-9]{{8}}T[0-9]{{6}}Z-([0-9a-z]{{{CLUSTER_CHARACTERS}}})[0-9a-z]*")
+
+
+class StoredBackup(NamedTuple):
+    """A backup that has a manifest.
+
+    Attributes:
+        revisions: shard → that of its last change, of the shards that have had one.
+        indexes: the sum of the indexes of the log, which orders backups with the same keys.
+        is_whole: whether all files of the manifest are listed, with their sizes.
+    """
+
+    target: Target
+    cluster: str
+    begun: str
+    keys: int
+    revisions: dict[int, int]
+    indexes: int
+    is_whole: bool
+    is_given_up: bool
+
+    @property
+    def rank(self) -> tuple[int, int, str]:
+        """Higher than that of each backup with earlier changes. All hosts get the same order from it."""
+        return sum(self.revisions.values()), self.indexes, os.path.basename(self.target.location)
+
+    @property
+    def text(self) -> str:
+        """How to name it, with its date and its size."""
+        location = self.target.location
+        name = location if _NAME.fullmatch(os.path.basename(location)) else os.path.join(location, MANIFEST)
+        return f"{name} ({self.begun}, {self.keys} keys{'' if self.is_whole else ', lacks files'})"
+
+    def includes(self, other: StoredBackup) -> bool:
+        """Return whether this backup has every change that another one has."""
+        is_later = all(self.revisions.get(shard, 0) >= revision for shard, revision in other.revisions.items())
+        return is_later and self.cluster == other.cluster
+
+
+def find_backups(folder: Target) -> list[StoredBackup]:
+    """Return the backups in a folder of regular ones, the newest first; none if the target is no such folder.
+
+    A backup that was taken into the folder itself is one of them. Users name that one by its manifest.
+
+    Raises:
+        CommandRefused: it is not certain which one is the newest, or that one is not whole.
+    """
+    listing = folder.listing() or {}
+    if not (targets := _regular_backups(folder, listing)):
+        return []
+    found, doubts = list[StoredBackup](), list[str]()
+    for target in [*targets, folder] if MANIFEST in listing else targets:
+        with _noting(doubts):
+            found += filter(None, [_examine(target)])
+    found.sort(key=lambda backup: backup.rank, reverse=True)
+    if not found:
+        raise CommandRefused("; ".join(doubts) or f"{folder.location} contains only interrupted backups")
+    # Of each cluster, the newest whole backup, and those with changes that it lacks.
+    whole = {backup.cluster: backup for backup in reversed(found) if backup.is_whole}
+    rivals = [each for each in found if (best := whole.get(each.cluster)) in (None, each) or not best.includes(each)]
+    if (clusters := len({backup.cluster for backup in found})) > 1:
+        doubts.append(f"it contains backups of {clusters} clusters, and a new one may still be empty")
+    if doubts or rivals[1:] or not rivals[0].is_whole:
+        reasons = f" ({'; '.join(doubts)})" if doubts else ""
+        raise CommandRefused(
+            f"it is not certain which backup in {folder.location} is the newest good one{reasons}; name one, such as "
+            + " or ".join([backup.text for backup in rivals])
+        )
+    return [rivals[0], *[backup for backup in found if backup is not rivals[0]]]
+
+
+def try_folder(folder: Target) -> None:
+    """Do with a small file all that regular backups do: write, list, read and delete it."""
+    _require_directory(folder)
+    content = secrets.token_hex(4).encode()
+    name = f"{TRIED}-{content.decode()}"
+    folder.write(name, content)
+    try:
+        listing = folder.listing() or {}
+        if listing.get(name) != len(content) or folder.read(name) != content:
+            raise CommandRefused(f"{folder.location} does not keep a file that was written to it")
+    finally:
+        folder.delete(name)
+    if len(listing) == 1 and not isinstance(folder, ObjectTarget):
+        folder.write(TRIED, b"")
+
+
+class RegularBackup:
+    """Adds one backup of a cluster to a folder. Those of other clusters are never deleted.
+
+    Attributes:
+        target: where the backup is to be written. No other one has this name, whatever the clocks say.
+        problems: what could not be read or deleted. The work on all else has gone on.
+    """
+
+    def __init__(self, folder: Target, cluster: str, now: datetime) -> None:
+        self._folder = folder
+        self._owner = cluster[:CLUSTER_CHARACTERS]
+        self.target = folder.child(f"backup-{now.astimezone(UTC):%Y%m%dT%H%M%SZ}-{self._owner}{secrets.token_hex(3)}")
+        self.problems: list[str] = []
+
+    def prepare(self) -> None:
+        """Delete what interrupted backups have left, which must not fill the storage."""
+        folder = self._folder
+        _require_directory(folder)
+        if not isinstance(folder, ObjectTarget) and not folder.listing():
+            raise CommandRefused(
+                f"{folder.location} is empty, so it is not the directory that was set: mount it on this host, or "
+                "repeat twisted-kv host set --backup-to"
+            )
+        folder.abort_uploads(lambda path: self._is_ours(path.partition("/")[0]))
+        for target in self._others():
+            with _noting(self.problems):
+                self._delete_if_unfinished(target)
+
+    def confirm(self) -> StoredBackup:
+        """Return the backup that was written. Raises CommandRefused unless it is good."""
+        new = _examine(self.target)
+        if new is None or new.is_given_up or not new.is_whole:
+            raise CommandRefused(f"{self.target.location} lacks files, or another host has given it up")
+        return new
+
+    def delete_older(self, new: StoredBackup, keep: int) -> None:
+        """Delete each backup of which so many later ones are good."""
+        found = [new]
+        for target in self._others():
+            with _noting(self.problems):
+                if (other := _examine(target)) is not None:
+                    if not new.includes(other):
+                        raise CommandRefused(f"{other.text} has changes that the new backup lacks")
+                    found.append(other)
+        found.sort(key=lambda backup: backup.rank, reverse=True)
+        kept = [backup for backup in found if backup.is_whole and not backup.is_given_up][:keep]
+        for old in found if len(kept) == keep else ():
+            if old is not new and old.rank < kept[-1].rank and all(backup.includes(old) for backup in kept):
+                with _noting(self.problems):
+                    self._delete(old.target, _listing_of(old.target))
+        if not isinstance(self._folder, ObjectTarget):
+            with _noting(self.problems):
+                self._folder.delete(TRIED)
+
+    def _is_ours(self, name: str) -> bool:
+        return (match := _NAME.fullmatch(name)) is not None and match[1] == self._owner
+
+    def _others(self) -> list[Target]:
+        listing: Listing = {}
+        with _noting(self.problems):
+            listing = self._folder.listing() or {}
+        ours = _regular_backups(self._folder, {name: size for name, size in listing.items() if self._is_ours(name)})
+        return [target for target in ours if target.location != self.target.location]
+
+    def _delete_if_unfinished(self, target: Target) -> None:
+        files = _listing_of(target)
+        if MANIFEST in files:
+            return
+        if not (own_files(files) or GIVEN_UP in files):
+            target.delete_if_empty()
+        elif target.read(MANIFEST) is None:
+            target.write(GIVEN_UP, b"")
+            if GIVEN_UP in (files := _listing_of(target)) and MANIFEST not in files:
+                self._delete(target, files)
+
+    def _delete(self, target: Target, files: Listing) -> None:
+        """The manifest goes first, so that the rest is no backup. GIVEN_UP stays as long as any other file."""
+        failures = len(self.problems)
+        if MANIFEST in files:
+            target.delete(MANIFEST)
+        for name in own_files(files.keys() - {MANIFEST}):
+            with _noting(self.problems):
+                target.delete(name)
+        if GIVEN_UP in files and len(self.problems) == failures:
+            target.delete(GIVEN_UP)
+        target.delete_if_empty()
+
+
+def _require_directory(folder: Target) -> None:
+    if not isinstance(folder, ObjectTarget):
+        folder.require_mount()
+        if not os.path.isdir(folder.location):
+            raise CommandRefused(f"{folder.location} is not a directory: create it, or mount it")
+
+
+def _regular_backups(folder: Target, listing: Listing) -> list[Target]:
+    return [folder.child(name) for name in sorted(listing) if listing[name] is None and _NAME.fullmatch(name)]
+
+
+def _listing_of(target: Target) -> Listing:
+    if (files := target.listing()) is None:
+        raise CommandRefused(f"{target.location} is listed, but its files are not found")
+    return files
+
+
+def _examine(target: Target) -> StoredBackup | None:
+    """Return a backup; None if it has no manifest. Raises CommandRefused if that is not certain."""
+    files, text, path = _listing_of(target), target.read(MANIFEST), f"{target.location}/{MANIFEST}"
+    if (text is None) == (MANIFEST in files):
+        raise CommandRefused(f"{path} is found by only one of two requests")
+    if text is None:
+        return None
+    manifest = parse_manifest(text, path)
+    is_whole = all(files.get(each.file) == each.file_bytes for each in manifest.shards if each.file)
+    return StoredBackup(
+        target,
+        manifest.cluster,
+        manifest.begun,
+        manifest.keys,
+        {each.shard: each.revision for each in manifest.shards if each.revision},
+        sum(each.index for each in manifest.shards),
+        is_whole and (USERS in files or "users" not in manifest.configuration),
+        GIVEN_UP in files,
+    )
+
+
+@contextmanager
+def _noting(problems: list[str]) -> Iterator[None]:
+    """Add an error of the storage to a list, and go on."""
+    try:
+        yield
+    except DamagedBackup as error:
+        problems.append(f"{error.path} is damaged ({error.reason})")
+    except STORAGE_ERRORS as error:
+        problems.append(str(error))

@@ -1,0 +1,201 @@
+"""Compares the keys of a backup with those of a cluster, for ``restore`` and for ``restore --check``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from datetime import datetime
+from itertools import product
+from math import inf
+from typing import Final
+
+from twisted_kv.admin.backup_directory import Archive
+from twisted_kv.admin.key_pages import KeyPage, scan_pages
+from twisted_kv.admin.restore_marks import MARK_PREFIX, is_mark
+from twisted_kv.client.calls.bulk import read_many
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.constants import REDIS_LISTENERS, REDIS_PREFIXES, REDIS_REGISTER
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine import users
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
+from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
+from twisted_kv.state_machine.keys.key_value_hash import hash_item
+
+EXAMPLES_MAX: Final = 5
+JOB_KEY: Final = re.compile(
+    r"(queue/\{[^{}]+\}/)(value|waiting|running|worker|delayed|failed-value|failed/[^/]*)/(.+)", re.DOTALL
+)
+_OF_LISTENERS: Final = (REDIS_REGISTER, REDIS_LISTENERS)
+"""The listeners for Redis keep their own notes in these keys."""
+
+
+class KeySelection:
+    """The keys that begin with one of some prefixes; without any, all keys. The marks of restores are never selected.
+
+    Attributes:
+        prefixes: none of them covers another one; all keys have the prefix "".
+        in_backup, in_cluster: the given prefixes of which a key was read there.
+        has_jobs: whether a job was read in the backup.
+    """
+
+    def __init__(self, prefixes: Iterable[str] = ()) -> None:
+        self._given = {*prefixes} or {""}
+        self.prefixes = tuple(users.prefixes(self._given))
+        self.in_backup, self.in_cluster = set[str](), set[str]()
+        self.has_jobs = False
+        # A collection of Redis has an entry in a register.
+        registers = [
+            REDIS_REGISTER + prefix
+            for prefix in self.prefixes
+            if any(own.startswith(prefix) or prefix.startswith(own) for own in REDIS_PREFIXES)
+        ]
+        self._starts = tuple(users.prefixes([*self.prefixes, *registers]))
+
+    @property
+    def is_all(self) -> bool:
+        """Whether all keys are selected."""
+        return self.prefixes == ("",)
+
+    def read_pages(self, archive: Archive, is_verified: bool = False) -> Iterator[tuple[str, KeyPage]]:
+        """Yield those of a backup, each page with the name of its file."""
+        for facts in archive.manifest.shards:
+            for page in archive.read_pages(facts, is_verified):
+                page = self._select(page, self.in_backup)
+                self.has_jobs |= bool(keys_that_offer_jobs(page.values))
+                yield facts.file, page
+
+    async def scan(self, clerk: Clerk, configuration: Configuration, timeout: float) -> PresentKeys:
+        """Return those of a cluster."""
+        there = PresentKeys()
+        for (shard, holder), start in product(enumerate(configuration.holders), self._starts):
+            is_elsewhere = has_whole_tag(start) and shard_of(start, len(configuration.holders)) != shard
+            if holder is not None and not is_elsewhere:
+                async for page in scan_pages(clerk, shard, timeout, start):
+                    there.add(self._select(page, self.in_cluster))
+        return there
+
+    def _select(self, page: KeyPage, seen: set[str]) -> KeyPage:
+        if not self.is_all or page.mentions(MARK_PREFIX):
+            page = page.only(lambda key: key.startswith(self._starts) and not is_mark(key))
+        seen.update(prefix for prefix in self._given - seen if any(key.startswith(prefix) for key in page.values))
+        return page
+
+
+class PresentKeys:
+    """Some keys of a cluster.
+
+    Attributes:
+        hashes: key → the hash of its value.
+        others: the keys that ``note`` has not found in the backup. Those with a lease do not count, because no backup
+            has them, unless they say which worker has a job.
+    """
+
+    def __init__(self) -> None:
+        self.hashes: dict[str, int] = {}
+        self.others: set[str] = set()
+        self._ttls: dict[str, float] = {}
+        self._leased: set[str] = set()
+
+    def add(self, page: KeyPage) -> None:
+        """Add keys of the cluster."""
+        self.hashes |= {key: hash_item(key, value) for key, value in {**page.values, **page.leased}.items()}
+        self.others.update(page.values, filter(JOB_KEY.match, page.leased))
+        self._ttls |= page.ttls
+        self._leased.update(page.leased)
+
+    def note(self, page: KeyPage) -> None:
+        """Take note of keys of the backup."""
+        self.others.difference_update(page.values)
+
+    def added_keys(self) -> list[str]:
+        """Return the other keys that programs have added, in ascending order."""
+        return sorted([key for key in self.others if not key.startswith(_OF_LISTENERS)])
+
+    def is_same(self, key: str, page: KeyPage, passed_seconds: float | None) -> bool:
+        """Return whether a key of a page of the backup is here, with the same value and end.
+
+        Args:
+            passed_seconds: by so much its time to live may be shorter. None: no key that expires is the same.
+        """
+        if key in self._leased or self.hashes.get(key) != hash_item(key, page.values[key]):
+            return False
+        ttl, left = page.ttls.get(key), self._ttls.get(key)
+        if ttl is None or left is None:
+            return ttl == left
+        # The time in the backup can be too long by what the leader had not logged yet (replica/tasks/expiry_clock).
+        return passed_seconds is not None and ttl - passed_seconds - min(60, ttl / 8) - 2 <= left <= ttl + 0.001
+
+
+@dataclass
+class CheckCounts:
+    """The keys of a backup, by what a cluster has of them.
+
+    Attributes:
+        expired: absent, and the time that they had left has passed since the backup.
+        different: in their value, their time to live, or their place among the waiting jobs.
+        added: keys of the cluster that ``--replace`` would delete, if they are looked for.
+        examples: some of those that are ``missing``, ``different`` or ``added``.
+    """
+
+    keys: int = 0
+    same: int = 0
+    expired: int = 0
+    missing: int = 0
+    different: int = 0
+    added: int = 0
+    examples: list[str] = field(default_factory=list)
+
+
+async def check_restore(
+    clerk: Clerk,
+    archive: Archive,
+    selection: KeySelection,
+    now: datetime,
+    timeout: float,
+    on_progress: Callable[[int], None],
+    finds_added: bool = False,
+) -> CheckCounts:
+    """Compare some keys of a backup with the cluster. Raises DamagedBackup."""
+    counts, began = CheckCounts(), clerk.router.clock.seconds()
+    there = await selection.scan(clerk, await clerk.configuration(timeout=timeout), timeout)
+    # A clock that was ahead makes the age negative.
+    age_seconds = abs((now - datetime.fromisoformat(archive.manifest.begun)).total_seconds())
+    passed = age_seconds + clerk.router.clock.seconds() - began
+    newest_jobs: dict[str, tuple[int, str]] = {}
+    for _, page in selection.read_pages(archive):
+        there.note(page)
+        keys = [key for key in page.values if not key.startswith(_OF_LISTENERS)]
+        unequal = [key for key in keys if not there.is_same(key, page, passed)]
+        if archive.manifest.has_order_of_jobs:
+            unequal = sorted({*unequal, *await _find_early_jobs(clerk, keys, newest_jobs, timeout)})
+        wrong = [key for key in unequal if key in there.hashes or page.ttls.get(key, inf) > passed]
+        counts.keys += len(keys)
+        counts.same += len(keys) - len(unequal)
+        counts.expired += len(unequal) - len(wrong)
+        counts.different += sum(key in there.hashes for key in wrong)
+        counts.missing += sum(key not in there.hashes for key in wrong)
+        counts.examples = (counts.examples + wrong)[:EXAMPLES_MAX]
+        on_progress(counts.keys)
+    added = there.added_keys() if finds_added else []
+    counts.added, counts.examples = len(added), (counts.examples + added)[:EXAMPLES_MAX]
+    return counts
+
+
+async def _find_early_jobs(
+    clerk: Clerk, keys: list[str], last: dict[str, tuple[int, str]], timeout: float
+) -> list[str]:
+    """Return the waiting jobs that a worker would get before the one that precedes them in the backup.
+
+    Args:
+        last: prefix of a queue → the revision and the key of the last job that was looked at.
+    """
+    jobs = [job for key in keys_that_offer_jobs(keys) if (job := JOB_KEY.match(key)) and job[2] == "waiting"]
+    found, early = await read_many(clerk.router, [job[0] for job in jobs], timeout, as_entries=True), []
+    for key, queue in [(job[0], job[1]) for job in jobs if job[0] in found]:
+        place = Entry(*found[key]).created, key
+        if place < last.get(queue, place):
+            early.append(key)
+        last[queue] = place
+    return early

@@ -1,0 +1,84 @@
+"""Keys that exist from the first write of a restore until its last one. No backup is taken of a store that has them.
+
+They are put by one transaction, one into each group. A backup contains a transaction completely or not at all. So all
+its snapshots are from before the restore, or one of them has a mark, or all are from after the last write.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.errors import BadRequest, CommandRefused, KVError, Reason, reason_of
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.growth import from_reserve
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
+
+MARK_PREFIX: Final = "unfinished-restore/"
+is_mark: Final = re.compile(MARK_PREFIX + "[0-9a-f]{8}/[0-9]+").fullmatch
+
+
+async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequence[str], timeout: float) -> bool:
+    """Mark the restore of some prefixes. Return False if the servers are too old for that, and for regular backups."""
+    owners, keys = configuration.shards, dict[int, str]()
+    for key in (f"{_name_of(prefixes)}{number}" for number in count()):
+        keys.setdefault(owners[shard_of(key, len(owners))], key)
+        if keys.keys() == {*owners}:
+            break
+    text = msgspec.json.encode(prefixes)
+    value = text.decode() if len(text) <= configuration.value_bytes_max else ""
+    # The mistake that is undone may have filled a group.
+    transaction = Transaction(then=tuple([from_reserve(Step("p", each, value)) for each in keys.values()]))
+    try:
+        await clerk.router.send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
+    except KVError as error:
+        if isinstance(error, BadRequest) or reason_of(error) is Reason.OLD_SERVERS:
+            return False
+        raise
+    return True
+
+
+async def delete_marks(clerk: Clerk, prefixes: Sequence[str], timeout: float) -> list[str]:
+    """Delete the marks of this restore, and of earlier ones within its prefixes. Return what the others have begun."""
+    marks = {key: value async for key, value in clerk.items(MARK_PREFIX, timeout=timeout) if is_mark(key)}
+    others = {
+        key: value
+        for key, value in marks.items()
+        if not (key.startswith(_name_of(prefixes)) or all(each.startswith((*prefixes,)) for each in _read(value)))
+    }
+    await clerk.delete_many([*marks.keys() - others.keys()], timeout=timeout)
+    return [*{_unfinished_text(*mark): None for mark in others.items()}]
+
+
+def refuse_unfinished_restore(values: Mapping[str, Value]) -> None:
+    """Raise CommandRefused if some keys of a snapshot contain a mark."""
+    for key in filter(is_mark, values) if MARK_PREFIX in "".join(values) else ():
+        raise CommandRefused(_unfinished_text(key, values[key]))
+
+
+def _name_of(prefixes: Sequence[str]) -> str:
+    return f"{MARK_PREFIX}{sha256(msgspec.json.encode(prefixes)).hexdigest()[:8]}/"
+
+
+def _read(value: Value) -> list[str]:
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(value, type=list[str])
+    return [""]
+
+
+def _unfinished_text(key: str, value: Value) -> str:
+    scope = "" if (prefixes := _read(value)) == [""] else f" of {', '.join(map(quote, prefixes))}"
+    return (
+        f"no backup is taken while a restore{scope} is unfinished: let it end, or repeat it. To accept the keys as "
+        f"they are, run twisted-kv delete --prefix {key.rpartition('/')[0]}/"
+    )
