@@ -175,6 +175,14 @@ def test_one_backup_that_cannot_be_read_or_deleted_stops_no_other_work(s3, fails
     assert bad in problems[0] if (fails, error) != ("delete", FileNotFoundError) else not problems
 
 
+def test_a_listing_whose_last_page_is_empty_hides_no_backup(s3):
+    for revision in (1, 2, 3, 4):
+        add(s3.folder, revision, keep=4)
+    s3.answer = lambda kind, key, execute: {} if key == "kv/" and not execute()["IsTruncated"] else execute()
+    with pytest.raises(CommandRefused, match="a part may be missing"):
+        newest(s3.folder)
+
+
 def test_unfinished_uploads_of_this_cluster_are_aborted(s3):
     ours, foreign = (f"kv/backup-20260101T000000Z-{cluster[:8]}/{SHARD}" for cluster in (CLUSTER, OTHER_CLUSTER))
     s3.uploads = {"ours": ours, "foreign": foreign, "film": "kv/film", "outside": f"other/{ours}"}
@@ -335,6 +343,7 @@ def check_failing_world(seed):
     with pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setattr(backup_targets, "CLEANUP_SECONDS", 120)
         world = FailingWorld(FakeS3(monkeypatch), Random(seed))
+        monkeypatch.setattr("secrets.token_hex", lambda size: world.random.randbytes(size).hex())
         world.run()
         assert not world.violations
         world.fault_share = 0

@@ -25,6 +25,8 @@ from twisted_kv.admin.backup_targets import MANIFEST, STORAGE_ERRORS, Listing, O
 from twisted_kv.errors import CommandRefused
 
 CLUSTER_CHARACTERS: Final = 8
+ATTEMPTS_MAX: Final = 3
+"""So often a folder is read, if it changes meanwhile."""
 GIVEN_UP: Final = "unfinished"
 TRIED: Final = ".twisted-kv"
 """A directory has this file until its first backup. So one that is empty is not the one that was tried."""
@@ -76,12 +78,18 @@ def find_backups(folder: Target) -> list[StoredBackup]:
         CommandRefused: it is not certain which one is the newest, or that one is not whole.
     """
     listing = folder.listing() or {}
-    if not (targets := _regular_backups(folder, listing)):
+    if not _regular_backups(folder, listing):
         return []
-    found, doubts = list[StoredBackup](), list[str]()
-    for target in [*targets, folder] if MANIFEST in listing else targets:
-        with _noting(doubts):
-            found += filter(None, [_examine(target)])
+    for _ in range(ATTEMPTS_MAX):
+        found, doubts = list[StoredBackup](), list[str]()
+        for target in [*_regular_backups(folder, listing), *[folder] * (MANIFEST in listing)]:
+            with _noting(doubts):
+                found += filter(None, [_examine(target)])
+        before, listing = listing, folder.listing() or {}
+        if listing == before:
+            break
+    else:
+        doubts.append("backups are being added or deleted")
     found.sort(key=lambda backup: backup.rank, reverse=True)
     if not found:
         raise CommandRefused("; ".join(doubts) or f"{folder.location} contains only interrupted backups")

@@ -289,6 +289,8 @@ class S3Target(ObjectTarget):
                     if not each["Key"].endswith("/"):
                         found[name] = None if slash else each["Size"]
                 if not page.get("IsTruncated"):
+                    if following and not page.get("Contents"):
+                        raise OSError("the listing ends with an empty page, so a part may be missing")
                     return found or None
                 following = {"ContinuationToken": page["NextContinuationToken"]}
 
