@@ -153,6 +153,18 @@ def test_a_backup_that_lacks_a_file_is_neither_chosen_nor_counted(folder):
     assert days(folder) == [1, 2, 3] and newest(folder) == 3
 
 
+def test_a_backup_that_another_host_has_given_up_does_not_count(folder):
+    """That host may delete it at any time."""
+    add(folder, 1)
+    (late := add(folder, 2)).target.write(GIVEN_UP, b"")
+    with pytest.raises(CommandRefused, match="given it up"):
+        late.confirm()
+    add(folder, 3)
+    assert days(folder) == [1, 2, 3]
+    add(folder, 4)
+    assert days(folder) == [3, 4]
+
+
 def test_a_folder_without_a_complete_backup_is_named(folder):
     add(folder, 1, is_killed=True)
     with pytest.raises(CommandRefused, match=f"^{folder.location} contains only interrupted backups"):

@@ -160,7 +160,7 @@ def test_the_pages_of_a_loaded_collection_are_swept_after_its_end(
     assert pages(target) == []
 
 
-@pytest.mark.parametrize("mode", ["merge", "overwrite"])
+@pytest.mark.parametrize("mode", ["merge", "overwrite", "replace"])
 def test_a_restore_leaves_no_unused_page(server: SimulatedRedis, tmp_path: Path, mode: RestoreMode) -> None:
     client = server.connect()
     fill(client)

@@ -13,6 +13,7 @@ from twisted_kv import BadRequest, Delete, Enqueue, GroupFull, Put, Unavailable
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.admin.restore import restore
+from twisted_kv.admin.restore_marks import put_marks
 from twisted_kv.state_machine.key_shards import shard_of
 
 
@@ -134,6 +135,13 @@ def test_a_restore_stops_at_a_full_group_and_can_be_repeated(cluster, tmp_path):
     cluster.limit()
     cluster.run(run_restore)
     assert cluster.run(clerk.get_many(values)) == values
+
+
+def test_a_restore_can_begin_in_a_full_group(cluster):
+    """It may delete what has filled the group."""
+    cluster.fill()
+    clerk = cluster.clerk()
+    assert cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), [""], 10))
 
 
 def test_the_reserve_has_an_end(cluster):

@@ -5,11 +5,15 @@ As in test_recovery_from_old_directory.py, violations that the simulator finds w
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 from recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
+from test_full_memory import backup_of
 
+from twisted_kv.admin.backup_folders import find_backups
+from twisted_kv.admin.backup_targets import Target
 from twisted_kv.admin.group_changes import verify_group
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.state_machine.configuration import shard_of
@@ -295,3 +299,19 @@ def test_a_needless_recovery_is_refused_also_while_the_others_are_down() -> None
         cluster.restart("g100-1", "g100-2")
         assert cluster.run(clerk.get("k", timeout=60)) == "later"
         inner.checker.violations.clear()
+
+
+def test_a_backup_after_a_recovery_is_later_than_one_with_changes_that_were_lost(tmp_path: Path) -> None:
+    with SimulatedCluster(groups=1, members=3, controllers=1, shards=8) as cluster:
+        clerk = cluster.clerk()
+        cluster.run(clerk.put("a", "1"))
+        cluster.settle()
+        cluster.kill("g100-1")
+        cluster.run(clerk.put_many({f"lost {number}": "" for number in range(50)}))
+        backup_of(cluster, tmp_path / "backup-20260102T000000Z-c0ffee01")
+        for name in ("g100-2", "g100-3"):
+            cluster.kill(name)
+        recover_group(cluster, cluster.controller_clerk(), 100, "g100-1", "g100-2", "g100-3")
+        backup_of(cluster, tmp_path / "backup-20260101T000000Z-c0ffee01")
+        cluster._open_cluster.checker.violations.clear()  # the recovery has lost entries
+    assert [backup.keys for backup in find_backups(Target(str(tmp_path)))] == [1, 51]

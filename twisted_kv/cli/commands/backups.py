@@ -445,7 +445,7 @@ class _Restore:
         admin, is_all = _admin_of(clients), self._selection.is_all
         configuration = await wait_for_a_group(clerk, reactor, timeout)
         with _explaining_interrupt("run the same command again to continue"), ExitStack() as stack:
-            bars: list[Callable[[int], None]] = []  # it appears only after the question
+            bars: list[Callable[[int], None]] = []  # a bar would hide the question, so it appears after that
 
             async def begin() -> None:
                 await self._begin(clients, configuration)
@@ -554,9 +554,9 @@ class _Restore:
                 f"{found.keys} keys in the backup: the cluster has {found.same} with the same value and "
                 f"{found.different} with another one, another time to live or another place in their queue; "
                 f"{found.missing} are missing, and {found.expired} have expired"
-                + f"; {found.added} were added"
-                * finds_added
             )
+            if finds_added:
+                render.write_line(f"{found.added} were added to the cluster")
             if found.examples:
                 render.write_line(f"not as in the backup are, for example, {', '.join(map(quote, found.examples))}")
             if self.users:
