@@ -106,6 +106,7 @@ IN_OTHER_TESTS = (
     "A damaged directory",  # hosts/test_failing_servers.py
     "Most hosts are lost",  # hosts/test_kv_host.py
     "Regular backups",  # hosts/run_s3_backups.py
+    "Restore a backup",  # admin/test_restore_replace.py
 )
 
 

@@ -26,7 +26,7 @@ from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
 from twisted_kv.admin.key_pages import KeyPage, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
-from twisted_kv.admin.restore_comparison import JOB_KEY, KeySelection, PresentKeys
+from twisted_kv.admin.restore_comparison import JOB_KEY, KeySelection, ScannedKeys
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk, record_restored_cluster
 from twisted_kv.client.routing.leader_pool import LeaderPool
@@ -208,7 +208,7 @@ class _Collections:
 
 def _count_keys(
     pages: Iterable[tuple[str, KeyPage]],
-    there: PresentKeys,
+    there: ScannedKeys,
     is_same: Callable[[str, KeyPage], bool],
     collections: _Collections,
     jobs: ChangedJobs,

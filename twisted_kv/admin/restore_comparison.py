@@ -66,9 +66,9 @@ class KeySelection:
                 self.has_jobs |= bool(keys_that_offer_jobs(page.values))
                 yield facts.file, page
 
-    async def scan(self, clerk: Clerk, configuration: Configuration, timeout: float) -> PresentKeys:
+    async def scan(self, clerk: Clerk, configuration: Configuration, timeout: float) -> ScannedKeys:
         """Return those of a cluster."""
-        there = PresentKeys()
+        there = ScannedKeys()
         for (shard, holder), start in product(enumerate(configuration.holders), self._starts):
             is_elsewhere = has_whole_tag(start) and shard_of(start, len(configuration.holders)) != shard
             if holder is not None and not is_elsewhere:
@@ -83,7 +83,7 @@ class KeySelection:
         return page
 
 
-class PresentKeys:
+class ScannedKeys:
     """Some keys of a cluster.
 
     Attributes:
