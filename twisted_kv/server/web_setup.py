@@ -22,7 +22,7 @@ from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import Overview
 from twisted_kv.hosts.processes import ChildProcesses
 from twisted_kv.hosts.supervisor import Supervisor
-from twisted_kv.interfaces import Handler
+from twisted_kv.interfaces import Handler, LeaderCall
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
@@ -148,13 +148,15 @@ class WebSetup:
             HostAdmin(clerk, network, reactor, OVERVIEW_SECONDS).overview,
         )
         view = ServerView((), self._port, network, reactor_lag, self._access.refusal_counters, self.redis, host)
-        self._open_console(view, clients, host_functions)
+        call_leader = HostAdmin(clerk, network, reactor, HOST_CHANGE_SECONDS).call_leader
+        self._open_console(view, clients, host_functions, call_leader)
 
     def _open_console(
         self,
         view: ServerView,
         clients: ServerClients,
         host_functions: Callable[[str], Mapping[str, Callable[..., Any]]] = lambda caller: {},
+        call_leader: LeaderCall | None = None,
     ) -> None:
         """Give the web server its view, and the clients that act for the users of the console.
 
@@ -165,7 +167,7 @@ class WebSetup:
             return
         from twisted_kv.web.console_auth import ConsoleAuth
 
-        changes = ServerChanges(clients.controllers, self._reactor, self._network)
+        changes = ServerChanges(clients.controllers, self._reactor, self._network, call_leader)
         administrators = FunctionCache(
             clients.controller_clerk, lambda clerk: {**_controller_functions(clerk), **changes.functions(clerk)}
         )

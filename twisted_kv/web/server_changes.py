@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 from twisted_kv.admin.group_servers import GroupServers, open_group
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.interfaces import INetwork
+from twisted_kv.interfaces import INetwork, LeaderCall
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.members import MembersReport, ServerChange
 
@@ -32,12 +32,19 @@ class ServerChanges:
 
     Args:
         controllers: returns the endpoints of the controllers.
+        call_leader: of a host, which respects the maintenance of hosts.
     """
 
-    def __init__(self, controllers: Callable[[], Sequence[str]], clock: IReactorTime, network: INetwork) -> None:
+    def __init__(
+        self,
+        controllers: Callable[[], Sequence[str]],
+        clock: IReactorTime,
+        network: INetwork,
+        call_leader: LeaderCall | None = None,
+    ) -> None:
         self._controllers = controllers
         self._clock = clock
-        self._call_leader = LeaderPool(clock, Random(), network)
+        self._call_leader = call_leader or LeaderPool(clock, Random(), network)
         self._running = RunningTasks()
 
     def functions(self, clerk: ControllerClerk) -> Mapping[str, Callable[..., Deferred[Any]]]:
