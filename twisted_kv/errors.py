@@ -50,7 +50,6 @@ class Reason(Enum):
     ANOTHER_OWNER = "this lease belongs to another user"
     RESULTS_TOO_LARGE = f"the results have more than {VALUE_BYTES_CEILING} bytes"
     UNREACHABLE = "cannot be reached"
-    DATA_DIFFERS = "differs from the majority of its group"  # in the last words of a server, which its host reads
 
 
 def reason_in(text: str) -> Reason | None:

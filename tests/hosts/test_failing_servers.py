@@ -15,7 +15,7 @@ from twisted.internet.error import ProcessDone, ProcessTerminated
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
-from twisted_kv.hosts.processes import FAILURES_KEPT_SECONDS, REPORT_FD, _ServerProcess
+from twisted_kv.hosts.processes import DIFFERS_LINE, FAILURES_KEPT_SECONDS, REPORT_FD, _ServerProcess
 from twisted_kv.replica.tasks.consistency_check import _message
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.storage.data_store import DataStore
@@ -25,7 +25,7 @@ DIFFERS = _message(Mock(copies=(), agreed=(1, 3), at=7), ())
 CRASHED = ProcessTerminated(exitCode=1)
 
 
-def ended(times, reason=CRASHED, words="a bug", seconds=3600, listens=True):
+def ended(times, reason=CRASHED, words="a bug", seconds=3600, listens=True, differs=False):
     """Return a server that has run for some time and ended, so often."""
     clock = Clock()
     clock.spawnProcess = Mock()
@@ -36,6 +36,7 @@ def ended(times, reason=CRASHED, words="a bug", seconds=3600, listens=True):
         child.check(is_paused=False)
         child.childDataReceived(REPORT_FD, b"READY=1\n" * listens)
         clock.advance(seconds)
+        child.childDataReceived(REPORT_FD, f"{DIFFERS_LINE}\n".encode() * differs)
         child.childDataReceived(2, f"{words}\n".encode())
         child.processEnded(Failure(reason))
     return child
@@ -43,8 +44,8 @@ def ended(times, reason=CRASHED, words="a bug", seconds=3600, listens=True):
 
 def test_a_server_is_failing_after_three_crashes_or_two_differences():
     assert [ended(times).is_failing for times in (2, 3)] == [False, True] and not ended(3)._on_differed.called
-    assert [ended(times, words=DIFFERS).is_failing for times in (1, 2)] == [False, True]
-    assert ended(3, ProcessTerminated(signal=signal.SIGSEGV)).is_failing and ended(1, words=DIFFERS)._on_differed.called
+    assert [ended(times, differs=True).is_failing for times in (1, 2)] == [False, True]
+    assert ended(3, ProcessTerminated(signal=signal.SIGSEGV)).is_failing and ended(1, differs=True)._on_differed.called
 
 
 @pytest.mark.parametrize(

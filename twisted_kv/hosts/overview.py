@@ -33,26 +33,40 @@ def summarize_host(
         )
         for each in sorted(row.servers, key=lambda server: server.id)
     ]
-    silent = 0.0 if host.answers else max(0.1, round(silent_seconds, 1))
-    facts = row.zone, row.places, row.state, silent, host.memory_bytes, host.disk_bytes
-    wishes = bool(row.no_leaders), round(host.maintenance_seconds, 1), find_stop_obstacle(occupancy, host)
     too_old_for = [gid for gid in sorted(groups) if (row.places or not gid) and occupancy.is_too_old(host, gid)]
-    program = host.program.version if host.program else "", tuple(too_old_for)
+    sync_seconds = 0.0 if host.timings is None else host.timings.sync.low
+    has_slow_disk, far_seconds = _slowness(host, occupancy)
     return HostSummary(
-        host.name, row.id, row.address.endpoint(), *facts, tuple(servers), *wishes, *_speed(host, occupancy), *program
+        name=host.name,
+        id=row.id,
+        endpoint=row.address.endpoint(),
+        zone=row.zone,
+        places=row.places,
+        state=row.state,
+        silent_seconds=0.0 if host.answers else max(0.1, round(silent_seconds, 1)),
+        memory_bytes=host.memory_bytes,
+        disk_bytes=host.disk_bytes,
+        servers=tuple(servers),
+        no_leaders=bool(row.no_leaders),
+        maintenance_seconds=round(host.maintenance_seconds, 1),
+        stop_obstacle=find_stop_obstacle(occupancy, host),
+        sync_ms=round(1000 * sync_seconds, 2) if sync_seconds else None,
+        slow_disk=has_slow_disk,
+        far_ms=round(1000 * far_seconds, 2),
+        version=host.program.version if host.program else "",
+        too_old_for=tuple(too_old_for),
     )
 
 
-def _speed(host: HostState, occupancy: Occupancy) -> tuple[float | None, bool, float]:
-    """Return the fields of a HostSummary from ``sync_ms`` to ``far_ms``."""
+def _slowness(host: HostState, occupancy: Occupancy) -> tuple[bool, float]:
+    """Return whether the disk of a host is slow, and its round trip to the others if it is far from them, else 0."""
     has_slow_disk, far_seconds = False, 0.0
     for server in host.row.needed_servers:
         if server.gid in occupancy.layout.groups and not occupancy.is_manual(server.gid):
             voters, placed = Voters(occupancy, server.gid), occupancy.servers[server.gid][server.node]
             has_slow_disk |= voters.has_slow_disk(placed)
             far_seconds = max(far_seconds, voters.reach_timing(placed).low if voters.is_far(placed) else 0.0)
-    sync_seconds = 0.0 if host.timings is None else host.timings.sync.low
-    return round(1000 * sync_seconds, 2) if sync_seconds else None, has_slow_disk, round(1000 * far_seconds, 2)
+    return has_slow_disk, far_seconds
 
 
 def _role(server: ServerRow, state: ObservedGroup | None) -> str:

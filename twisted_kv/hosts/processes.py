@@ -27,7 +27,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger, LogLevel, globalLogPublisher
 from twisted.python.failure import Failure
 
-from twisted_kv.errors import MOVE_AWAY_ADVICE, Reason, reason_in
+from twisted_kv.errors import MOVE_AWAY_ADVICE
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.machine import SyncTimer
 from twisted_kv.hosts.memory_shares import divide, memory_for_groups
@@ -42,6 +42,8 @@ METRICS_FD: Final = 4
 METRICS_SECONDS: Final = 3.0
 PROBLEM_PREFIX: Final = "PROBLEM="
 """Begins the line in which a child reports why it is not ready; nothing follows if it is."""
+DIFFERS_LINE: Final = "DIFFERS=1"
+"""The server ends because its data differ from those of its group."""
 CLAIM_PREFIX: Final = "CLAIM="
 """Begins the line in which a child reports the memory limit that its data need."""
 UNREADY_CHECKS: Final = 5
@@ -187,6 +189,7 @@ class _ServerProcess(ProcessProtocol):
         self._silent_checks = 0
         self._unread: dict[int, bytes] = {}
         self._last_words = ""
+        self._differs = False
         self._ended = Occurrence()
         self._killing = Timer(reactor)
         self._reported_problem = ""
@@ -242,7 +245,7 @@ class _ServerProcess(ProcessProtocol):
     def _start(self) -> None:
         self.state = ProcessState(is_starting=True, error=self.state.error)
         self._started_at, self._silent_checks, self._is_ending = self._reactor.seconds(), 0, False
-        self._unread, self._last_words = {}, ""
+        self._unread, self._last_words, self._differs = {}, "", False
         command = "kv-group" if self._server.gid else "kv-controller"
         arguments = [sys.executable, "-P", "-m", "twisted_kv.server.hosted", command, self._options["data"]]
         environment = {name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD}
@@ -269,6 +272,8 @@ class _ServerProcess(ProcessProtocol):
                 self._pass_on(msgspec.json.decode(line))
             elif line.startswith(PROBLEM_PREFIX):
                 self._reported_problem = line.removeprefix(PROBLEM_PREFIX)
+            elif line == DIFFERS_LINE:
+                self._differs = True
             elif line.startswith(CLAIM_PREFIX):
                 self.claim_bytes = int(line.removeprefix(CLAIM_PREFIX))
             else:  # as for systemd (server_process/sd_notify)
@@ -291,9 +296,8 @@ class _ServerProcess(ProcessProtocol):
         is_killed = signum in (signal.SIGKILL, signal.SIGTERM) and self._silent_checks < HANG_CHECKS
         if self.state.is_listening and not (self._is_ending or is_killed or isinstance(reason.value, ProcessDone)):
             # A restart repairs damaged memory, so the second difference is one on the disk.
-            differs = reason_in(self._last_words) is Reason.DATA_DIFFERS
-            self._failures, self._failed_at = self._recent_failures() + 1 + differs, self._reactor.seconds()
-            if differs:
+            self._failures, self._failed_at = self._recent_failures() + 1 + self._differs, self._reactor.seconds()
+            if self._differs:
                 self._on_differed(self._server)
         why = self._with_own_advice(self._last_words)
         self._on_ended(why or (f"signal {signum}" if signum else reason.getErrorMessage()))

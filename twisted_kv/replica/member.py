@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.errors import BadRequest, StartRefused
+from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, IStateMachine
 from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
 from twisted_kv.replica.handlers.base import HandlerContext
@@ -33,7 +33,7 @@ from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.lost_servers import check_recovery
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.member_requests import MemberRequests
-from twisted_kv.replica.membership.removal import REMOVED, Removal
+from twisted_kv.replica.membership.removal import REMOVED, MemberRemoved, Removal
 from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.reconciler import Tasks
@@ -245,7 +245,7 @@ class Member:
             self._phase = removal = Removal(self.parts, self.record, self.greetings)
             await removal.run()
         if self._stopping is None:
-            raise StartRefused(REMOVED)
+            raise MemberRemoved(REMOVED)
 
     def on_failed(self, failure: Failure) -> None:
         """Something failed with unknown outcome: stop and answer nothing more."""

@@ -20,10 +20,11 @@ from twisted.logger import LogEvent, LogLevel, globalLogBeginner
 from twisted.python.failure import Failure
 
 from twisted_kv.hosts.memory_shares import claim_of
-from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
+from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, DIFFERS_LINE, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.replica.membership.removal import REMOVED
+from twisted_kv.replica.membership.removal import REMOVED, MemberRemoved
+from twisted_kv.replica.tasks.consistency_check import DataDiffers
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.server import ListeningServer
@@ -96,7 +97,9 @@ def main(command: str) -> None:
 
         def fail_unless_removed(failure: Failure) -> None:
             """A removal is the ordinary end of a server, which then waits until its host deletes it."""
-            if failure.getErrorMessage() != REMOVED:
+            if failure.check(DataDiffers):
+                reports.write(f"{DIFFERS_LINE}\n")
+            if not failure.check(MemberRemoved):
                 failed(failure)
 
         servers.append(make_server(replace(given, controllers=controllers), reactor, fail_unless_removed, monitor))

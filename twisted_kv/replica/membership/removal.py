@@ -13,6 +13,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.errors import StartRefused
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_record import MemberRecord
@@ -29,6 +30,10 @@ REMOVED: Final = (
     "cannot be used again. To add the server again, start it with an empty directory and --join. If it was removed, "
     "also give it a new --node"
 )
+
+
+class MemberRemoved(StartRefused):
+    """A server stops because it is no member of its group any more."""
 
 
 class Removal:

@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.errors import Reason, StartRefused
+from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LostAnswer, NotSent
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
@@ -56,6 +56,10 @@ Result = Literal["same", "differ", "undecided", "skipped"]
 
 AHEAD_FIRST: Final = 8
 AHEAD_TIMES: Final = 4
+
+
+class DataDiffers(StartRefused):
+    """A member stops because its data differ from those of a majority."""
 
 
 class Comparison(NamedTuple):
@@ -322,7 +326,7 @@ class ConsistencyCheck(Handlers):
         # Hash all keys again next time: hashes that are only updated with each write would miss damaged memory.
         self._machine.content_hashes.forget()
         if must_stop(verdict, own, self._node, self._voters):
-            self._fail(Failure(StartRefused(_message(verdict, own))))
+            self._fail(Failure(DataDiffers(_message(verdict, own))))
 
     def _own_hashes(self, at: int) -> tuple[CopyDigest, ...] | None:
         """Return the hashes of this member as of an entry; None if they are not known."""
@@ -343,7 +347,7 @@ def _message(verdict: MajorityHashes, own: tuple[CopyDigest, ...]) -> str:
     shards = differing_shards(own, verdict.copies)
     named = ", ".join(map(str, shards[:8])) + (" and others" if len(shards) > 8 else "")
     return (
-        f"the data of this server {Reason.DATA_DIFFERS.value} (members "
+        "the data of this server differs from the majority of its group (members "
         f"{', '.join(map(str, verdict.agreed))}, after entry {verdict.at}): shards {named}. Start the server again. If "
         "it stops with this error again, move its directory away, and start it with an empty one; it then receives the "
         "data from the other members. But if those members were started with older copies of their directories, only "
