@@ -20,5 +20,5 @@ jobs:
           fetch-depth: 0 # the upgrades begin with earlier commits
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y --no-install-recommends chromium iproute2 nodejs npm tcl
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: TWISTED_KV_SEED="$GITHUB_RUN_NUMBER" .ci/run all

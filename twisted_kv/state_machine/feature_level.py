@@ -6,15 +6,17 @@ raises the level with a command when every member understands the next one, and 
 version refuses to open a directory whose level it does not understand.
 
 What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
-commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is in no release yet.
+commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is that of commit
+ca0f87fe and of version 0.3.0, so the next new command begins level 4.
 
 Level 1 has transactions over several shards, or with more than 128 steps. Level 2 has those with scans, more than 1,000
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
 of Redis' collections, and consumer groups; and the memory limit. Level 3 divides long work, evicts sessions, keeps
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders.
 
-Apart from small cases that stay with their subject, the code for older versions is in these modules. A request between
-present versions executes none of them.
+Apart from small cases that stay with their subject, the code for older versions is in these modules. Each line says
+when its module is used. Only ``older_listeners`` also runs between present versions, which cannot tell the age of a
+listener.
 
 - ``storage/conversion``, ``storage/older_members``: used when a directory is opened, for files of an older format.
 - ``state_machine/group/older_commands``: used until the log has a command of the present format, for the entries in a
