@@ -43,18 +43,27 @@ class Store:
         }
         return [Put(key, "x") for gid in gids for key in islice(keys[gid], number // len(gids))]
 
-    def keep_busy(self, *all_steps):
-        """Let a caller for each list of steps repeat its transaction."""
+    def slow_down_disk(self, seconds, gid=0):
+        log_disk, _ = self.cluster._open_cluster.disks(self.cluster.leader(gid or self.gid))
+        log_disk.seconds = (seconds, seconds)
 
-        async def repeat(clerk, steps):
+    def repeat(self, call, pause=0):
+        """Let a new Clerk make a call again and again."""
+
+        async def repeat(clerk):
             while self.is_running:
                 try:
-                    await clerk.transact((), steps, timeout=30)
+                    await call(clerk)
+                    await self.cluster.sleep(pause)
                 except KVError:
                     await self.cluster.sleep(0.1)
 
+        self.cluster.start(repeat(self.cluster.clerk()))
+
+    def keep_busy(self, *all_steps):
+        """Let a caller for each list of steps repeat its transaction."""
         for steps in all_steps:
-            self.cluster.start(repeat(self.cluster.clerk(), steps))
+            self.repeat(lambda clerk, steps=steps: clerk.transact((), steps, timeout=30))
 
     def keep_shard_held(self):
         self.keep_busy(*[self.puts(f"{TAG}{number}/", self.gid) for number in range(4)])
@@ -84,6 +93,49 @@ def test_a_new_client_takes_a_lease_in_a_shard_that_is_nearly_always_held_and_it
     store.wait_until(lambda: not store.machine().count_leased(TAG, lease.number), 5)
 
 
+def test_calls_with_a_range_go_before_the_next_hold(store):
+    store.run(store.clerk.put(f"{TAG}small/1", ""))
+    store.keep_shard_held()
+    assert store.run(store.clerk.count(f"{TAG}small/", timeout=1)) == 1
+    assert store.run(store.clerk.delete_prefix(f"{TAG}small/", timeout=1)) == 1
+
+
+def test_a_transaction_completes_its_locks_before_the_calls_that_wait_for_them(store):
+    steps, took = store.puts("key", store.gid, number=60), []
+    store.slow_down_disk(0.1)
+    for readers in ((), steps[::6]):
+        for step in readers:
+            store.repeat(lambda clerk, key=step.key: clerk.get(key), pause=0.05)
+        store.wait_until(lambda: not store.machine().spanning.has_locks, 5)
+        began = store.cluster.now
+        store.run(store.clerk.transact((), steps, timeout=30))
+        took.append(store.cluster.now - began)
+    assert took[1] < 1.5 * took[0]
+
+
+def test_large_text_that_is_not_ascii_waits_for_a_permit_and_is_refused_in_time(store):
+    clerks = [store.cluster.clerk() for _ in range(10)]
+    for clerk in clerks:
+        store.run(clerk.put(TAG, ""))
+    store.slow_down_disk(0.05)
+    calls = [clerk.put(TAG, "中" * 230_000, timeout=1.2) for clerk in clerks]
+    results = store.run(DeferredList(calls, consumeErrors=True))
+    assert {succeeded or result.type for succeeded, result in results} == {True, Overloaded}
+
+
+def test_a_large_value_that_waits_for_a_lock_keeps_no_permit(store):
+    store.gid, store.other_gid = sorted([store.gid, store.other_gid])  # the order in which they lock
+    (locked, free), large = store.puts("here", store.gid, number=2), "x" * 700_000
+    steps = [locked, *store.puts("there", store.other_gid, number=1)]
+    store.run(store.clerk.transact((), [free, *steps]))
+    store.cluster.kill(store.cluster.leader(store.other_gid))
+    store.keep_busy(steps)
+    store.cluster.pass_time(0.1)
+    store.repeat(lambda clerk: clerk.put(locked.key, large))
+    store.cluster.pass_time(0.1)
+    store.run(store.clerk.put(free.key, large, timeout=0.3))
+
+
 @pytest.mark.parametrize("groups", [1, 2])
 def test_many_long_transactions_commit_one_after_the_other(store, groups):
     gids = (store.gid, store.other_gid)[:groups]
@@ -101,8 +153,8 @@ def test_what_cannot_begin_in_time_is_refused_and_has_no_effect(store):
 
 def test_a_transaction_is_not_aborted_while_another_group_locks_its_keys(store):
     steps = [*store.puts("home", store.gid, number=1), *store.puts("far", store.other_gid, number=50)]
-    log_disk, _ = store.cluster._open_cluster.disks(store.cluster.leader(store.other_gid))
-    log_disk.seconds, began = (0.3, 0.3), store.cluster.now
+    store.slow_down_disk(0.3, store.other_gid)
+    began = store.cluster.now
     store.run(store.clerk.transact((), steps, timeout=30))
     assert store.cluster.now > began + 2 and store.machine().spanning.aborted == 0
 

@@ -246,6 +246,15 @@ class Handlers:
             return NotLeading(self._node, replica.standing.leader)
         return self._on_overloaded(failure)
 
+    def _refuse_if_overloaded(self, size: int) -> Deferred[Any] | None:
+        """Check long work before it begins, since its pieces are not refused any more."""
+        try:
+            if (replica := self._replica()) is not None:
+                replica.check_write(size)
+        except Overloaded:
+            return self._answer(self._on_overloaded(Failure()))
+        return None
+
     def _on_overloaded(self, failure: Failure) -> Any:
         """Return the answer to a request that has waited in vain for its turn."""
         if isinstance(failure.value, Overloaded):

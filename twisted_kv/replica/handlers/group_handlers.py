@@ -82,7 +82,7 @@ from twisted_kv.transport.protocol import (
 
 _CHUNK_WORK: Final = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
-READ_WINDOW_BYTES: Final = MIB
+READ_WINDOW_BYTES: Final = 2 * MIB
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
 """A command without an effect. A long read holds its shards from this place in the log on."""
 

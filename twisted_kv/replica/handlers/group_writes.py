@@ -16,9 +16,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, fail
 from twisted.internet.task import deferLater
-from twisted.python.failure import Failure
 
-from twisted_kv.constants import KIB, LOCK_HELD_SECONDS, VALUE_BYTES_CEILING, WIRE_PART_BYTES
+from twisted_kv.constants import KIB, VALUE_BYTES_CEILING, WIRE_PART_BYTES
 from twisted_kv.errors import Overloaded, Reason
 from twisted_kv.replica.handlers.base import (
     HandlerContext,
@@ -28,6 +27,7 @@ from twisted_kv.replica.handlers.lock_queue import QueuedCall
 from twisted_kv.replica.handlers.long_work import LongWork, NeedsPermit, Patience
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log import proposals
+from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns, never
@@ -56,7 +56,7 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
-from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
+from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, size_of
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
 from twisted_kv.transport.protocol import (
@@ -190,7 +190,7 @@ class GroupWrites(Handlers):
 
         Two-phase commit takes several times the work of one entry, so fewer keys make it long.
         """
-        if len(operation.value or "") > proposals.LARGE_BYTES:
+        if size_of(operation.value or "") > proposals.LARGE_BYTES:
             return inf
         if caller is not None and caller.long_calls and (known := caller.long_calls.get(self._id_of(operation))):
             return known[1]  # its client sends it again and again while it waits
@@ -224,7 +224,7 @@ class GroupWrites(Handlers):
         keys, chosen = failure.value.args
         is_chosen = [operation is chosen for operation in write.command.operations]
         # A large request waits in its first attempt too, since its client would have to send it again.
-        seconds = LOCK_HELD_SECONDS if len(write.body) > WIRE_PART_BYTES else 0.0
+        seconds = WAIT_SECONDS if len(write.body) > WIRE_PART_BYTES else 0.0
         writing = self._write_long(
             write.part(is_chosen), keys, proceed, patience or Patience(self._clock.seconds() + seconds)
         )
@@ -336,19 +336,14 @@ class GroupWrites(Handlers):
     def _log_long(self, write: CheckedWrite, keys: int, answer: Callable[[Any], Any]) -> Deferred[Any]:
         """Log the operation that has a permit. If it has many keys, it holds its shard, or is only begun if it has
         several (long_parts)."""
-        (operation,), body, hold, replica = write.command.operations, write.body, None, self._replica()
+        (operation,), body, hold, held = write.command.operations, write.body, None, self._machine.held
         # The keys of a range are not counted while its shard is held, so their number alone does not decide.
-        if is_long(keys) or (write.extents and self._machine.held):
+        if is_long(keys) or (write.extents and held):
             if operation.verb != TRANSACT_SPANNING:
                 hold = Hold(frozenset(used_shards(write.command, len(self._machine.configuration.shards))))
-            elif self._machine.level >= PIECES_LEVEL and not self.long_work.is_hurried(keys):
+            elif self._machine.level >= PIECES_LEVEL and (held or not self.long_work.is_hurried(keys)):
                 body, keys = GROUP_COMMANDS.encode(Begin((operation,), write.command.caller, write.command.cluster)), 0
-        try:
-            if replica is not None:
-                replica.check_write(len(body))
-        except Overloaded:
-            return self._answer(self._on_overloaded(Failure()))
-        return self._submit(body, answer, hold, BEGUN_WORK, keys)
+        return self._refuse_if_overloaded(len(body)) or self._submit(body, answer, hold, BEGUN_WORK, keys)
 
     def _merge_outcomes(
         self, write: CheckedWrite, calls: Sequence[QueuedCall], passing: Sequence[int], executed: Sequence[Outcome]

@@ -162,7 +162,9 @@ class LockQueue:
         if call.locks_for is not None:
             if not self._spanning.needs_lock(call.locks_for, call.shards):
                 return True  # it is answered without a log entry
-            if self._is_paused() and not self._spanning.has_lock(call.locks_for, call.shards):
+            if self._spanning.has_lock(call.locks_for, call.shards):
+                return self._is_free(call, running)  # the waiting calls may wait for the locks that it has
+            if self._is_paused():
                 return False
         return (call.has_turn or not waiting.excludes(call)) and self._is_free(call, running)
 

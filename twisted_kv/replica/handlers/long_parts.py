@@ -79,6 +79,8 @@ class LongParts(Handlers):
         failed: dict[int, Outcome] = {place: LOCKED for place, part in enumerate(parts) if part is None}
         shards, by_shard, work = await in_turns(self._divide(parts), self._clock)
         await self._keys.prepare([each.extent for each in work])
+        # The missing locks come first, so that only the last request of several has to vote on all shards.
+        work.sort(key=lambda each: self._spanning.has_lock(steps[each.place].id, (each.shard,)))
         votes = {place: ShardVotes(self._machine.level) for place in shards}
 
         def vote_on(piece: Sequence[ShardWork]) -> Work[None]:

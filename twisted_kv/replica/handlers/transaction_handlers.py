@@ -125,10 +125,9 @@ class TransactionHandlers(Handlers):
         write = replace(decode_write(held.body), caller=held.caller)
         # An older Clerk asks to be held for half of its time, up to the limit.
         seconds_left = held.seconds_left or (2 * seconds if seconds < LOCK_HELD_SECONDS else inf)
-        patience = Patience(now + seconds, now + seconds_left)
-        return self._keys.check_write(
-            write, GROUP_COMMANDS.encode(write), partial(self._queue_write, patience), patience
-        )
+        queue_write = partial(self._queue_write, Patience(now + seconds, now + seconds_left))
+        patience = Patience(now + seconds, now + (held.seconds_left or inf))  # a guess must not refuse a call
+        return self._keys.check_write(write, GROUP_COMMANDS.encode(write), queue_write, patience)
 
     def _queue_scan(self, scan: ScanQuery, until: float, has_permit: bool) -> Deferred[Any]:
         """A long read does not wait here: it has waited for the permit, and would keep that from others."""
@@ -139,10 +138,14 @@ class TransactionHandlers(Handlers):
 
     def _queue_write(self, patience: Patience, write: CheckedWrite) -> Deferred[Any]:
         calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.command.operations]
-        if write.end_permit and self._ages.has_silent_home() and self._ages.is_behind_old_lock(calls[0].access):
-            write.end_permit()  # other long work need not wait for a group that is down
         seconds, seconds_left = [each - self._clock.seconds() for each in patience]
-        return self._turns.hold(calls, seconds, seconds_left, partial(self._keys.submit_write, write, calls))
+        done = self._turns.hold(calls, seconds, seconds_left, partial(self._keys.submit_write, write, calls))
+        # A write that waits keeps no permit from others, unless it is a transaction behind one that makes progress.
+        if write.end_permit and not calls[0].is_admitted:
+            is_stuck = self._ages.has_silent_home() and self._ages.is_behind_old_lock(calls[0].access)
+            if is_stuck or not write.extents:
+                write.end_permit()
+        return done
 
     def _located(self, call: QueuedCall, *keys: str) -> QueuedCall:
         """Set the shards of a call to those of its keys and of further ones; return it."""
@@ -296,13 +299,13 @@ class TransactionHandlers(Handlers):
             return answer
 
         def log() -> Deferred[Any]:
-            is_needed = [
-                call.is_admitted and spanning.needs_lock(step.id, call.shards)
-                for step, call in zip(steps, calls, strict=True)
-            ]
+            pairs = [*zip(steps, calls, strict=True)]
+            is_needed = [call.is_admitted and spanning.needs_lock(step.id, call.shards) for step, call in pairs]
             if may_be_long(extents):
                 parts = [part if call.is_admitted else None for part, call in checked]
-                return ensureDeferred(self._long_parts.lock(steps, parts, is_needed))
+                has_begun = is_own or any(spanning.has_lock(step.id, call.shards) for step, call in pairs)
+                refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))
+                return refusal or ensureDeferred(self._long_parts.lock(steps, parts, is_needed))
             if needed := tuple(compress(steps, is_needed)):
                 return self._submit(GROUP_COMMANDS.encode(CommitSteps(needed)), lambda _: self._run(vote(), never))
             return self._refer_to_leader() or self._run(vote(), never)

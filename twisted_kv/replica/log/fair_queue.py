@@ -126,27 +126,34 @@ class FairQueue:
         self._has_changed = True
         if self._is_advancing:  # a request has ended at once; a recursion would overflow the stack
             return
-        self._is_advancing, waiting = True, self._waiting
-        while self._has_changed:
-            self._has_changed, passed = False, []
-            while waiting and not self._has_changed:
-                rank, begins_at, number, count, request = waiting[0]
-                if rank == _CALLER and self._running_bytes >= self._window:
-                    break
-                heapq.heappop(waiting)
-                if (start := request.start) is None:
-                    continue
-                _stop_timer(request)
-                is_full = rank == _PIECE and request.cost > 0 and 2 * self._piece_bytes >= self._window
-                if is_full or request.is_blocked():
-                    passed.append((_PIECE if rank == _PIECE else _DUTY, begins_at, number, count, request))
-                else:
-                    self._stop_waiting(request)
-                    started = maybeDeferred(self._start, begins_at, request.share, request.cost, start)
-                    started.addBoth(_pass_on, request.done)
-            for each in passed:
-                heapq.heappush(waiting, each)
-        self._is_advancing = False
+        self._is_advancing = True
+        try:
+            while self._has_changed:
+                self._has_changed = False
+                self._start_some()
+        finally:
+            self._is_advancing = False
+
+    def _start_some(self) -> None:
+        """Go through the waiting requests in their order, until something changes."""
+        waiting, passed = self._waiting, []
+        while waiting and not self._has_changed:
+            rank, begins_at, number, count, request = waiting[0]
+            if rank == _CALLER and self._running_bytes >= self._window:
+                break
+            heapq.heappop(waiting)
+            if (start := request.start) is None:
+                continue
+            _stop_timer(request)
+            is_full = rank == _PIECE and request.cost > 0 and 2 * self._piece_bytes >= self._window
+            if is_full or request.is_blocked():
+                passed.append((_PIECE if rank == _PIECE else _DUTY, begins_at, number, count, request))
+            else:
+                self._stop_waiting(request)
+                started = maybeDeferred(self._start, begins_at, request.share, request.cost, start)
+                started.addBoth(_pass_on, request.done)
+        for each in passed:
+            heapq.heappush(waiting, each)
 
     def _add(
         self,

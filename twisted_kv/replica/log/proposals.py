@@ -37,7 +37,7 @@ LARGE_BYTES = 640 * KIB
 FRAGMENT_BYTES = 128 * KIB
 """Neither is a constant: in some simulated runs they are small."""
 WINDOW_BYTES: Final = 512 * KIB
-"""For round trips of up to 0.1 s. It grows with ``--round-trip-ms``."""
+"""A group logs at most so much of its callers in one round trip. It grows with ``--round-trip-ms``."""
 PIECE_BYTES: Final = 64 * KIB
 """To apply the keys of one piece of long work takes about as long as to log so many bytes."""
 _SET_MEMBERS: Codec[SetMembers] = Codec(SetMembers)
@@ -91,7 +91,7 @@ class Proposals:
 
     Args:
         propose: passes a command to the core; raises NotLeader.
-        on_released: called when shards are no longer held.
+        on_released: called when shards are no longer held. Fires when the calls that waited for them have gone on.
 
     Attributes:
         hold: of the one long command that is in the log.
@@ -102,7 +102,7 @@ class Proposals:
         parts: MemberParts,
         propose: Callable[[bytes], Ticket],
         pending: PendingCommands,
-        on_released: Callable[[], None],
+        on_released: Callable[[], Deferred[Any]],
     ) -> None:
         self._machine: Any = parts.machine  # only that of a group gets holds and fragments
         self._is_group = parts.kind == "group"
@@ -126,9 +126,11 @@ class Proposals:
             self.hold, self._is_releasing = None, True
             self._machine.hold(frozenset())
             self._queue.advance()
-            self._on_released()
-            self._is_releasing = False
-            self._queue.advance()
+            self._on_released().addCallback(self._allow_holds)
+
+    def _allow_holds(self, _: object) -> None:
+        self._is_releasing = False
+        self._queue.advance()
 
     def stop(self) -> None:
         """Let all waiting commands fail. The shards stay held, since their command may be applied only in part."""
@@ -139,7 +141,7 @@ class Proposals:
         start, is_blocked = partial(self._start, proposal), partial(self._is_blocked, proposal, caller)
         if caller is None:
             done = self._queue.run_duty(start, is_blocked)
-        elif caller is not BEGUN_WORK:
+        elif caller is not BEGUN_WORK and proposal.logged is not None:
             done = self._queue.run(caller.writes, size, start, is_blocked)
         else:  # a hold lasts long, and a large command needs the window for its fragments
             is_plain = proposal.hold is None and proposal.logged is not None
@@ -188,13 +190,20 @@ class Proposals:
             data = command[starts[number] : starts[number] + FRAGMENT_BYTES]
             return GROUP_COMMANDS.encode(Fragment(id_, number, len(starts), data))
 
-        def log(number: int) -> Deferred[Any]:
-            return self._append(encode(number))
-
-        last, self._is_fragmenting = len(starts) - 1, True
-        try:
+        def log(number: int, started: Deferred[None]) -> Deferred[Any]:
             try:
-                await wait_for_all([self._queue.run_piece(FRAGMENT_BYTES, partial(log, each)) for each in range(last)])
+                return self._append(encode(number))
+            finally:
+                started.callback(None)
+
+        last, self._is_fragmenting, pieces = len(starts) - 1, True, []
+        try:
+            for number in range(last):  # only one waits at a time, so other pieces go in between
+                started: Deferred[None] = Deferred()
+                pieces.append(self._queue.run_piece(FRAGMENT_BYTES, partial(log, number, started)))
+                await started
+            try:
+                await wait_for_all(pieces)
             except (LeadershipLost, Overwritten):
                 raise Overwritten from None  # without its last fragment the command has no effect
             reply = await self._enqueue(_Proposal(command, encode(last), hold), BEGUN_WORK, FRAGMENT_BYTES)

@@ -100,7 +100,7 @@ class Replica:
         self._clock = parts.clock
         self._listener = listener
         self._commands = PendingCommands(parts.stats)
-        self._proposals: Proposals = Proposals(parts, self._propose, self._commands, listener.on_released)
+        self._proposals: Proposals = Proposals(parts, self._propose, self._commands, self._on_released)
         self._reads = PendingReads()
         self._standing = SoftState(Role.FOLLOWER, 0, NOBODY)
         self._applied = applied
@@ -557,6 +557,10 @@ class Replica:
         self._answer_reads()
         self._is_applying = False
         self._continue()
+
+    def _on_released(self) -> Deferred[bool]:
+        self._listener.on_released()
+        return self.between_jobs()  # a call with a range first orders its keys in a job
 
     def _begin_long(self, work: Work[Any], hold: Hold) -> None:
         """Apply a command beside the later ones."""
