@@ -39,6 +39,7 @@ class ModelCluster:
 
     Attributes:
         silent, lost: names of the hosts that do not answer, and of those that are replaced because of that.
+        faulty: names of the hosts on which every server that votes ends again and again.
         late: names of the hosts whose followers and learners answer, but do not catch up.
         syncs, distances: name of a host → the timing of its disk, and that of its links, unless they are fast.
         maintained, failed_to_lead: names of hosts.
@@ -56,7 +57,7 @@ class ModelCluster:
         self.members, self.leaders, self.applied = {}, {}, {}
         self.listening, self.caught_up = set(), set()
         self.silent, self.lost, self.failed = set(), set(), set()
-        self.applying, self.failing = set(), set()
+        self.applying, self.failing, self.faulty = set(), set(), set()
         self.programs, self.level = {}, 0
         self.late, self.maintained, self.failed_to_lead, self.broken_links = set(), set(), set(), set()
         self.syncs, self.distances, self.chosen = {}, {}, {}
@@ -139,6 +140,7 @@ class ModelCluster:
         for gid, members in self.members.items():
             self.caught_up |= {(gid, node) for node in members.endpoints}
             self.applied[gid] = self.configuration.num
+            self.failing |= {(gid, each.node) for each in members.voters if each.endpoint.split(":")[1] in self.faulty}
 
     def observe(self, gid):
         members = self.members.get(gid)
@@ -257,11 +259,13 @@ class ModelCluster:
         allowed = min(before.failures_survived, (asked_for - 1) // 2)
         # A leader on a late host is a copy only as long as it leads.
         is_comparable = step.action not in (Action.SET_REPLICAS, Action.LEAD)
-        # A server that keeps ending is no reliable copy. It may go before its successor comes, if two copies stay.
+        # A server that keeps ending is no reliable copy. If only its own host can have a successor, it may go first.
         if step.action is Action.REMOVE and (step.gid, step.node) in self.failing:
             self.failing = self.failing - {(step.gid, step.node)}
-            assert len(after.copies) == len(after.members.voters) >= 2, f"{step.text}: too few copies are left"
-            return
+            voters = {voter.endpoint.split(":")[1] for voter in before.members.voters}
+            if len(voters) <= asked_for and {row.id for row in active} <= voters | self.silent:
+                assert len(after.copies) == len(after.members.voters) >= 2, f"{step.text}: too few copies are left"
+                return
         if is_comparable and (before.members.replicas != 2 or len(after.members.voters) == 2):
             assert after.failures_survived >= allowed, f"{step.text}: the group survives fewer failures"
         if step.action is Action.REMOVE and step.node in before.answering & before.members.incarnations.keys():

@@ -474,6 +474,17 @@ def test_a_server_that_keeps_ending_is_replaced(hosts, successor, gid):
     assert cluster.hosts_of(gid) == sorted(["h0001", "h0003", successor]) and cluster.node_on(gid, successor) == 4
 
 
+@pytest.mark.parametrize("hosts", [3, 4])
+def test_a_host_on_which_every_server_keeps_ending_costs_no_other_copy(hosts):
+    """With a spare host the cluster comes to rest. Without one it tries the faulty host again and again."""
+    cluster = cluster_of(hosts)
+    cluster.faulty = {"h0002"}
+    for _ in range(60):
+        cluster.advance()
+        assert all(len({*cluster.hosts_of(gid)} - {"h0002"}) >= 2 for gid in (0, *cluster.configuration.groups))
+    assert cluster.taken[Action.REMOVE] and cluster.advance() == (hosts == 3)
+
+
 @pytest.mark.parametrize("other", ["fails too", "is silent", "is late", "is the only copy"])
 def test_a_server_that_keeps_ending_stays_while_the_group_depends_on_it(other):
     cluster = cluster_of(2, replicas=2) if other == "is the only copy" else cluster_of(3)
