@@ -26,7 +26,7 @@ def test_a_buffer_may_have_a_quarter_of_what_is_free_and_always_a_little(free_me
 
 
 def test_commands_wait_for_the_log_only_while_memory_is_free(free_memory):
-    queue, share, refusals = FairQueue(Clock()), Share(), []
+    queue, share, refusals = FairQueue(Clock(), MIB), Share(), []
     for size in (MIB, ALWAYS_BYTES, MIB):
         queue.run(share, size, Deferred).addErrback(refusals.append)
     assert not refusals
@@ -46,7 +46,7 @@ def test_only_as_many_uploads_begin_as_can_finish(free_memory):
     for upload in begun:
         for index in range(1, count):
             uploads.part(upload, index, count, bytes(PART_BYTES))
-    assert [len(uploads.take(upload)) for upload in begun] == [2 * MIB] * 4
+    assert [len(uploads.take(upload)[0]) for upload in begun] == [2 * MIB] * 4
 
 
 def test_garbage_is_collected_before_memory_counts_as_short():

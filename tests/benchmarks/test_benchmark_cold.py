@@ -14,7 +14,7 @@ def test_every_step_is_measured_with_every_size() -> None:
     head, _, *lines = result.output.strip().splitlines()
     assert head.split("  ")[-1].strip() == "after 1 MiB"
     assert [len(line.rsplit(maxsplit=2)) for line in lines] == [3, 3, 3]
-    assert all(figure.isdecimal() for line in lines for figure in line.rsplit(maxsplit=2)[1:])
+    assert all(figure.replace(",", "").isdecimal() for line in lines for figure in line.rsplit(maxsplit=2)[1:])
 
 
 @pytest.mark.parametrize("text", ["", "1,x", "-1"])

@@ -65,7 +65,7 @@ class Parts(Target):
         self._clock = Clock()
         self._reserve = MemoryBudget(RESERVE)
         self._ends = [self._end() for _ in range(CONNECTIONS)]
-        self._taken: list[bytes] = []
+        self._taken: list[tuple[int, Any]] = []
         self._model: dict[tuple[int, int], list[bytes]] = {}
         self._counts: dict[tuple[int, int], int] = {}
         self._kept: dict[tuple[int, int], bytes] = {}
@@ -125,15 +125,15 @@ class Parts(Target):
         held.append(piece)
 
     def _take(self, at: int, upload: int, _: int) -> None:
-        body = self._ends[at][0].take(upload)
+        body, release = self._ends[at][0].take(upload)
         key = (at, upload)
         if self._counts.pop(key) != len(self._model[key]) or b"".join(self._model.pop(key)) != body:
             raise Finding("a body differs from what was sent")
-        self._taken.append(body)
+        self._taken.append((len(body), release))
 
     def _release(self, at: int, *_: int) -> None:
         if self._taken:
-            self._ends[at][0].release(self._taken.pop())
+            self._taken.pop()[1]()
 
     def _cancel(self, at: int, upload: int, _: int) -> None:
         self._ends[at][0].cancel(upload)
@@ -205,7 +205,7 @@ class Parts(Target):
         return Uploads(self._reserve, self._clock, turns), Answers(self._reserve, self._clock)
 
     def _check_model(self) -> None:
-        held = sum(map(len, self._taken)) + sum(map(len, self._kept.values()))
+        held = sum(size for size, _ in self._taken) + sum(map(len, self._kept.values()))
         for key, pieces in self._model.items():
             held += sum(map(len, pieces))
             if len(pieces) > PARTS_MAX or sum(map(len, pieces)) > WIRE_BODY_BYTES_MAX:

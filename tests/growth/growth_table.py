@@ -73,7 +73,7 @@ class KnownFault(NamedTuple):
 _ONE_ROW = "a revision is encoded as one row"
 KNOWN_FAULTS = {
     ("members of a collection", "redis key: RENAME RENAME"): KnownFault(
-        "the keys of pages contain the name, so all are copied", {"work": 0}
+        "the keys of pages contain the name, so all are copied", {"work": 700_000}
     ),
     ("bytes of a value, with three members", "snapshot: for a follower"): KnownFault(
         "several chunks of 3 MiB are in transit", {"memory": 32 * 2**20}

@@ -238,7 +238,7 @@ def accept_parts_in_any_order(monkeypatch):
         unfinished.pieces.append(piece)
 
     monkeypatch.setattr(Uploads, "part", part)
-    monkeypatch.setattr(Uploads, "release", lambda self, body: None)
+    monkeypatch.setattr(Uploads, "_release", lambda self, upload: None)
     return AttackedServer().found
 
 

@@ -7,7 +7,7 @@ from twisted_kv.simulation.workloads.overload import HeavyCaller
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("seed", "kind"), enumerate(HeavyCaller.KINDS))
+@pytest.mark.parametrize(("seed", "kind"), [*enumerate(HeavyCaller.KINDS)])
 def test_every_party_advances(seed, kind):
     report = run_overload(seed, OverloadPlan("overload", (kind,), "mixed"))
     assert report.verdict == "ok", str(report)

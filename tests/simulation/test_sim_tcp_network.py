@@ -118,7 +118,7 @@ def test_closed_networks_leave_nothing(harness: NetworkSetup):
 
 
 def test_memory_that_is_not_released_is_reported(harness: NetworkSetup, monkeypatch):
-    monkeypatch.setattr(chunks.Uploads, "release", lambda self, body: None)
+    monkeypatch.setattr(chunks.Uploads, "_release", lambda self, upload: None)
     harness.asked(b"x" * (WIRE_PART_BYTES + 1))
     (line,) = harness.close(harness.server)
     assert line == f"s counts {WIRE_PART_BYTES + 1} bytes of transfers that have ended"

@@ -48,7 +48,7 @@ class Patience(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Request:
+class _LongRequest:
     caller: Caller
     name: Hashable
     keys: float
@@ -62,8 +62,8 @@ class LongWork:
         self._long_polls = long_polls
         self._is_leader = is_leader
         self._own = Caller()
-        self._permitted: list[_Request] = []
-        self._waiting: dict[_Request, None] = {}
+        self._permitted: list[_LongRequest] = []
+        self._waiting: dict[_LongRequest, None] = {}
 
     async def begin(self, caller: Caller | None, name: Hashable, keys: float, patience: Patience) -> bool:
         """Wait for a permit, and return whether the request has got one. It must then call ``end``.
@@ -74,7 +74,7 @@ class LongWork:
             Overloaded: the call has too little time left.
         """
         clock, caller = self._long_polls.clock, caller or self._own
-        request = _Request(caller, name, keys, caller.long_calls.setdefault(name, (clock.seconds(), keys))[0])
+        request = _LongRequest(caller, name, keys, caller.long_calls.setdefault(name, (clock.seconds(), keys))[0])
         if len(caller.long_calls) > REMEMBERED_MAX:
             del caller.long_calls[next(iter(caller.long_calls))]
         caller.permitted_at = min(caller.permitted_at, clock.seconds())

@@ -62,7 +62,7 @@ class SentChunk:
 
 
 @dataclass
-class _Transfer:
+class _CatchingUp:
     """The latest transfer to one member. The entries after ``index`` are kept for it.
 
     Attributes:
@@ -103,7 +103,7 @@ class CatchUp:
         self._peers = peers
         # (index, applied_bytes) of the checkpoints, from the one at which the log begins.
         self._checkpoints = [(0, 0)]
-        self._transfers: dict[int, _Transfer] = {}
+        self._transfers: dict[int, _CatchingUp] = {}
         # For small and for large commands: when the accepted ones have used up their time.
         self._free_at = [0.0, 0.0]
 
@@ -120,9 +120,9 @@ class CatchUp:
         if self._log_bytes_max < 0 or chunk.index < self._checkpoints[0][0]:
             return
         now = self._clock.seconds()
-        transfer = self._transfers.get(chunk.node) or _Transfer(chunk.snapshot, chunk.index, now)
+        transfer = self._transfers.get(chunk.node) or _CatchingUp(chunk.snapshot, chunk.index, now)
         if transfer.snapshot != chunk.snapshot:
-            transfer = _Transfer(chunk.snapshot, chunk.index, now, transfer.best_share)
+            transfer = _CatchingUp(chunk.snapshot, chunk.index, now, transfer.best_share)
         self._transfers[chunk.node] = transfer
         transfer.sent_bytes += chunk.size
         transfer.ends_at = now + STALLED_SECONDS
@@ -156,7 +156,7 @@ class CatchUp:
             raise Overloaded("writes are slowed down until a member has caught up", min(wait, RETRY_SECONDS_MAX))
         self._free_at[is_large] = now + (max(0.0, wait) + size / rate if rate < inf else 0.0)
 
-    def _rate(self, transfer: _Transfer, peers: Sequence[PeerStatus], now: float) -> float:
+    def _rate(self, transfer: _CatchingUp, peers: Sequence[PeerStatus], now: float) -> float:
         """Return the bytes per second that small commands may have, and large ones as well."""
         lacking = self._bytes_after(transfer.index)
         is_silent = not transfer.receivers and not _lacking(peers, transfer.index)
