@@ -91,6 +91,8 @@ HISTORY_BYTES_DEFAULT: Final = 128 * MIB
 # Sessions per shard, and stored results per session.
 SESSIONS_PER_SHARD_MAX: Final = 4096
 SESSION_RESULTS_MAX: Final = 1024
+EXPIRING_NONCE: Final = b"\xffexp"
+"""Begins the nonce of a client that does not write in a long idle session. Only such sessions are evicted by age."""
 SESSION_RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 1 * MIB  # beyond it, a call fails with Overloaded
 
 # A longer log is compacted as soon as a checkpoint covers it.

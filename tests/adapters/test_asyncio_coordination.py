@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from typing import Any
+from weakref import WeakSet
 
 import pytest
 from twisted.internet.defer import Deferred, succeed
@@ -194,5 +196,23 @@ def test_a_cancelled_release_is_awaited_again() -> None:
         fake.releases[1].callback(None)
         with pytest.raises(asyncio.CancelledError):
             await releasing
+
+    asyncio.run(main())
+
+
+def test_a_lease_keeps_only_the_futures_of_its_loss_that_are_awaited(node: str) -> None:
+    async def main() -> None:
+        async with twisted_kv_asyncio.Clerk(node) as clerk:
+            lease, fired = await clerk.lease(100), asyncio.Event()
+            kept, used = lease.lost, WeakSet()
+            lease.lost.add_done_callback(lambda _: fired.set())
+            for _ in range(20):
+                used.update((await asyncio.wait([lease.lost], timeout=0))[1])
+                used.add(lease.lost)
+            gc.collect()
+            assert not used and len(lease.wrapped._loss._observers) == 2
+        async with asyncio.timeout(120):
+            await kept
+            await fired.wait()
 
     asyncio.run(main())

@@ -163,7 +163,7 @@ def test_a_forked_child_starts_its_own_thread(run_in_fork: Any) -> None:
         run_all(other)
         return f"{thread.belongs_to_parent} {user.abandoned} {other is thread}"
 
-    with background_loop._lock:
+    with background_loop._this_process().lock:
         assert run_in_fork(use_loop) == "True True False"
     assert not (thread.belongs_to_parent or user.abandoned)
     run_all(thread)
@@ -194,4 +194,4 @@ def test_a_busy_thread_does_not_keep_the_process_alive(run: Any) -> None:
 @pytest.fixture(autouse=True)
 def no_thread_is_left() -> Any:
     yield
-    assert background_loop._shared is None
+    assert background_loop._this_process().thread is None

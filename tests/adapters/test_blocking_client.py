@@ -88,7 +88,7 @@ def client() -> Any:
     with FakeBlockingClient() as client:
         assert client.answer("started") == "started"
         yield client
-    assert background_loop._shared is None
+    assert background_loop._this_process().thread is None
 
 
 def test_every_kind_of_call_in_a_script(node: str) -> None:
@@ -319,7 +319,7 @@ def test_close_ends_the_calls_of_all_threads() -> None:
         client.answer(1)
     with pytest.raises(Closed, match="closed"):
         client._start(lambda wrapped: wrapped.answer(1)).result()
-    assert background_loop._shared is None
+    assert background_loop._this_process().thread is None
 
 
 def test_a_queued_call_does_not_reopen_a_closed_client(
@@ -421,7 +421,7 @@ def test_a_forked_child_has_its_own_connections_and_sessions(node: str, run_in_f
             assert clerk._client is not None
             result += f" {clerk._client.wrapped.router._nonce == nonce}"
             clerk.close()
-            return f"{result} {background_loop._shared}"
+            return f"{result} {background_loop._this_process().thread}"
 
         assert run_in_fork(use_client) == "[-1] of the parent False None"
         assert all(link._root is not None for link in links), "a connection of the parent was closed"
@@ -431,7 +431,7 @@ def test_a_forked_child_has_its_own_connections_and_sessions(node: str, run_in_f
 def test_a_forked_child_can_close_an_unused_client(client: FakeBlockingClient, run_in_fork: Any) -> None:
     def close() -> str:
         client.close()
-        return str(background_loop._shared)
+        return str(background_loop._this_process().thread)
 
     assert run_in_fork(close) == "None"
     assert client.answer("still here") == "still here"

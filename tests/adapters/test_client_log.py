@@ -143,3 +143,15 @@ late.start()
 def test_a_handler_that_hangs_does_not_keep_the_program_alive(node: str, run: Callable[..., str]) -> None:
     program = "from twisted_kv.adapters import background_loop\nbackground_loop.LOG_SECONDS_MAX = 0.01"
     assert run(SLOW_HANDLER + program, node) == ""
+
+
+def test_a_clean_close_blames_no_server(run, node):
+    program = """
+import logging, sys
+from twisted_kv.blocking import Clerk
+
+logging.basicConfig(level="INFO", format="%(message)s", stream=sys.stdout)
+with Clerk(sys.argv[1]) as clerk:
+    clerk.get("k")
+"""
+    assert run(program, node).splitlines()[-1] == f"link to {node} was closed"

@@ -66,3 +66,25 @@ def test_a_program_closes_its_sessions_at_its_end(own_node: str, run: Any, name:
 def test_a_function_of_atexit_can_still_write(own_node: str, run: Any) -> None:
     late = "import atexit\natexit.register(lambda: print(clerk.append('0', 'w'), clerk.get('0')))\n"
     assert run(BEGINNING + late + PROGRAMS["blocking"], own_node).split()[-1] == "vw"
+
+
+def test_a_clerk_works_and_ends_after_a_fork_in_c(run: Any, node: str) -> None:
+    """uWSGI forks so, and then runs no handlers of os.register_at_fork."""
+    program = """
+import ctypes, os, signal, sys, time, warnings
+from twisted_kv.blocking import Clerk
+
+used, unused = Clerk(sys.argv[1]), Clerk(sys.argv[1])
+used.put("forked", "blue")
+unused.get("forked")
+for task in (lambda: print(used.get("forked"), Clerk(sys.argv[1]).get("forked")), used.close, lambda: None):
+    time.sleep(0.1)  # nothing in Python survives such a fork if another thread is waiting for the interpreter's lock
+    if not (child := ctypes.PyDLL(None).fork()):
+        warnings.simplefilter("ignore")
+        signal.alarm(100)
+        sys.exit(task())
+    print(os.waitpid(child, 0)[1], used.get("forked"), flush=True)
+used.close()
+unused.close()
+"""
+    assert run(program, node) == "blue blue\n" + "0 blue\n" * 3

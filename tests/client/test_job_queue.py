@@ -14,8 +14,10 @@ import pytest
 from sent_requests import requests_of
 from twisted.internet.defer import CancelledError, gatherResults
 
-from twisted_kv import Enqueue, Increment, Is, LeaseLost, Put, WrongType
+from twisted_kv import Enqueue, Increment, Is, LeaseLost, Put, Unavailable, WrongType
+from twisted_kv.client.calls import due_jobs
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
 
@@ -140,7 +142,8 @@ def requests_per_job(cluster: SimulatedCluster, workers: int, batches: int, jobs
     def count(original: Any) -> Any:
         def call(*arguments: Any, **options: Any) -> Any:
             nonlocal requests
-            requests += 1
+            is_renewal = arguments[0] == CHANGE_LEASE and LEASE_CHANGES.decode(arguments[2]).action == "renew"
+            requests += not is_renewal  # their number depends on the time, and not on the jobs
             return original(*arguments, **options)
 
         return call
@@ -345,3 +348,73 @@ def test_a_job_that_is_taken_after_an_outage_longer_than_its_lease_is_a_first_at
         cluster.resume(*cluster.groups[100])
         job = cluster.run(taking)
         assert job.attempt == 1 and not job.is_lost
+
+
+def test_a_dead_idle_worker_delays_the_others_briefly_whatever_its_ttl(cluster: SimulatedCluster) -> None:
+    dead = cluster.clerk()
+    dead.queue("videos", ttl=300).next()
+    cluster.pass_time(1)
+    waiting = cluster.clerk().queue("videos", ttl=300).next()
+    cluster.pass_time(1)
+    cluster.kill(dead.name)
+    cluster.run(cluster.clerk().queue("videos").put("clip"))
+    cluster.run(cluster.run(waiting, timeout=15).finish())
+
+
+@pytest.mark.parametrize("ending", ["cancel", "close", "cancel and close"])
+def test_a_wait_that_ends_at_any_moment_uses_no_attempt(cluster: SimulatedCluster, ending: str) -> None:
+    queue, unseen = cluster.clerk().queue(ending, attempts_max=1), 0
+    for moment in range(12):
+        cluster.run(queue.put("job"))
+        worker, got = cluster.clerk(), []
+        cluster.run(worker.put("queue/{" + ending + "}/warm", ""))
+        waiting = worker.queue(ending).next().addCallbacks(got.append, lambda _: None)
+        cluster.pass_time(moment * 0.002)
+        if "cancel" in ending:
+            waiting.cancel()
+        if not got and "close" in ending:
+            cluster.run(worker.close())
+        unseen += not got
+        job = got[0] if got else cluster.run(queue.next(wait=1))
+        assert job.attempt == 1
+        cluster.run(job.finish())
+    assert unseen > 1
+
+
+def test_a_take_whose_answer_comes_after_its_timeout_uses_no_attempt() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+        cluster.pass_time(1)
+        queue = cluster.clerk("worker").queue("late", ttl=100, attempts_max=1)
+        cluster.run(queue.put("job"))
+        cluster._open_cluster.hub.cut("g100-1", "worker")
+        with pytest.raises(Unavailable):
+            cluster.run(queue.next(wait=0))
+        cluster.pass_time(20)
+        assert cluster.run(cluster.clerk().queue("late").counts()).running == 1
+        cluster.heal()
+        assert cluster.run(queue.next(wait=30)).attempt == 1
+
+
+@pytest.mark.parametrize("way", ["put", "transact", "transaction"])
+def test_jobs_that_are_due_come_before_those_added_later(cluster: SimulatedCluster, monkeypatch: Any, way: str) -> None:
+    monkeypatch.setattr(due_jobs, "PAGE_JOBS", 4)
+    name, clerk = f"due {way}", cluster.clerk()
+    queue = clerk.queue(name)
+    cluster.run(clerk.transact(then=[Enqueue(name, "not yet", delay=1000)] + [Enqueue(name, "early")] * 5))
+    for _ in range(5):
+        cluster.run(cluster.run(queue.next()).give_back(delay=1000))
+    cluster.run(queue.put("due"))
+    cluster.run(cluster.run(queue.next()).give_back(delay=1))
+    cluster.run(clerk.transact(then=[Enqueue(name, "due", delay=1)] * 10))
+    cluster.pass_time(4)
+    add = {
+        "put": lambda: queue.put("new"),
+        "transact": lambda: clerk.transact(then=[Enqueue(name, "new")]),
+        "transaction": lambda: clerk.transaction(lambda tx: tx.enqueue(name, "new")),
+    }[way]
+    cluster.run(gatherResults([add(), add()]))
+    order = []
+    while job := cluster.run(queue.next(wait=0)):
+        order.append(job.value)
+        cluster.run(job.finish())
+    assert order == ["due"] * 11 + ["new"] * 2

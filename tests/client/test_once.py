@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import pairwise
 
 import pytest
 from twisted.internet.defer import gatherResults
 
 from twisted_kv import BadRequest, LeaseLost
-from twisted_kv.client.coordination.once import DONE_SECONDS_MIN
+from twisted_kv.client.coordination.once import WAITERS_SECONDS
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -104,7 +105,7 @@ def test_those_who_waited_for_a_long_job_do_not_repeat_it(cluster: SimulatedClus
             await cluster.sleep(20)
         async with clerk.once("long", 5, "b") as job:
             assert job.done_by == "a"
-        await cluster.sleep(DONE_SECONDS_MIN + 2)
+        await cluster.sleep(WAITERS_SECONDS + 2)
         assert await clerk.count("once/{long}") == 0
 
     cluster.run(work())
@@ -113,3 +114,33 @@ def test_those_who_waited_for_a_long_job_do_not_repeat_it(cluster: SimulatedClus
 def test_invalid_times_are_refused(cluster: SimulatedCluster) -> None:
     with pytest.raises(BadRequest):
         cluster.clerk().once("x", 0)
+
+
+@pytest.mark.parametrize("work_seconds", [0, 3])
+def test_a_short_period_is_kept(cluster: SimulatedCluster, work_seconds: float) -> None:
+    runs: list[float] = []
+
+    async def work() -> None:
+        clerk = cluster.clerk()
+        while len(runs) < 3:
+            async with clerk.once(f"short {work_seconds}", 4) as job:
+                if job.done_by is None:
+                    runs.append(cluster.now)
+                    await cluster.sleep(work_seconds)
+            await cluster.sleep(0.1)
+
+    cluster.run(work())
+    assert all(4 <= later - earlier < 6.5 for earlier, later in pairwise(runs)), "keys expire up to 2 s late"
+
+
+def test_a_waiter_that_is_delayed_by_a_dead_one_does_not_repeat_the_work(cluster: SimulatedCluster) -> None:
+    first, dead = cluster.clerk().once("delayed", 1, "first"), cluster.clerk()
+    cluster.run(first.acquire())
+    dead.once("delayed", 1, ttl=6).acquire()
+    cluster.pass_time(1)
+    waiting = (last := cluster.clerk().once("delayed", 1)).acquire()
+    cluster.pass_time(1)
+    cluster.kill(dead.name)
+    cluster.run(first.__aexit__(None))
+    cluster.run(waiting)
+    assert last.done_by == "first"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
+from weakref import ref
 
 import pytest
 from sent_requests import requests_of
@@ -89,3 +91,57 @@ def test_a_watch_of_a_key_has_only_this_key_and_its_shard(cluster: SimulatedClus
     for arguments, error in wrong:
         with pytest.raises(error):
             clerk.watch(**arguments)
+
+
+def test_a_timedelta_can_stand_for_seconds(cluster: SimulatedCluster) -> None:
+    minute, moment = timedelta(minutes=1), timedelta(milliseconds=10)
+
+    async def work() -> None:
+        clerk = cluster.clerk()
+        await clerk.put("time/put", "", ttl=minute)
+        await clerk.put_many({f"time/many{number}": "" for number in range(40)}, ttl=minute)
+        await clerk.increment("time/counter", ttl=minute)
+        await clerk.touch("time/put", minute)
+        await clerk.transaction(lambda tx: tx.put("time/tx", "", ttl=minute))
+        for key in ("put", "many7", "counter", "tx"):
+            assert 55 < (await clerk.entry(f"time/{key}")).ttl <= 61
+        async with clerk.lease(minute) as lease, clerk.lock("time", ttl=minute, wait=moment) as lock:
+            assert (lease.ttl, lock.ttl) == (60, 60)
+        async with (
+            clerk.once("time", minute, ttl=minute),
+            clerk.live_dict("time/") as keys,
+            clerk.watch("none") as watch,
+        ):
+            assert not await keys.changed(wait=moment) and await watch.next(wait=moment) is None
+        queue = clerk.queue("time", ttl=minute)
+        await queue.put("later", delay=minute)
+        await queue.put("now", delay=timedelta())
+        await (await queue.next(wait=minute)).give_back(delay=minute)
+        assert await queue.next(wait=moment) is None and (await queue.counts()).delayed == 2
+
+    cluster.run(work())
+
+
+def test_an_increment_of_a_transaction_gives_only_a_new_key_its_time_to_live(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+    cluster.run(clerk.put_many({"hits/old": "5", "hits/deleted": "5"}))
+
+    async def count(tx: Any) -> None:
+        tx.delete("hits/deleted")
+        for name in ("new", "new", "old", "deleted"):
+            tx.increment(f"hits/{name}", 2, ttl=60)
+        assert await tx.get("hits/new") == "4"
+
+    cluster.run(clerk.transaction(count))
+    found = [cluster.run(clerk.entry(f"hits/{name}")) for name in ("new", "old", "deleted")]
+    assert [(entry.value, entry.ttl is not None) for entry in found] == [("4", True), ("7", False), ("2", True)]
+
+
+def test_a_lease_keeps_only_the_deferreds_of_its_loss_that_are_used(cluster: SimulatedCluster) -> None:
+    lease, fired = cluster.run(cluster.clerk().lease(10)), []
+    kept, dropped = lease.lost, ref(lease.lost)
+    lease.lost.addCallback(fired.append)
+    kept.addCallback(fired.append)
+    assert dropped() is None
+    lease.close()
+    assert fired == [None, None]

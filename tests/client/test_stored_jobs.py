@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
+from textwrap import indent
 from typing import Any
 
 import pytest
@@ -251,3 +253,77 @@ def test_a_loop_gives_back_only_the_job_that_it_has_skipped(cluster: SimulatedCl
     cluster.pass_time(3)
     worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
     assert attempts[:2] == ([1, 2] if use == "skip" else [1])
+
+
+LOOP = """
+async for job in queue:
+    attempts.append(job.attempt)
+    {use}
+"""
+
+
+@pytest.mark.parametrize("place", ["module", "function"])
+@pytest.mark.parametrize(("use", "expected"), [("continue", [1, 2]), ("later.append(lambda: job.finish())", [1])])
+def test_a_loop_keeps_a_job_that_another_function_can_read(
+    cluster: SimulatedCluster, clerk: Any, place: str, use: str, expected: list[int]
+) -> None:
+    names: dict[str, Any] = {"queue": clerk.queue("q", ttl=2), "attempts": [], "later": []}
+    source = LOOP.format(use=use)
+    if place == "function":
+        source = f"async def work():{indent(source, '    ')}\nawait work()"
+    cluster.run(names["queue"].put("job"))
+    worker = cluster.start(eval(compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names))
+    cluster.pass_time(3)
+    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+    assert names["attempts"][:2] == expected
+
+
+@pytest.mark.parametrize("way", ["block", "give_back", "argument", "fail"])
+def test_a_failed_job_tells_when_where_and_why(cluster: SimulatedCluster, clerk: Any, way: str) -> None:
+    clerk.router.process_name = "web-1:77"
+    queue = clerk.queue("q", attempts_max=None if way == "fail" else 1)
+
+    def send_mail() -> None:
+        raise ExceptionGroup("tasks", [ConnectionError("no mail server"), ValueError("\0" * 100_000)])
+
+    async def work() -> None:
+        with suppress(ExceptionGroup):
+            async with await queue.next() as job:
+                try:
+                    send_mail()
+                except ExceptionGroup as error:
+                    if way == "give_back":
+                        await job.give_back(delay=5)
+                    if way in ("block", "give_back"):
+                        raise
+                    caught = error
+                await (job.fail(caught) if way == "fail" else job.give_back(error=caught))
+
+    cluster.run(queue.put("job"))
+    began = clerk.router.unix_time()
+    cluster.run(work())
+    [job] = cluster.run(queue.jobs("failed"))
+    assert job.error.startswith("ExceptionGroup: tasks (2 sub-exceptions): ConnectionError: no mail server")
+    assert "in send_mail" in job.traceback and "no mail server" in job.traceback and len(job.traceback) <= 4000
+    assert job.worker == "web-1:77" and began < job.failed_at <= clerk.router.unix_time()
+
+
+def test_the_end_of_a_long_traceback_is_kept() -> None:
+    error = None
+    for number in range(1000):
+        error, error.__cause__ = ValueError(f"number {number}"), error
+    traceback = stored_jobs.describe_error(error).traceback
+    assert len(traceback) == 4000 and traceback.endswith("ValueError: number 999\n")
+
+
+def test_all_failed_jobs_are_retried(cluster: SimulatedCluster, clerk: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(stored_jobs, "PAGE_JOBS", 2)
+    queue = clerk.queue("q", attempts_max=1)
+    for id in "cbade":
+        cluster.run(queue.put(id, id=id))
+        cluster.run(fail_next(queue))
+    key = cluster.run(clerk.keys("queue/{q}/failed/a/").__anext__())
+    cluster.run(clerk.put(key, '{"attempts":1,"error":"of an older worker"}'))
+    assert cluster.run(queue.jobs("failed"))[0].traceback is None
+    assert cluster.run(queue.retry_all()) == 5 and states(cluster, queue) == (5, 0, 0, 0)
+    assert cluster.run(queue.retry_all()) == 0

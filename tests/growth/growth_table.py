@@ -19,7 +19,7 @@ from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.admin.compare_replicas import ReplicaComparison
 from twisted_kv.admin.restore import restore
-from twisted_kv.client.coordination.stored_jobs import count_queues, steps_to_fail
+from twisted_kv.client.coordination.stored_jobs import FailedJob, count_queues, steps_to_fail
 from twisted_kv.cluster_status.collector import cluster_status
 from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_HELD_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
@@ -453,7 +453,9 @@ async def delay_jobs(c: Cluster, numbers: range) -> None:
 async def fail_jobs(c: Cluster, numbers: range) -> None:
     for part in in_parts(numbers, 250):
         names = [job_name(0, number, str(number)) for number in part]
-        await c.clerk.transact(then=[s for name in names for s in steps_to_fail(f"queue/{TAG}/", name, "job", 1, "")])
+        await c.clerk.transact(
+            then=[s for name in names for s in steps_to_fail(f"queue/{TAG}/", name, "job", FailedJob(1, ""))]
+        )
 
 
 async def add_and_cancel(c: Cluster) -> None:
@@ -649,6 +651,14 @@ QUEUE_ROWS = [
     Row("transaction: finish a job", finish_in_transaction, before=put_job),
     METRICS,
 ]
+
+
+async def fail_again(c: Cluster) -> None:
+    await c.clerk.queue(NAME).clear()
+    await fail_jobs(c, range(c.size))
+
+
+RETRY_ALL = linear("queue: retry_all", lambda c: c.clerk.queue(NAME).retry_all(), after=fail_again)
 IDLE_WORKER = Row("queue: next until a limit", lambda c: c.clerk.queue(NAME).next(wait=0.01))
 WAITING_WORKER = Row("queue: a worker waits", wait_for_job)
 
@@ -820,7 +830,7 @@ TABLE = [
         "failed jobs",
         100,
         fail_jobs,
-        [*QUEUE_ROWS, WAITING_WORKER, IDLE_WORKER, first_jobs("failed"), clearing(fail_jobs)],
+        [*QUEUE_ROWS, WAITING_WORKER, IDLE_WORKER, first_jobs("failed"), RETRY_ALL, clearing(fail_jobs)],
     ),
     Dimension("abandoned jobs", 100, lambda c, numbers: begin_jobs(c, numbers, None), QUEUE_ROWS),
     waiters_for("waiters for a lock", lambda clerk: clerk.lock(NAME, ttl=LONG)),

@@ -22,6 +22,7 @@ from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.calls import optimistic
 from twisted_kv.client.calls.key_scans import KeyIterator, PageRequest
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.state_machine.commands import RangePage
@@ -213,12 +214,12 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         return LiveDict(self._open_client().wrapped.live_dict(prefix), self)
 
     @copied_from(twisted_kv.Clerk.queue, "JobQueue")
-    def queue(self, name: str, *, ttl: float = 10.0, attempts_max: int | None = None) -> JobQueue:
+    def queue(self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None) -> JobQueue:
         self._validator.queue(name, ttl=ttl, attempts_max=attempts_max)
         return JobQueue(lambda: self._open_client().wrapped.queue(name, ttl=ttl, attempts_max=attempts_max))
 
     @copied_from(twisted_kv.Clerk.lease)
-    def lease(self, ttl: float) -> NewLease:
+    def lease(self, ttl: Seconds) -> NewLease:
         return NewLease(lambda: self._open_client().wrapped.lease(ttl))
 
 

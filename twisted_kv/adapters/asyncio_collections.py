@@ -8,8 +8,9 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.adapters.asyncio_coordination import keep_in, to_future
-from twisted_kv.adapters.signatures import copy_signature
+from twisted_kv.adapters.asyncio_coordination import LossFuture, keep_in, to_future
+from twisted_kv.adapters.signatures import copied_from, copy_signature
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
 
@@ -31,7 +32,7 @@ class LiveDict(live_dict.LiveMapping):
     def present_values(self) -> live_dict.PresentValues:
         return self._wrapped.present_values()
 
-    async def changed(self, *, wait: float | None = None) -> bool:
+    async def changed(self, *, wait: Seconds | None = None) -> bool:
         """Return True if a key has changed since this task called this before, else after the next change.
 
         So a loop that reads, and then calls this, misses no change. Raises Closed if there will be none.
@@ -85,21 +86,25 @@ class Job:
     @property
     def lost(self) -> asyncio.Future[None]:
         """A new Future, done when another worker may do the job."""
-        return to_future(self.wrapped.lost)
+        return LossFuture(self.wrapped.lost)
 
     async def finish(self) -> None:
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
         await to_future(self.wrapped.finish())
 
-    async def give_back(self, *, delay: float = 0.0) -> None:
-        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
-        await to_future(self.wrapped.give_back(delay=delay))
+    @copied_from(job_queue.Job.give_back)
+    async def give_back(self, *, delay: Seconds = 0.0, error: BaseException | str | None = None) -> None:
+        await to_future(self.wrapped.give_back(delay=delay, error=error))
+
+    @copied_from(job_queue.Job.fail)
+    async def fail(self, error: BaseException | str, *, value: str | bytes | None = None) -> None:
+        await to_future(self.wrapped.fail(error, value=value))
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        await to_future(self.wrapped.leave_block(kind, job_queue.error_text(error)))
+        await to_future(self.wrapped.leave_block(kind, error))
 
 
 def _as_queue_call(
@@ -129,14 +134,15 @@ class JobQueue(AsyncIterator[Job]):
     jobs = _as_queue_call(job_queue.JobQueue.jobs)
     cancel = _as_queue_call(job_queue.JobQueue.cancel)
     retry = _as_queue_call(job_queue.JobQueue.retry)
+    retry_all = _as_queue_call(job_queue.JobQueue.retry_all)
     clear = _as_queue_call(job_queue.JobQueue.clear)
 
     @overload
     async def next(self, *, wait: None = None) -> Job: ...
     @overload
-    async def next(self, *, wait: float | None) -> Job | None: ...
-    async def next(self, *, wait: float | None = None) -> Job | None:
-        """Wait for a job, also while the servers do not answer. Cancelling this loses no job.
+    async def next(self, *, wait: Seconds | None) -> Job | None: ...
+    async def next(self, *, wait: Seconds | None = None) -> Job | None:
+        """Wait for a job, also while the servers do not answer. Cancelling this loses no job, and no attempt.
 
         After ``wait`` seconds, returns None if the servers confirm that no job waits, else raises Unavailable.
         """
@@ -146,6 +152,7 @@ class JobQueue(AsyncIterator[Job]):
             taken = await to_future(waiting.addCallback(keep_in, found))
             return None if taken is None else Job(taken)
         except asyncio.CancelledError:
+            waiting.cancel()
             for job in found:  # it came at the same moment
                 job.return_unused()
             raise

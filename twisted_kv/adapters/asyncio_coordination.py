@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Self, TypeVar, cast, overload
+from weakref import ref
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from twisted_kv.client.calls import leases
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import locks, once
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
@@ -36,6 +38,39 @@ def pass_result(result: Any, future: asyncio.Future[Any]) -> None:
         future.set_exception(result.value)
     else:
         future.set_result(result)
+
+
+class LossFuture(asyncio.Future[None]):
+    """The Future of a loss, which may never happen. The lease keeps it only while it has callbacks."""
+
+    def __init__(self, lost: Deferred[None]) -> None:
+        self._lost = lost
+        super().__init__(loop=asyncio.get_running_loop())
+        self._per_callback: list[LossFuture] = []
+        lost.addBoth(self._on_lost, ref(self), self._per_callback)
+
+    @staticmethod
+    def _on_lost(result: Any, future: ref[LossFuture], kept: list[LossFuture]) -> None:
+        if (alive := future()) is not None and not isinstance(result, Failure):
+            pass_result(result, alive)
+        kept.clear()
+
+    def add_done_callback(self, function: Callable[[Self], object], /, *, context: Any = None) -> None:
+        if not self.done():
+            self._per_callback.append(self)
+        super().add_done_callback(function, context=context)
+
+    def remove_done_callback(self, function: Callable[[Self], object], /) -> int:
+        count = super().remove_done_callback(function)
+        del self._per_callback[:count]
+        return count
+
+    def cancel(self, msg: Any = None) -> bool:
+        self._lost.cancel()
+        return super().cancel(msg)
+
+    def __del__(self) -> None:
+        self._lost.cancel()
 
 
 def keep_in(result: T, found: list[Any]) -> T:
@@ -69,8 +104,8 @@ class Watch(AsyncIterator[Change]):
     @overload
     async def next(self, *, wait: None = None) -> Change: ...
     @overload
-    async def next(self, *, wait: float | None) -> Change | None: ...
-    async def next(self, *, wait: float | None = None) -> Change | None:
+    async def next(self, *, wait: Seconds | None) -> Change | None: ...
+    async def next(self, *, wait: Seconds | None = None) -> Change | None:
         """Return the next change; None if there is none within ``wait`` seconds.
 
         Raises Unavailable if the servers do not confirm that, and Closed if the watch is closed.
@@ -126,7 +161,7 @@ class Lease:
     @property
     def lost(self) -> asyncio.Future[None]:
         """A new Future, done when the lease cannot be relied on any more."""
-        return to_future(self.wrapped.lost)
+        return LossFuture(self.wrapped.lost)
 
     async def revoke(self) -> None:
         """End the lease, which deletes its keys."""
@@ -210,7 +245,7 @@ class Lock(LockProperties, locks.NotAwaitable):
 
         If the lock is not held yet, this is about the next time that it is.
         """
-        return to_future(self._open().lost)
+        return LossFuture(self._open().lost)
 
     async def acquire(self) -> None:
         """Wait for the lock. Raises LockHeld when the time to wait is over."""

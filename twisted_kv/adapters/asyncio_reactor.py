@@ -59,7 +59,7 @@ class LoopClient(Generic[C_co]):
             clients_without_controllers[client] = loop
         self._closing: Deferred[None] | None = None
         if not is_own_loop and isinstance(client, Clerk):
-            self._reactor.call_at_end(client.router.close_idle_sessions)
+            self._reactor.call_at_end(client.router.finish_before_exit)
         self._when_dropped = finalize(self, _close_dropped, loop, self.wrapped, self._reactor, os.getpid())
         self._when_dropped.atexit = False
 

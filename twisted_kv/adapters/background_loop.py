@@ -1,7 +1,8 @@
 """An event loop in a daemon thread, shared by all blocking clients of the process.
 
 The thread starts with the first client and ends with the last one. It does not keep the process alive. After a fork the
-child starts its own thread, and closes the connections of the parent without notifying the servers.
+child starts its own thread, and closes the connections of the parent without notifying the servers. A fork in C, as by
+uWSGI, runs no handlers of Python, so all state is kept by the id of the process.
 
 A signal handler or a ``__del__`` can interrupt a thread anywhere and make a call itself. So callers hold no lock that
 the background thread needs, and a thread can take a lock again that it holds already.
@@ -82,16 +83,12 @@ class _Worker:
 
 
 class LoopThread:
-    """The thread and its event loop.
-
-    Attributes:
-        belongs_to_parent: whether this process was forked from the one that has the thread.
-    """
+    """The thread and its event loop."""
 
     log = Logger()
 
     def __init__(self) -> None:
-        self.belongs_to_parent = False
+        self._process = os.getpid()
         self._users: WeakSet[LoopUser] = WeakSet()  # A client that was deleted without ``close`` does not count.
         self._has_ended = False
         self._queue: deque[Callable[[], None]] = deque()
@@ -99,11 +96,16 @@ class LoopThread:
         self._wake.has_begun = True
         # A program can wait for a result while it handles a log record, so these are two threads.
         self._results, self._log_records = _Worker("twisted-kv results"), _Worker("twisted-kv log")
-        _log_workers.add(self._log_records)
+        _this_process().log_workers.add(self._log_records)
         self._loop = asyncio.new_event_loop()
         client_log.add_loop(self._loop, self._log_records.run)
         self._thread = threading.Thread(target=self._run, name="twisted-kv", daemon=True)
         self._thread.start()
+
+    @property
+    def belongs_to_parent(self) -> bool:
+        """Whether this process was forked from the one that has the thread."""
+        return self._process != os.getpid()
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -142,7 +144,7 @@ class LoopThread:
         Raises:
             RuntimeError: the caller is this thread, which would wait for itself forever.
         """
-        if threading.current_thread() is self._thread:
+        if threading.current_thread() is self._thread and not self.belongs_to_parent:
             raise RuntimeError(
                 "a blocking call from within the thread that executes them, as Python may call any __del__: "
                 "use clerk.futures"
@@ -155,8 +157,7 @@ class LoopThread:
         self._thread.join()
 
     def on_fork(self) -> None:
-        """Mark the thread as lost, in a forked child, and close the connections of its clients."""
-        self.belongs_to_parent = True
+        """Close the connections of its clients, in a forked child."""
         for client in self._users:
             client._close_after_fork()
 
@@ -180,18 +181,38 @@ class LoopThread:
             self._log_records.end()
 
 
-_shared: LoopThread | None = None
-_lock = threading.RLock()
-_log_workers: WeakSet[_Worker] = WeakSet()
-"""Includes the workers of loops that have ended: ``close`` cannot wait for them, since a log handler may call it."""
+class _Process:
+    """What the blocking clients of one process share.
+
+    Attributes:
+        log_workers: also those of loops that have ended: ``close`` cannot wait for them, since a handler may call it.
+    """
+
+    def __init__(self) -> None:
+        self.thread: LoopThread | None = None
+        self.lock = threading.RLock()
+        self.log_workers: WeakSet[_Worker] = WeakSet()
+
+
+_processes: Final[dict[int, _Process]] = {}
+
+
+def _this_process() -> _Process:
+    """Return the state of this process. That of a parent is given up: its threads are gone, and may hold its lock."""
+    own = os.getpid()
+    if own not in _processes:
+        for other in [*_processes]:
+            if other != own and (parent := _processes.pop(other, None)) and parent.thread is not None:
+                parent.thread.on_fork()
+    return _processes.get(own) or _processes.setdefault(own, _Process())
 
 
 def acquire(client: LoopUser) -> LoopThread:
     """Return the background thread of this process. It runs at least until ``release`` is called for ``client``."""
-    global _shared
-    with _lock:
-        started = _shared or LoopThread()
-        thread = _shared = _shared or started
+    process = _this_process()
+    with process.lock:
+        started = process.thread or LoopThread()
+        thread = process.thread = process.thread or started
         if started is not thread:  # a signal handler has started another one meanwhile
             started.stop()
         thread._users.add(client)
@@ -201,26 +222,27 @@ def acquire(client: LoopUser) -> LoopThread:
 
 def release(client: LoopUser, thread: LoopThread) -> None:
     """Release the thread; the last client ends it."""
-    global _shared
-    with _lock:
+    process = _this_process()
+    with process.lock:
         thread._users.discard(client)
-        if thread._users or thread is not _shared:
+        if thread._users or thread is not process.thread:
             return
-        _shared = None
+        process.thread = None
     thread.stop()
 
 
 def _on_exit() -> None:
     """Finish the work of the daemon threads, which Python stops wherever they are."""
     # After Ctrl-C, others would wait for a lock or a job until its time to live is over.
-    if (thread := _shared) is not None:
+    process = _this_process()
+    if (thread := process.thread) is not None:
         for client in [*thread._users]:
             client._before_exit()
         # A client that was just dropped is closed by a function in the queue of the loop.
         passed: SimpleQueue[None] = SimpleQueue()
         if thread.run(partial(passed.put, None)):
             passed.get()
-    for worker in [*_log_workers]:
+    for worker in [*process.log_workers]:
         worker.end(LOG_SECONDS_MAX)
 
 
@@ -234,14 +256,5 @@ def _watch_exit_of_worker(pid: int) -> None:
             util.Finalize(None, _on_exit, exitpriority=0)
 
 
-def _on_fork() -> None:
-    """Reset this module in a forked child, where only the forking thread exists. Another one may have held the lock."""
-    global _shared, _lock
-    _lock = threading.RLock()
-    if _shared is not None:
-        _shared.on_fork()
-        _shared = None
-
-
 atexit.register(_on_exit)
-os.register_at_fork(after_in_child=_on_fork)
+os.register_at_fork(after_in_child=_this_process)

@@ -28,6 +28,7 @@ from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.calls import optimistic
 from twisted_kv.client.calls.key_scans import KeyIterator, PageRequest
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.errors import Closed
@@ -398,18 +399,22 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     def _before_exit(self) -> None:
         if self._client is not None:
             with suppress(Closed):
-                self._call(lambda wrapped: wrapped.router.finish_revocations())
-                self._call(lambda wrapped: wrapped.router.close_idle_sessions())
+                self._call(lambda wrapped: wrapped.router.finish_before_exit())
 
     @copied_from(twisted_kv.Clerk.update)
     def update(self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None) -> Any:
         # In this thread. In that of the event loop, ``function`` would delay all other calls, and could make none.
         def change(tx: Tx) -> Any:
-            if getattr(self.entry, "__func__", None) is not Clerk.entry:  # a subclass has overridden it
-                optimistic.fetch_with(tx, key, self.entry)
-            return optimistic.store_update(tx, key, tx.get(key, None), function)
+            old = tx.get(key, None)
+            # A subclass that overrides this method has adapted the key and the function already.
+            if self._overrides("entry") and not self._overrides("update"):
+                old = optimistic.read_again_with(tx, key, self.entry)
+            return optimistic.store_update(tx, key, old, function)
 
         return self._transaction(change, timeout, key)
+
+    def _overrides(self, name: str) -> bool:
+        return getattr(getattr(self, name), "__func__", None) is not getattr(Clerk, name)
 
     @copied_from(twisted_kv.Clerk.transaction)
     def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
@@ -438,12 +443,12 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         return LiveDict(self, methodcaller("live_dict", prefix))
 
     @copied_from(twisted_kv.Clerk.queue, "JobQueue")
-    def queue(self, name: str, *, ttl: float = 10.0, attempts_max: int | None = None) -> JobQueue:
+    def queue(self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None) -> JobQueue:
         self._validator.queue(name, ttl=ttl, attempts_max=attempts_max)
         return JobQueue(self, methodcaller("queue", name, ttl=ttl, attempts_max=attempts_max))  # can be pickled
 
     @copied_from(twisted_kv.Clerk.lease)
-    def lease(self, ttl: float) -> Lease:
+    def lease(self, ttl: Seconds) -> Lease:
         lease: Lease = self._call(lambda client: client.lease(ttl).addCallback(partial(Lease, self, client)))
         return lease
 

@@ -5,15 +5,19 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from functools import partial
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
 from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_when
-from twisted_kv.adapters.signatures import copy_signature
+from twisted_kv.adapters.signatures import copied_from, copy_signature
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
+from twisted_kv.client.coordination.stored_jobs import describe_error
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,7 +47,7 @@ class LiveDict(OfClient, live_dict.LiveMapping):
             vars(self).update(vars(complete))  # at once: other threads read it, too
         return self._wrapped.present_values()
 
-    def changed(self, *, wait: float | None = None) -> bool:
+    def changed(self, *, wait: Seconds | None = None) -> bool:
         """Return True if a key has changed since this thread called this before, else after the next change.
 
         So a loop that reads, and then calls this, misses no change. Raises Closed if there will be none.
@@ -95,16 +99,24 @@ class Job(OfClient):
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
         self._ask(self.wrapped.finish)
 
-    def give_back(self, *, delay: float = 0.0) -> None:
-        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
-        self._do(lambda: self.wrapped.give_back(delay=delay))
+    # Errors are described in the thread of the caller, since the text of an exception can run any code.
+
+    @copied_from(job_queue.Job.give_back)
+    def give_back(self, *, delay: Seconds = 0.0, error: BaseException | str | None = None) -> None:
+        reason = job_queue.reason_to_give_back(error)
+        self._do(lambda: self.wrapped.give_back(delay=delay, error=reason))
+
+    @copied_from(job_queue.Job.fail)
+    def fail(self, error: BaseException | str, *, value: str | bytes | None = None) -> None:
+        reason = describe_error(error)
+        self._do(lambda: self.wrapped.fail(reason, value=value))
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        text = job_queue.error_text(error)
-        (self._ask if kind is None else self._do)(lambda: self.wrapped.leave_block(kind, text))
+        reason = None if error is None else describe_error(error)
+        (self._ask if kind is None else self._do)(lambda: self.wrapped.leave_block(kind, reason))
 
 
 def _as_queue_call(
@@ -135,29 +147,39 @@ class JobQueue(Iterator[Job]):
     jobs = _as_queue_call(job_queue.JobQueue.jobs)
     cancel = _as_queue_call(job_queue.JobQueue.cancel)
     retry = _as_queue_call(job_queue.JobQueue.retry)
+    retry_all = _as_queue_call(job_queue.JobQueue.retry_all)
     clear = _as_queue_call(job_queue.JobQueue.clear)
 
     @overload
     def next(self, *, wait: None = None) -> Job: ...
     @overload
-    def next(self, *, wait: float | None) -> Job | None: ...
-    def next(self, *, wait: float | None = None) -> Job | None:
+    def next(self, *, wait: Seconds | None) -> Job | None: ...
+    def next(self, *, wait: Seconds | None = None) -> Job | None:
         """Wait for a job, also while the servers do not answer.
 
         After ``wait`` seconds, returns None if the servers confirm that no job waits, else raises Unavailable.
         """
         found: list[job_queue.Job] = []
-
-        def take(client: Any) -> Deferred[Job | None]:
-            taken: Deferred[Any] = self._make(client).next(wait=wait).addCallback(keep_in, found)
-            return taken.addCallback(lambda job: None if job is None else Job(self._background, client, job))
-
         try:
-            return self._background._call(take)
+            return self._background._call(partial(self._take, wait, found))
         except BaseException:
-            # An interrupt, such as Ctrl-C. A job may have come at the same moment.
-            self._background._start(lambda _: succeed([job.return_unused() for job in found]))
+            self._return_unused(found)  # an interrupt, such as Ctrl-C
             raise
+
+    def next_future(self, *, wait: Seconds | None = None) -> Future[Job | None]:
+        """Return a Future with the result of ``next``. Several share requests, and cancelling one loses no job."""
+        found: list[job_queue.Job] = []
+        future = self._background._start(partial(self._take, wait, found))
+        future.add_done_callback(lambda done: self._return_unused(found) if done.cancelled() else None)
+        return future
+
+    def _take(self, wait: Seconds | None, found: list[job_queue.Job], client: Any) -> Deferred[Job | None]:
+        taken: Deferred[Any] = self._make(client).next(wait=wait).addCallback(keep_in, found)
+        return taken.addCallback(lambda job: None if job is None else Job(self._background, client, job))
+
+    def _return_unused(self, found: list[job_queue.Job]) -> None:
+        """Give back the job that may have come at the moment at which the wait was cancelled."""
+        self._background._start(lambda _: succeed([job.return_unused() for job in found]))
 
     def __iter__(self) -> Iterator[Job]:
         return job_iterator(self)  # type: ignore[no-any-return]

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 
 from twisted_kv.adapters.asyncio_coordination import LockProperties, keep_in
 from twisted_kv.client.calls import leases
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import locks, once
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
@@ -102,8 +103,8 @@ class Watch(OfClient, Iterator[Change]):
     @overload
     def next(self, *, wait: None = None) -> Change: ...
     @overload
-    def next(self, *, wait: float | None) -> Change | None: ...
-    def next(self, *, wait: float | None = None) -> Change | None:
+    def next(self, *, wait: Seconds | None) -> Change | None: ...
+    def next(self, *, wait: Seconds | None = None) -> Change | None:
         """Return the next change; None if there is none within ``wait`` seconds.
 
         Raises Unavailable if the servers do not confirm that, and Closed if the watch is closed.

@@ -18,11 +18,11 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
-from twisted.python.runtime import seconds as wall_clock
 
-from twisted_kv.adapters.steady_clock import seconds_since_boot, use_steady_clock
+from twisted_kv.adapters.steady_clock import with_steady_timers
 from twisted_kv.client import clerk, controller_clerk
 from twisted_kv.client.batching.pending_calls import check_timeout
+from twisted_kv.client.calls.router import Router
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
@@ -53,9 +53,9 @@ class Clerk(clerk.Clerk):
         BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials cannot be used.
         RuntimeError: an asyncio program needs the client of ``twisted_kv.asyncio``.
 
-    Once a Clerk exists, ``reactor.seconds()`` ignores steps of the wall clock, so that leases are renewed in time. The
-    first call to a ``tls:`` endpoint installs Twisted's default reactor, so install another one before. The calls that
-    return an iterator or a lock raise the error of an invalid argument; the others return it in their Deferred.
+    The timers of a Clerk ignore steps of the wall clock, so that leases are renewed in time. The first call to a
+    ``tls:`` endpoint installs Twisted's default reactor, so install another one before. The calls that return an
+    iterator or a lock raise the error of an invalid argument; the others return it in their Deferred.
 
     Every call returns a Deferred. If it is cancelled, the call is not sent again, but an attempt that was already sent
     may still take effect, once. Every call can fail with
@@ -79,11 +79,15 @@ class Clerk(clerk.Clerk):
     ) -> None:
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
-        self._own_network, self.timeout, self.router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
-        self.router.unix_time, self.router.process_name = time.time, f"{platform.node()}:{os.getpid()}"
-        _close_sessions_at_shutdown(parts[1], self)
+        self._own_network, self.timeout, self._router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
+        self._router.unix_time, self._router.process_name = time.time, f"{platform.node()}:{os.getpid()}"
+        self._router.may_lack_rights = parts[-1].security is not None
+        _end_at_shutdown(reactor or _installed_reactor(), self._router)
         if controllers is None:
             clients_without_controllers[self] = None
+
+    def _redirect(self, controllers: Sequence[str]) -> None:
+        self._router.redirect(controllers)
 
     def close(self) -> Deferred[None]:
         """End every call and close every connection. Fires when the client has left nothing in the reactor."""
@@ -140,7 +144,7 @@ def redirect_clients() -> None:
     """Let the existing clients that were given no controllers use those that the environment names now."""
     controllers = find_controllers(None)
     for client, loop in [*clients_without_controllers.items()]:
-        redirect = client.router.redirect if isinstance(client, Clerk) else partial(controller_clerk.redirect, client)
+        redirect = client._redirect if isinstance(client, Clerk) else partial(controller_clerk.redirect, client)
         if loop is None:
             redirect(controllers)
         elif not loop.is_closed():
@@ -163,29 +167,28 @@ def _make_parts(
     invalid = check_timeout(timeout)
     if invalid is not None:
         raise invalid
-    if reactor.seconds is wall_clock:  # after a step back, the timers that renew leases would be late
-        use_steady_clock(reactor, seconds_since_boot)
-    network = PBNetwork(reactor, security=security, login=make_login(credentials))
+    clock = with_steady_timers(reactor)
+    network = PBNetwork(clock, security=security, login=make_login(credentials))
     if _must_be_started(reactor):
         _warn_unless_started(reactor, network)
     observer: Any = _show_unless_logged
     globalLogPublisher.addObserver(observer)  # adds it once
-    return endpoints, reactor, Random(os.urandom(32)), network
+    return endpoints, clock, Random(os.urandom(32)), network
 
 
-_clerks_of: Final[WeakKeyDictionary[Any, WeakSet[Clerk]]] = WeakKeyDictionary()
+_routers_of: Final[WeakKeyDictionary[Any, WeakSet[Router]]] = WeakKeyDictionary()
 
 
-def _close_sessions_at_shutdown(reactor: Any, client: Clerk) -> None:
+def _end_at_shutdown(reactor: Any, router: Router) -> None:
     """Have the sessions of a Clerk closed when its reactor stops, in case the program does not close it."""
     if not hasattr(reactor, "addSystemEventTrigger"):
         return
-    if reactor not in _clerks_of:
-        clerks = _clerks_of[reactor] = WeakSet()
+    if reactor not in _routers_of:
+        routers = _routers_of[reactor] = WeakSet()
         reactor.addSystemEventTrigger(
-            "before", "shutdown", lambda: DeferredList([each.router.close_idle_sessions() for each in [*clerks]])
+            "before", "shutdown", lambda: DeferredList([each.close_idle_sessions() for each in [*routers]])
         )
-    _clerks_of[reactor].add(client)
+    _routers_of[reactor].add(router)
 
 
 def _installed_reactor() -> Any:

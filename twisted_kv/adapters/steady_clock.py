@@ -1,11 +1,19 @@
-"""Keeps the timers of a reactor from following the wall clock, which can be set."""
+"""Keeps timers from following the wall clock, which can be set."""
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final
 
+from twisted.internet.base import DelayedCall
+from twisted.python.runtime import seconds as wall_clock
+from zope.interface import directlyProvides, providedBy
+
+STEP_CHECK_SECONDS: Final = 0.1
+"""A step of the wall clock delays a timer by at most twice this time."""
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """Linux stops its CLOCK_MONOTONIC while the machine sleeps; macOS and BSD do not. Windows has neither clock."""
 
@@ -13,6 +21,83 @@ _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC",
 def seconds_since_boot() -> float:
     """Return a time that also passes while the machine sleeps, as the leases of its programs do."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+
+
+def with_steady_timers(reactor: Any) -> Any:
+    """Return a reactor whose timers ignore the wall clock. The given one belongs to the program, and is not changed."""
+    return _view_of(reactor) if reactor.seconds is wall_clock else reactor
+
+
+class SteadyTimers:
+    """A view of a reactor, with a clock of its own.
+
+    Each timer has an alarm in the reactor. After a step forward the alarm comes early, and is set again. After a step
+    back the reactor would sleep too long, so a thread looks for steps as long as there are timers.
+    """
+
+    def __init__(self, reactor: Any) -> None:
+        directlyProvides(self, providedBy(reactor))
+        self._reactor = reactor
+        self._start = self._offset()
+        self._alarms: dict[DelayedCall, Any] = {}
+        self._watcher: threading.Thread | None = None
+        self._watcher_lock = threading.Lock()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reactor, name)
+
+    def seconds(self) -> float:
+        return self._start + seconds_since_boot()
+
+    def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> DelayedCall:
+        call = DelayedCall(
+            self.seconds() + delay, callable, args, kwargs, self._clear_alarm, self._set_alarm, self.seconds
+        )
+        self._alarms[call] = self._reactor.callLater(delay, self._on_alarm, call)
+        with self._watcher_lock:
+            if self._watcher is None or not self._watcher.is_alive():  # twistd forks after it has made its services
+                self._watcher = threading.Thread(target=self._watch, args=(self._offset(),), name="twisted-kv clock")
+                self._watcher.daemon = True
+                self._watcher.start()
+        return call
+
+    def _offset(self) -> float:
+        return float(self._reactor.seconds()) - seconds_since_boot()
+
+    def _clear_alarm(self, call: DelayedCall) -> None:
+        self._alarms.pop(call).cancel()
+
+    def _set_alarm(self, call: DelayedCall) -> None:
+        if (earlier := self._alarms[call]).active():
+            earlier.cancel()
+        self._alarms[call] = self._reactor.callLater(max(0.0, call.getTime() - self.seconds()), self._on_alarm, call)
+
+    def _on_alarm(self, call: DelayedCall) -> None:
+        if call.getTime() > self.seconds():
+            self._set_alarm(call)
+            return
+        del self._alarms[call]
+        call.called = 1
+        call.func(*call.args, **call.kw)
+
+    def _on_step(self) -> None:
+        for call in [*self._alarms]:
+            self._set_alarm(call)
+
+    def _watch(self, offset: float) -> None:
+        while True:
+            time.sleep(STEP_CHECK_SECONDS)
+            if abs(self._offset() - offset) > STEP_CHECK_SECONDS:
+                offset = self._offset()
+                self._reactor.callFromThread(self._on_step)
+            with self._watcher_lock:
+                if not self._alarms:
+                    self._watcher = None
+                    return
+
+
+_view_of: Final = cache(SteadyTimers)
+"""All Clerks of a reactor share one thread."""
 
 
 def use_steady_clock(reactor: Any, steady: Callable[[], float]) -> None:

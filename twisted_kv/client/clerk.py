@@ -6,15 +6,15 @@ The calls on many keys begin together, so each group gets them in one request. W
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, ClassVar, Final, TypeVar
 
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.calls.bulk import BulkWriter, checked_changes, read_many
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
-from twisted_kv.client.calls.leases import RELEASE_SECONDS, AnyLease, to_ms
+from twisted_kv.client.calls.leases import AnyLease, Seconds, to_ms
 from twisted_kv.client.calls.optimistic import (
     Tx,
     TxFunction,
@@ -41,7 +41,7 @@ from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, KVError, WrongType, by_name
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.operations import check_key
@@ -96,46 +96,51 @@ class Clerk(KeyCalls):
     ) -> None:
         arguments = controllers, clock, random, network, caller, own_cluster, lambda: self.timeout, self._log_system
         super().__init__(self._make_router(*arguments))
-        self.watch_requests = WatchRequests(self.router, clock)
-        self._is_connected = True
+        self._watch_requests = WatchRequests(self._router, clock)
+        self._is_connected, self._is_closing = True, False
         self._disconnected = Occurrence()
 
     def _make_router(self, *arguments: Any) -> Router:
         return Router(*arguments)
 
-    @property
+    @cached_property
+    def watch_requests(self) -> WatchRequests:
+        """Sends the requests of watches. As with ``router``, subclasses may use this name."""
+        return self._watch_requests
+
+    @cached_property
     def caller(self) -> str:
         """The user on whose behalf a server calls; "" for a client."""
-        return self.router.caller
+        return self._router.caller
 
     @property
     def cluster(self) -> str:
         """The id of the cluster; "" until it is known."""
-        return self.router.cluster
+        return self._router.cluster
 
     @property
     def is_closed(self) -> bool:
         """Whether the Clerk was closed."""
-        return self.router.is_closed
+        return self._is_closing
 
     def close(self) -> Deferred[None]:
         """End every call, and give back all leases and locks. Fires when the client has left nothing in the reactor.
 
-        If the servers do not answer, that takes 2 s; then the keys of the leases end with their times to live.
+        If the servers do not answer, that takes 2 to 4 s; then the keys of the leases end with their times to live.
         """
-        if not self.router.is_closed:
-            given_back = [lease.give_back() for lease in [*self.router.leases]]
-            self.router.end_calls()
-            self.watch_requests.close()
-            self.router.reader.close()
-            all_given_back: Deferred[Any] = DeferredList(given_back, consumeErrors=True)
-            if not all_given_back.called:
-                all_given_back.addTimeout(RELEASE_SECONDS, self.router.clock)
-            all_given_back.addBoth(self._close_connections)
+        if not self._is_closing:
+            self._is_closing = True
+            ensureDeferred(self._close())
         return self._disconnected.wait() if self._is_connected else succeed(None)
 
-    def _close_connections(self, _: Any) -> None:
-        self.router.close()
+    async def _close(self) -> None:
+        await self._router.finish_shielded()
+        given_back = [lease.give_back() for lease in [*self._router.leases]]
+        self._router.end_calls()
+        self._watch_requests.close()
+        self._router.reader.close()
+        await self._router.wait_briefly(given_back)
+        self._router.close()
         self._is_connected = False
         self._disconnected.happen()
 
@@ -195,16 +200,17 @@ class Clerk(KeyCalls):
         self,
         values: Mapping[str, Value],
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: AnyLease | None = None,
         atomic: bool = False,
         timeout: float | None = None,
     ) -> Deferred[None]:
         """Store many values: ``put_many({"a": "1", "b": "2"})``. ``ttl`` and ``lease``: as for put.
 
-        Each value is stored exactly once. If a key or a value is invalid, none is stored. After another failure some
-        may be stored: the error is then not ``definite``, and its text has their number. With ``atomic`` all or none
-        are stored, within the limits of ``transact``. ``timeout``: for each request, which has up to some hundred keys.
+        Each value is stored exactly once. If a key or a value is invalid, or the user may not write a key, none is
+        stored. After another failure some may be stored: the error is then not ``definite``, and its text has their
+        number. With ``atomic`` all or none are stored, within the limits of ``transact``. ``timeout``: for each
+        request, which has up to some hundred keys.
         """
         given: Any = values
         if not isinstance(given, Mapping):
@@ -241,9 +247,9 @@ class Clerk(KeyCalls):
         if refused is not None:
             return fail(by_name(refused.error, refused.text))
         read = Transaction((), (Step(READ_STEP, str.__str__(key), lacks_values=True),))
-        return self.router.read_steps(key, read, timeout).addCallback(lambda result: result.results[0] is not None)
+        return self._router.read_steps(key, read, timeout).addCallback(lambda result: result.results[0] is not None)
 
-    def touch(self, key: str, ttl: float | None, *, timeout: float | None = None) -> Deferred[bool]:
+    def touch(self, key: str, ttl: Seconds | None, *, timeout: float | None = None) -> Deferred[bool]:
         """Let a key expire ``ttl`` seconds from now; None: never. Fires with False if there is no such key.
 
         The value is written again, so a watch returns a change. The key does not end with a lease any more.
@@ -268,11 +274,11 @@ class Clerk(KeyCalls):
         elif self._overrides("get"):
             found = await for_each_key(given, lambda key: self.get(given[key], _ABSENT, timeout=timeout))
         else:
-            found = await read_many(self.router, [*given], timeout)
+            found = await read_many(self._router, [*given], timeout)
         return {given[key]: value for key, value in found.items() if value is not _ABSENT}
 
     async def _put_many(
-        self, values: dict[str, Any], ttl: float | None, lease: AnyLease | None, timeout: float | None
+        self, values: dict[str, Any], ttl: Seconds | None, lease: AnyLease | None, timeout: float | None
     ) -> None:
         def put(key: str) -> Deferred[None]:
             return self.put(key, values[key], ttl=ttl, lease=lease, timeout=timeout)
@@ -280,22 +286,22 @@ class Clerk(KeyCalls):
         if self._overrides_keep_arguments or not self._overrides("put"):
             if ttl is not None and values:
                 to_ms(ttl)
-            values = await checked_changes(self.router, values, "p", timeout)
+            values = await checked_changes(self._router, values, "p", timeout)
         single = put if lease is not None or self._overrides("put") else None
-        await BulkWriter(self.router, timeout, single).write_all(values, ttl)
+        await BulkWriter(self._router, timeout, single).write_all(values, ttl)
 
     async def _delete_many(self, given: Iterable[str], timeout: float | None) -> int:
         keys: dict[str, Any] = dict.fromkeys(listed_keys(given))
         if self._overrides_keep_arguments or not self._overrides("delete"):
-            keys = await checked_changes(self.router, keys, "d", timeout)
+            keys = await checked_changes(self._router, keys, "d", timeout)
         single = partial(self.delete, timeout=timeout) if self._overrides("delete") else None
-        return await BulkWriter(self.router, timeout, single).write_all(keys)
+        return await BulkWriter(self._router, timeout, single).write_all(keys)
 
     async def _get_together(self, keys: list[str], timeout: float | None) -> dict[str, Any]:
         if not keys:
             return {}
-        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self.router.value_bytes_max)
-        found = (await self.router.read_steps(first, transaction, timeout)).results
+        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._router.value_bytes_max)
+        found = (await self._router.read_steps(first, transaction, timeout)).results
         return {key: Entry(*entry).value for key, entry in zip(keys, found, strict=True) if entry is not None}
 
     async def _change_together(
@@ -336,9 +342,11 @@ class Clerk(KeyCalls):
             if prefix or start is not None or end is not None:
                 raise BadRequest("a watch of one key cannot have a prefix, a start or an end")
             prefix, end = key, key + "\0"
-        return KeyWatch(self.watch_requests, prefix, start, end, after)
+        return KeyWatch(self._watch_requests, prefix, start, end, after)
 
-    def lock(self, name: str, *, ttl: float = 10.0, wait: float | None = None, timeout: float | None = None) -> Lock:
+    def lock(
+        self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, timeout: float | None = None
+    ) -> Lock:
         """Return a lock, which one client can hold at a time: ``async with clerk.lock("deploy") as lock``.
 
         Args:
@@ -350,15 +358,15 @@ class Clerk(KeyCalls):
         Clients get it in the order in which they asked. ``lock.holders()`` shows them by host and process id.
         """
         prefix = queue_prefix("lock", name)
-        return Lock(self, self.watch_requests, prefix, ttl, wait, self.router.process_name, timeout=timeout)
+        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name, timeout=timeout)
 
     def semaphore(
         self,
         name: str,
         holders_max: int,
         *,
-        ttl: float = 10.0,
-        wait: float | None = None,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
         timeout: float | None = None,
     ) -> Lock:
         """Return a lock that ``holders_max`` clients can hold at a time.
@@ -368,31 +376,31 @@ class Clerk(KeyCalls):
         if not isinstance(holders_max, int) or holders_max < 1:
             raise BadRequest("a semaphore must allow at least one holder")
         prefix = queue_prefix("semaphore", name)
-        return Lock(self, self.watch_requests, prefix, ttl, wait, self.router.process_name, holders_max, timeout)
+        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name, holders_max, timeout)
 
     def election(
         self,
         name: str,
         value: str | bytes,
         *,
-        ttl: float = 10.0,
-        wait: float | None = None,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
         timeout: float | None = None,
     ) -> Lock:
         """Return a lock whose holder leads: ``async with clerk.election("scheduler", "node-7") as term``.
 
         ``value``: what ``leader`` tells others. ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
         """
-        return Lock(self, self.watch_requests, queue_prefix("election", name), ttl, wait, value, timeout=timeout)
+        return Lock(self, self._watch_requests, queue_prefix("election", name), ttl, wait, value, timeout=timeout)
 
     def once(
         self,
         name: str,
-        within: float,
+        within: Seconds,
         value: str | bytes = "",
         *,
-        ttl: float = 10.0,
-        wait: float | None = None,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
         timeout: float | None = None,
     ) -> Once:
         """Let one of many clients do something: ``async with clerk.once("nightly", 43200, "web-1") as job``.
@@ -403,9 +411,9 @@ class Clerk(KeyCalls):
 
         ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
         """
-        return Once(self, self.watch_requests, name, within, value, ttl, wait, timeout)
+        return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
 
-    def queue(self, name: str, *, ttl: float = 10.0, attempts_max: int | None = None) -> JobQueue:
+    def queue(self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None) -> JobQueue:
         """Return a queue of jobs, for any number of workers.
 
         ``await queue.put("…")`` adds a job. A worker does ``async for job in queue``, and for each ``async with job``,
@@ -417,15 +425,23 @@ class Clerk(KeyCalls):
             attempts_max: the workers that use this object keep a job as failed when it has begun so often without
                 being finished. None: they repeat it for ever.
         """
-        return JobQueue(self, self.watch_requests, name, ttl, attempts_max)
+        return JobQueue(self, self._watch_requests, name, ttl, attempts_max)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
         """Return the keys that begin with ``prefix`` as a dictionary that follows every change.
 
         ``async with clerk.live_dict("config/") as settings`` begins when it has all present keys. It fails with
-        Unavailable if no server answers within the timeout of the Clerk.
+        Unavailable if no server answers within the timeout of the Clerk, and with NotAuthorized if it would be empty
+        and the user may not read the prefix.
         """
-        return LiveDict(self.watch(prefix, after=""), self.timeout)
+        return LiveDict(self.watch(prefix, after=""), self.timeout, partial(self._check_readable, prefix))
+
+    async def _check_readable(self, prefix: str) -> None:
+        if prefix and self._router.may_lack_rights:
+            try:
+                await Clerk.exists(self, prefix)
+            except NotAuthorized as error:
+                raise NotAuthorized(f"the keys that begin with {prefix!r} cannot be read: {error.text}") from None
 
     def leader(self, name: str, *, timeout: float | None = None) -> Deferred[Any]:
         """Fire with the value of the client that leads in the election ``name``, None if there is none."""
@@ -436,4 +452,4 @@ class Clerk(KeyCalls):
         return ensureDeferred(self._leader(prefix, timeout))
 
     async def _leader(self, prefix: str, timeout: float | None) -> Any:
-        return next(iter((await read_holders(self.router, prefix, 1, timeout)).values), None)
+        return next(iter((await read_holders(self._router, prefix, 1, timeout)).values), None)

@@ -21,6 +21,11 @@ _IS_FAST: Final = bool(_KINDS) and all(
 )
 
 
+def has_callbacks(deferred: Deferred[Any]) -> bool:
+    """Return whether anything waits for a Deferred."""
+    return bool(getattr(deferred, "_callbacks", True))
+
+
 class FastDeferred(Deferred[Any]):
     """A Deferred for the results that every call needs, whose callbacks can run in compiled code (setup.py).
 

@@ -436,7 +436,9 @@ class Connection:
         now = self._clock.seconds()
         self._last_error = reason
         stood = self._root is not None
-        if stood:
+        if stood and self._is_closing:
+            self.log.info("link to {endpoint} {reason}", event="link_down", endpoint=self._name, reason="was closed")
+        elif stood:
             self.log.info("link to {endpoint} is down: {reason}", event="link_down", endpoint=self._name, reason=reason)
         if stood and now - self._connected_at >= self._timeouts.stable:
             self._failures = 0
@@ -480,6 +482,7 @@ class Connection:
             # On a slow connection the ping may wait behind large requests, whose answers arrive meanwhile.
             if now - max(self._pinged_at, broker.received_at) > self._timeouts.ping:
                 self._logger.warn("{endpoint} gives no sign of life", event="peer_silent", endpoint=self._name)
+                broker.end_reason = "it gave no sign of life"
                 broker.abort()
         elif broker.waitingForAnswers or self.backlog or self._used_at >= broker.received_at:
             if self._large_calls or now - broker.received_at > self._timeouts.ping_after:

@@ -253,7 +253,9 @@ class KeyRouter:
                 raise by_name(answer.error, answer.text)
             self._follow_cluster()
             pause = self._controllers.retry_delay()
-            if self.is_closed or self.clock.seconds() + pause >= deadline:
+            if self.is_closed:
+                raise closed_error()
+            if self.clock.seconds() + pause >= deadline:
                 other = self._describe_other_cluster()
                 raise self._controllers.last_error(NotReached(other) if other else answer, maybe_executed=False)
             await self._controllers.sleep(pause)

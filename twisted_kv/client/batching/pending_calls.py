@@ -20,11 +20,13 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
-from twisted_kv.constants import LOCK_HELD_SECONDS, SESSION_RESULTS_MAX
+from twisted_kv.constants import EXPIRING_NONCE, LOCK_HELD_SECONDS, SESSION_RESULTS_MAX
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import Random
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.twisted_internals import FastDeferred
+from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, TakeJob
+from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.state_machine.outcomes import Refused
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
@@ -40,6 +42,8 @@ READ_VERBS: Final = frozenset({READ, ENTRY})
 CONFIGURATION: Final = "configuration"
 """Waits until the Clerk has any configuration. It is not sent to a group."""
 SECONDS_MAX: Final = 1e9
+TAKE_SECONDS_MAX: Final = 300.0
+"""The take of a job that may have been executed is repeated for so long: only its answer tells which job to return."""
 _NO_BATCH_LIMIT: Final = 1 << 30
 
 
@@ -72,8 +76,8 @@ def plain_text(text: Any) -> Any:
 
 
 def draw_nonce(random: Random) -> bytes:
-    """Return 16 random bytes that identify a request to open sessions."""
-    return random.getrandbits(128).to_bytes(16, "big")
+    """Return 16 bytes that identify a request to open sessions."""
+    return EXPIRING_NONCE + random.getrandbits(128).to_bytes(16, "big")[len(EXPIRING_NONCE) :]
 
 
 def check_scan(scan: Any) -> BadRequest | None:
@@ -267,6 +271,10 @@ class Call:
         self._settle()
 
 
+def _is_take(call: Call) -> bool:
+    return call.verb == CHANGE_JOB and isinstance(JOB_CHANGES.decode(cast(bytes, call.value)), TakeJob)
+
+
 def unsettled(calls: Iterable[Call]) -> Iterator[Call]:
     """Yield the calls that are not settled when it is their turn: the program may cancel some when others fail."""
     for call in calls:
@@ -292,6 +300,10 @@ class PendingCalls:
         self.pending: Deadlines[Call] = Deadlines(clock, self._on_deadline)
 
     def _on_deadline(self, call: Call) -> None:
+        if call.is_outcome_unknown and call.timeout < TAKE_SECONDS_MAX and _is_take(call):
+            call.deadline, call.timeout = call.deadline + TAKE_SECONDS_MAX - call.timeout, TAKE_SECONDS_MAX
+            self.pending.add(call, call.deadline)
+            return
         call.last_failure = self._common_failure() or call.last_failure
         call.give_up(f"the call timed out after {max(0.01, round(call.timeout, 2)):g} s")
 

@@ -161,8 +161,8 @@ class Attempts:
         give_up: Callable[[int], KVError] = too_many_conflicts,
     ) -> None:
         self._clerk = clerk
-        self._router = clerk.router
-        self._clock = clock = clerk.router.clock
+        self._router = clerk._router
+        self._clock = clock = clerk._router.clock
         self._began = clock.seconds()
         self._deadline = deadline
         self._function = function

@@ -12,22 +12,34 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from contextlib import suppress
+from itertools import groupby, islice
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
 
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, plain_text
-from twisted_kv.client.calls.leases import to_ms
+from twisted_kv.client.calls.leases import Seconds, to_ms
 from twisted_kv.client.calls.router import Router
-from twisted_kv.client.calls.transactions import Put
+from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Reason, by_name, reason_of
+from twisted_kv.errors import (
+    BadRequest,
+    GroupFull,
+    KVError,
+    NotAuthorized,
+    OutcomeUnknown,
+    Reason,
+    Unavailable,
+    by_name,
+    reason_of,
+)
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
+from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.operations import check_key, check_write
 from twisted_kv.state_machine.quoting import quote
@@ -42,6 +54,8 @@ PIECE_BYTES: Final = 256 * KIB
 PIECE_KEYS_MIN: Final = 3
 """Fewer keys cost less in single calls."""
 KEYS_IN_FLIGHT: Final = 2000
+PROBED_KEYS_MAX: Final = 16
+"""The rights for so few keys are checked one by one."""
 READ_KEYS: Final = 250
 READS_IN_FLIGHT: Final = 4
 
@@ -68,12 +82,12 @@ class BulkWriter:
         self._router = router
         self._timeout = timeout
         self._single = single
-        self._ttls: Mapping[str, float] = {}
+        self._ttls: Mapping[str, Seconds] = {}
         self._outage: KVError | None = None
         self.written = self.deleted = 0
         self.failed: dict[str, KVError] = {}
 
-    async def write_all(self, changes: Changes, ttl: float | None = None) -> int:
+    async def write_all(self, changes: Changes, ttl: Seconds | None = None) -> int:
         """Write any number of valid keys, and return how many were deleted.
 
         Raises:
@@ -88,7 +102,7 @@ class BulkWriter:
                 raise self._partial_error(len(changes))
         return self.deleted
 
-    async def write(self, changes: Changes, ttls: Mapping[str, float], in_order: bool = False) -> None:
+    async def write(self, changes: Changes, ttls: Mapping[str, Seconds], in_order: bool = False) -> None:
         """Write one round. The errors of its keys are added to ``failed``.
 
         Args:
@@ -186,7 +200,7 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
     """Return puts (verb "p") or deletions ("d") with plain keys and values, if all of them are valid.
 
     Raises:
-        BadRequest: one of them is not.
+        BadRequest, NotAuthorized: one of them is not, or the user may not make it.
     """
     limit, checked, items = router.value_bytes_max, dict[str, Any](), iter(changes.items())
     while some := dict(islice(items, ROUND_KEYS)):
@@ -203,7 +217,36 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         await router.count_shards(router.deadline_after(timeout))
         if max(map(len, filter(None, checked.values())), default=0) > router.value_bytes_max // 4:
             return await checked_changes(router, checked, verb, timeout)
+    if router.may_lack_rights and len(checked) > 1:
+        await _check_rights(router, sorted(checked), verb, timeout)
     return checked
+
+
+async def _check_rights(router: Router, keys: Sequence[str], verb: str, timeout: float | None) -> None:
+    """Raise NotAuthorized unless the user may change all of these sorted keys.
+
+    Servers tell nobody their rights, but check them also for steps that are not executed. A right is a prefix, so one
+    such step usually covers all keys.
+    """
+
+    async def probe(key: str) -> None:
+        try:
+            await router.transact((), (), (Delete(key) if verb == "d" else Put(key, ""),), timeout)
+        except GroupFull:
+            pass
+        except OutcomeUnknown as error:
+            raise Unavailable("the call timed out before any key was written; a group does not answer") from error
+
+    if len(keys) <= PROBED_KEYS_MAX:
+        await wait_for_all([ensureDeferred(probe(key)) for key in keys])
+        return
+    if prefix := common_prefix(keys[0], keys[-1] + "\0"):
+        with suppress(NotAuthorized):
+            await probe(prefix)
+            return
+        await probe(keys[0])
+    parts = [[*part] for _, part in groupby(keys, lambda key: key[: len(prefix) + 1])]
+    await wait_for_all([ensureDeferred(_check_rights(router, part, verb, timeout)) for part in parts])
 
 
 def _plain_value(value: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, islice
 from typing import Any, Final, TypeVar, cast
 
@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail,
 
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, plain_text
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
-from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease
+from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease, Seconds
 from twisted_kv.client.calls.new_jobs import NewJobs, id_keys
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import (
@@ -25,6 +25,7 @@ from twisted_kv.client.calls.transactions import (
     Is,
     Put,
     Transacted,
+    queue_prefix,
 )
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
@@ -44,13 +45,17 @@ class KeyCalls(ABC):
 
     Attributes:
         timeout: of calls for which none is given, in seconds.
-        router: sends the requests. It is for this package, and may change in any version.
     """
 
     timeout: float = CALL_TIMEOUT_SECONDS
 
     def __init__(self, router: Router) -> None:
-        self.router = router
+        self._router = router
+
+    @cached_property
+    def router(self) -> Router:
+        """Sends the requests, for the servers and commands. Subclasses may use this name for something else."""
+        return self._router
 
     @abstractmethod
     def close(self) -> Deferred[None]:
@@ -70,18 +75,18 @@ class KeyCalls(ABC):
 
         Fires with the str or bytes that was put. Never fails with OutcomeUnknown.
         """
-        return self.router.begin(READ, key, None, default, timeout)
+        return self._router.begin(READ, key, None, default, timeout)
 
     def entry(self, key: str, *, timeout: float | None = None) -> Deferred[Entry | None]:
         """Read a key with its value, revision and other numbers; linearizable. Fires with None if it is absent."""
-        return self.router.begin(ENTRY, key, None, None, timeout).addCallback(_to_entry, key)
+        return self._router.begin(ENTRY, key, None, None, timeout).addCallback(_to_entry, key)
 
     def put(
         self,
         key: str,
         value: Value,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: AnyLease | None = None,
         keep_ttl: bool = False,
         if_revision: int | None = None,
@@ -102,8 +107,8 @@ class KeyCalls(ABC):
         if if_revision is not None:
             return self._change_if(if_revision, Put(key, value, ttl, lease, keep_ttl), timeout)
         if ttl is None and lease is None and not keep_ttl:
-            return self.router.begin("p", key, value, None, timeout)
-        return self.router.transact((), (Put(key, value, ttl, lease, keep_ttl),), (), timeout).addCallback(
+            return self._router.begin("p", key, value, None, timeout)
+        return self._router.transact((), (Put(key, value, ttl, lease, keep_ttl),), (), timeout).addCallback(
             _first_result
         )
 
@@ -120,7 +125,7 @@ class KeyCalls(ABC):
         Fires with None when a majority has it on disk.
         """
         if if_revision is None:
-            return self.router.begin("a", key, value, None, timeout)
+            return self._router.begin("a", key, value, None, timeout)
         return self._change_if(if_revision, Append(key, value), timeout)
 
     def delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> Deferred[bool]:
@@ -129,11 +134,11 @@ class KeyCalls(ABC):
         Fires with True if it existed, also if the call had to be sent several times.
         """
         if if_revision is None:
-            return self.router.begin("d", key, None, None, timeout)
+            return self._router.begin("d", key, None, None, timeout)
         return self._change_if(if_revision, Delete(key), timeout)
 
     def increment(
-        self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float | None = None
+        self, key: str, by: int = 1, *, ttl: Seconds | None = None, timeout: float | None = None
     ) -> Deferred[int]:
         """Add to a number, which is stored as decimal text; an absent key counts as 0. Fires with the sum.
 
@@ -148,9 +153,9 @@ class KeyCalls(ABC):
             return fail(WrongType("an increment must be a whole number of at most 64 bits"))
         if ttl is not None:
             add = Increment(key, by)
-            done = self.router.transact((Is(key, exists=False),), (Put(key, str(int(by)), ttl),), (add,), timeout)
+            done = self._router.transact((Is(key, exists=False),), (Put(key, str(int(by)), ttl),), (add,), timeout)
             return done.addCallback(lambda done: int(by) if done.succeeded else done.results[0])
-        return self.router.begin("i", key, str(int(by)), None, timeout).addCallback(int)
+        return self._router.begin("i", key, str(int(by)), None, timeout).addCallback(int)
 
     def transact(
         self,
@@ -177,7 +182,7 @@ class KeyCalls(ABC):
             return fail(WrongType("conditions and steps must be given as lists"))
         if any(isinstance(step, Enqueue) for step in then + otherwise):
             return ensureDeferred(self._transact_with_jobs(when, then, otherwise, timeout))
-        return self.router.transact(
+        return self._router.transact(
             when, cast("Sequence[AnyStep]", then), cast("Sequence[AnyStep]", otherwise), timeout
         )
 
@@ -190,7 +195,7 @@ class KeyCalls(ABC):
 
         Fires with the old value, "" if the key was absent.
         """
-        return self.router.begin("h", key, value, None, timeout)
+        return self._router.begin("h", key, value, None, timeout)
 
     def scan(self, shard: int, after: str | None, bytes_max: int, *, timeout: float | None = None) -> Deferred[Scanned]:
         """Read the keys and values of one shard in key order, one chunk per call.
@@ -202,7 +207,7 @@ class KeyCalls(ABC):
 
         Fires with a Scanned. Each chunk is linearizable, but writes between two calls are seen in part.
         """
-        query = Scan(shard, plain_text(after), bytes_max, self.router.caller, self.router.cluster)
+        query = Scan(shard, plain_text(after), bytes_max, self._router.caller, self._router.cluster)
         return ensureDeferred(self._scan(query, timeout))
 
     def items(
@@ -227,7 +232,7 @@ class KeyCalls(ABC):
         Each page is linearizable for each shard. If the prefix contains a whole tag, such as ``{42}/``, all keys of a
         page are from one moment. A key that exists all the time is returned once, also while shards move.
         """
-        return KeyIterator(self.router.read_page, KeyScan("items", prefix, start, end, reverse, limit), timeout)
+        return KeyIterator(self._router.read_page, KeyScan("items", prefix, start, end, reverse, limit), timeout)
 
     def keys(
         self,
@@ -243,7 +248,7 @@ class KeyCalls(ABC):
 
         ``prefix``, ``start``, ``end``, ``reverse``, ``limit``: as for items.
         """
-        return KeyIterator(self.router.read_page, KeyScan("keys", prefix, start, end, reverse, limit), timeout)
+        return KeyIterator(self._router.read_page, KeyScan("keys", prefix, start, end, reverse, limit), timeout)
 
     def count(
         self,
@@ -260,28 +265,31 @@ class KeyCalls(ABC):
             return fail(error)
         return succeed(0) if request is None else ensureDeferred(self._count(request, timeout))
 
-    def lease(self, ttl: float) -> NewLease:
+    def lease(self, ttl: Seconds) -> NewLease:
         """Return a lease, for ``put(lease=)``. Its keys are deleted when this client stops renewing it.
 
         ``ttl``: seconds that they remain after the last renewal.
         """
         made = NewLease()
         try:
-            lease = Lease(self.router, self.router.clock, self.router.random.getrandbits(62) + 1, ttl)
+            lease = Lease(self._router, self._router.clock, self._router.random.getrandbits(62) + 1, ttl)
         except KVError as error:
             made.errback(error)
         else:
-            self.router.leases[lease] = None
+            self._router.leases[lease] = None
             made.callback(lease)
         return made
 
     def _change_if(self, revision: int, change: AnyStep, timeout: float | None) -> Deferred[Any]:
         when = (Is(change.key, revision=revision),)
-        done = self.router.transact(when, (change,), (Get(change.key),), timeout)
+        done = self._router.transact(when, (change,), (Get(change.key),), timeout)
         return done.addCallback(_check_conflict, change.key, revision)
 
-    def _new_jobs(self) -> NewJobs:
-        return NewJobs(self.router.unix_time(), self.router.random)
+    async def _prepare_jobs(self, steps: Iterable[AnyStep | Enqueue], deadline: float) -> NewJobs:
+        """Return what names the jobs among some steps, when the jobs that are due before them wait."""
+        prefixes = {queue_prefix("queue", step.queue): None for step in steps if isinstance(step, Enqueue)}
+        await self._router.due_jobs.before_adding(prefixes, deadline)
+        return NewJobs(self._router.unix_time(), self._router.random)
 
     async def _transact_with_jobs(
         self,
@@ -291,14 +299,16 @@ class KeyCalls(ABC):
         timeout: float | None,
     ) -> Transacted:
         """Execute a transaction. If it is refused because of ids that are in use, repeat it without their jobs."""
-        left = partial(self.router.seconds_until, self.router.deadline_after(timeout))
+        deadline = self._router.deadline_after(timeout)
+        left = partial(self._router.seconds_until, deadline)
+        jobs = await self._prepare_jobs([*then, *otherwise], deadline)
         used: set[str] = set()
         while True:
-            first, second = (self._new_jobs().expand(steps, used) for steps in (then, otherwise))
+            first, second = (jobs.expand(steps, used) for steps in (then, otherwise))
             if not (when or any(first) or any(second)):
                 return Transacted(True, (None,) * len(then), 0)
             try:
-                done = await self.router.transact(when, [*chain(*first)], [*chain(*second)], left())
+                done = await self._router.transact(when, [*chain(*first)], [*chain(*second)], left())
                 break
             except WrongType:
                 keys = [key for key in id_keys([*then, *otherwise]) if key not in used]
@@ -312,16 +322,16 @@ class KeyCalls(ABC):
         return Transacted(done.succeeded, tuple(firsts), done.revision)
 
     async def _query_configuration(self, timeout: float | None) -> Configuration:
-        return await self.router.fetch_configuration(self.router.deadline_after(timeout))
+        return await self._router.fetch_configuration(self._router.deadline_after(timeout))
 
     async def _scan(self, scan: Scan, timeout: float | None) -> Scanned:
         invalid = check_scan(scan)
         if invalid is not None:
             raise invalid
-        return await self.router.reader.scan(scan, self.router.deadline_after(timeout))
+        return await self._router.reader.scan(scan, self._router.deadline_after(timeout))
 
     async def _count(self, request: PageRequest, timeout: float | None) -> int:
-        return await self.router.reader.count(request, self.router.deadline_after(timeout))
+        return await self._router.reader.count(request, self._router.deadline_after(timeout))
 
 
 async def for_each_key(keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from math import ceil, inf
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast, overload
+from weakref import ref
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -18,10 +20,12 @@ from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Reason, WrongType, reason_of
 from twisted_kv.scheduling.tasks import Occurrence, Timer
+from twisted_kv.scheduling.twisted_internals import has_callbacks
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
 
 T = TypeVar("T")
+Seconds = float | timedelta
 
 RELEASE_SECONDS: Final = 2.0
 """A client that ends waits so long for the servers to delete the keys of its leases."""
@@ -32,12 +36,22 @@ CALL_SECONDS_MAX: Final = 1e8
 """A time to live can be longer than any timeout."""
 
 
+@overload
+def in_seconds(time: Seconds) -> float: ...
+@overload
+def in_seconds(time: Seconds | None) -> float | None: ...
+def in_seconds(time: Any) -> Any:
+    """Return a timedelta as a number, and anything else as it is."""
+    return time.total_seconds() if isinstance(time, timedelta) else time
+
+
 def to_ms(seconds: Any, name: str = "a time to live") -> int:
     """Return a time in ms, rounded up. ``name`` names it in errors.
 
     Raises:
         WrongType, BadRequest: it is none.
     """
+    seconds = in_seconds(seconds)
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
         raise WrongType(f"{name} must be a number of seconds, not {type(seconds).__name__}")
     if not 0 < 1000 * seconds <= TTL_MS_MAX:
@@ -50,6 +64,17 @@ class AnyLease(Protocol):
 
     @property
     def wrapped(self) -> Lease: ...
+
+
+class Loss(Occurrence):
+    """The loss of a lease or a lock, which may never happen. It forgets the Deferreds that were dropped unused."""
+
+    def wait(self) -> Deferred[Any]:
+        for unused in [ref(each) for each in self._observers if not has_callbacks(each)]:
+            del self._observers[cast("Deferred[Any]", unused())]
+            if (kept := unused()) is not None:
+                self._observers[kept] = None
+        return super().wait()
 
 
 class _Part:
@@ -77,9 +102,9 @@ class Lease:
         is_dropped: asked before each renewal; if it returns True, the lease is revoked.
     """
 
-    def __init__(self, router: KeyRouter, clock: IReactorTime, number: int, ttl: float) -> None:
+    def __init__(self, router: KeyRouter, clock: IReactorTime, number: int, ttl: Seconds) -> None:
         self.number = number
-        self.ttl = ttl
+        self.ttl = in_seconds(ttl)
         self.is_dropped: Callable[[], bool] = lambda: False
         self._is_lost = self._is_ended = False
         self._ttl_ms = to_ms(ttl)
@@ -89,7 +114,7 @@ class Lease:
         # One for each shard: a group that does not answer delays no keys of others.
         self._granting: defaultdict[int, SharedWork] = defaultdict(lambda: SharedWork(clock))
         self.renewal_timer = Timer(clock)
-        self._loss = Occurrence()
+        self._loss = Loss()
         self._revoked: Deferred[None] | None = None
 
     @property
@@ -295,6 +320,8 @@ class Lease:
 
     def _delete_keys(self) -> Deferred[None]:
         parts, self._parts = self._parts, {}
+        if not parts:
+            return succeed(None)
         change = LeaseChange("revoke", self.number)
         timeout = min(self.ttl, CALL_SECONDS_MAX)
         requests = [self._router.change_lease(part.key, change, timeout) for part in parts.values()]

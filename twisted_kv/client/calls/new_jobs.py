@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
-from twisted_kv.client.calls.leases import to_ms
+from twisted_kv.client.calls.leases import Seconds, in_seconds, to_ms
 from twisted_kv.client.calls.transactions import AnyStep, Enqueue, Increment, Put, queue_prefix
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.interfaces import Random
@@ -16,10 +16,11 @@ from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 ID_SECONDS: Final = 24 * 3600.0
 
 
-def check_delay(delay: Any) -> None:
-    """Raise WrongType or BadRequest unless this is a delay."""
-    if delay != 0:
+def checked_delay(given: Seconds) -> float:
+    """Return a delay in seconds. Raises WrongType or BadRequest if it is none."""
+    if (delay := in_seconds(given)) != 0:
         to_ms(delay, "a delay other than 0")
+    return delay
 
 
 def id_key(prefix: str, id: Any) -> str:
@@ -50,8 +51,7 @@ class NewJobs:
 
     def add(self, job: Enqueue) -> tuple[str, list[AnyStep]]:
         """Return the name of a job, and the steps that add it. They are refused with WrongType if its id is in use."""
-        prefix, delay = queue_prefix("queue", job.queue), job.delay
-        check_delay(delay)
+        prefix, delay = queue_prefix("queue", job.queue), checked_delay(job.delay)
         key = None if job.id is None else id_key(prefix, job.id)
         self._number += 1
         name = job_name(self._now + delay, self._number, job.id)

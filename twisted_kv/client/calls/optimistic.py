@@ -17,7 +17,7 @@ from twisted_kv.client.batching.pending_calls import plain_text
 from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
-from twisted_kv.client.calls.leases import AnyLease
+from twisted_kv.client.calls.leases import AnyLease, Seconds
 from twisted_kv.client.calls.new_jobs import id_keys
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
 from twisted_kv.entry import Entry
@@ -64,9 +64,17 @@ class TransactionWrites:
         self._run = run
         self._has_ended = False
         self._fences: list[Fence] = []
+        # For each increment with a time to live: its place among the steps → what creates its key.
+        self._first_values: dict[int, Put] = {}
 
     def put(
-        self, key: str, value: Value, *, ttl: float | None = None, lease: AnyLease | None = None, keep_ttl: bool = False
+        self,
+        key: str,
+        value: Value,
+        *,
+        ttl: Seconds | None = None,
+        lease: AnyLease | None = None,
+        keep_ttl: bool = False,
     ) -> None:
         """Store a value. ``ttl``, ``lease``, ``keep_ttl``: as for ``Clerk.put``."""
         self._add(Put(key, value, ttl, lease, keep_ttl))
@@ -79,11 +87,16 @@ class TransactionWrites:
         """Delete a key."""
         self._add(Delete(key))
 
-    def increment(self, key: str, by: int = 1) -> None:
-        """Add to a number. Unless the function also reads the key, this causes no conflict."""
+    def increment(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> None:
+        """Add to a number. Unless the function also reads the key, this causes no conflict.
+
+        ``ttl``: as for ``Clerk.increment``. With it, the key counts as read.
+        """
+        if ttl is not None:
+            self._first_values[len(self._attempt.steps)] = Put(key, "0", ttl)
         self._add(Increment(key, by))
 
-    def enqueue(self, queue: str, value: Value, *, delay: float = 0.0, id: str | None = None) -> None:
+    def enqueue(self, queue: str, value: Value, *, delay: Seconds = 0.0, id: str | None = None) -> None:
         """Add a job to the queue of this name. ``delay``, ``id``: as for ``JobQueue.put``."""
         self._add(Enqueue(queue, value, delay, id))
 
@@ -152,16 +165,33 @@ class TransactionWrites:
     async def _prepare_commit(self) -> None:
         """Replace the jobs by their steps, and count the keys of the fences as read."""
         attempts, attempt = self._attempts, self._attempt
+        if self._first_values:
+            await self._create_counters()
         if any(isinstance(step, Enqueue) for step in attempt.steps):
             keys = id_keys(attempt.steps)
             used = await attempts.read(attempt, keys) if keys else ()
-            attempt.steps = [*chain(*attempts._clerk._new_jobs().expand(attempt.steps, used))]
+            jobs = await attempts._clerk._prepare_jobs(attempt.steps, attempts._deadline)
+            attempt.steps = [*chain(*jobs.expand(attempt.steps, used))]
         if self._fences and not attempt.steps:  # then there may be no commit
             await attempts.read(attempt, [fence.key for fence in self._fences])
         for key, token, *_ in self._fences:
             # Assuming that the key is unchanged saves a request. If it is not, the commit meets a conflict.
             attempt.entries.setdefault(key, attempt.fetched.get(key) or Entry(key, "", token, token, 1))
         self._check_fences(attempt.entries)
+
+    async def _create_counters(self) -> None:
+        """Create the key of each increment with a time to live, if it is absent at that step."""
+        attempt, firsts = self._attempt, self._first_values
+        keys = listed_keys([put.key for put in firsts.values()])
+        await self._attempts.read(attempt, keys)
+        exists, steps = {key: attempt.entries[key] is not None for key in keys}, list[AnyStep | Enqueue]()
+        for place, step in enumerate(attempt.steps):
+            if not isinstance(step, Enqueue) and (key := plain_text(step.key)) in exists:
+                if place in firsts and not exists[key]:
+                    steps.append(firsts[place])
+                exists[key] = not isinstance(step, Delete)
+            steps.append(step)
+        attempt.steps = steps
 
     def _check_fences(self, entries: Mapping[str, Entry | None]) -> None:
         for key, token, lost, *_ in self._fences:
@@ -250,7 +280,7 @@ def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key
         return Unavailable(f"other clients changed {key!r} during every attempt, until the call timed out; try again")
 
     code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # also that of a partial
-    return Attempts(clerk, clerk.router.deadline_after(timeout), code, give_up)
+    return Attempts(clerk, clerk._router.deadline_after(timeout), code, give_up)
 
 
 async def run_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], Any]) -> Any:
@@ -288,9 +318,12 @@ def run_blocking_attempts(make: Callable[[], TransactionWrites], function: Calla
             return result
 
 
-def fetch_with(tx: TransactionWrites, key: str, read_entry: Callable[..., Entry | None]) -> None:
-    """Read a key for an attempt with a blocking function, in place of the Clerk's own request."""
-    tx._attempt.fetched[key] = read_entry(key, timeout=tx._attempts.timeout())
+def read_again_with(tx: TransactionWrites, key: str, read_entry: Callable[..., Entry | None]) -> Any:
+    """Return the value of a key that an attempt has read, as a blocking function sees it, unless that reads another."""
+    entry, key = read_entry(key, timeout=tx._attempts.timeout()), plain_text(key)
+    if entry is not None and entry.key == key:
+        tx._attempt.entries[key] = entry
+    return tx._attempt.value_of(key)
 
 
 def store_update(tx: TransactionWrites, key: str, old: Any, function: Callable[[Any], Any]) -> Any:

@@ -35,7 +35,7 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
 
     If a group fails, the others go on, and then its error is raised. That is ``definite`` only if no key was deleted.
     """
-    router, deleted, is_unknown = clerk.router, 0, False
+    router, deleted, is_unknown = clerk._router, 0, False
     scans = [KeyScan("keys", prefix, None, None, False, None) for prefix in prefixes]  # this also checks them
 
     async def add(deleting: Awaitable[Any]) -> None:

@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
+from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.key_router import KeyRouter
+from twisted_kv.client.calls.due_jobs import DueJobs
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease
@@ -28,7 +30,9 @@ from twisted_kv.client.calls.transactions import (
     encode_transaction,
 )
 from twisted_kv.client.calls.turns import HotKeys, Turn
+from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Reason, Unavailable, by_name, reason_of
+from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Usage
 from twisted_kv.state_machine.commit_commands import TakeTurn
 from twisted_kv.state_machine.key_shards import shards_of
@@ -55,6 +59,8 @@ from twisted_kv.state_machine.transactions import (
     TransactionResult,
 )
 
+T = TypeVar("T")
+
 OLD_GROUP_SECONDS: Final = 1.0
 """After a group has rejected the operation for jobs, the Clerk uses transactions for so long."""
 BULK_KEY_WEIGHT: Final = 280
@@ -69,6 +75,7 @@ class Router(KeyRouter):
         reader: reads ranges of keys.
         hot_keys: the keys on which transactions of this Clerk had conflicts.
         leases: those of this Clerk. While a lease is renewed, its timer refers to it.
+        may_lack_rights: whether its servers know it as a user.
         unix_time, process_name: outside a simulation, the maker of the Clerk sets them to the time of day, and to the
             host and the process id.
     """
@@ -78,7 +85,11 @@ class Router(KeyRouter):
         self._followers = FollowerPages(self.network, self.clock)
         self.reader = RangeReader(self, self.clock, self._followers)
         self.hot_keys = HotKeys(self.clock)
+        self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock)
         self.has_old_group_until = -inf
+        self.may_lack_rights = bool(self.caller)
+        self._awaited: Deadlines[Deferred[Any]] = Deadlines(self.clock, lambda each: each.errback(TimeoutError()))
+        self._unfinished: dict[Deferred[Any], None] = {}
         self.leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()
         self.unix_time: Callable[[], float] = self.clock.seconds
         self.process_name = ""
@@ -90,12 +101,63 @@ class Router(KeyRouter):
             call.verb == CHANGE_LEASE for call in self.calls.pending.waiting
         )
 
-    def finish_revocations(self) -> Deferred[Any]:
-        """Fire when the keys of all ended leases are deleted, or after 2 s if the servers do not answer."""
-        revoked = DeferredList([lease.revoke() for lease in [*self.leases] if lease.is_ended], consumeErrors=True)
-        return revoked.addTimeout(RELEASE_SECONDS, self.clock).addErrback(lambda failure: failure.trap(TimeoutError))
+    def shield(self, work: Deferred[T], undo: Callable[[T], object], deadline: float) -> Deferred[T]:
+        """Fire with the result of some work, or fail with TimeoutError at a deadline.
+
+        If this ends first, also by a cancellation, the work goes on, and ``undo`` gets its result.
+        """
+
+        def stop_waiting(_: object) -> None:
+            self._awaited.drop(waiting)
+
+        waiting: Deferred[T] = Deferred(stop_waiting)
+
+        def on_ended(result: Any) -> None:
+            if self._awaited.drop(waiting):
+                waiting.callback(result)
+            elif not isinstance(result, Failure):
+                undo(result)
+
+        self._awaited.add(waiting, deadline)
+        self.finish_before_close(work.addBoth(on_ended))
+        return waiting
+
+    def finish_before_close(self, work: Deferred[Any]) -> None:
+        """Let the end of the Clerk or of the program wait briefly for some work."""
+        self._unfinished[work] = None
+        work.addBoth(lambda result: self._unfinished.pop(work) or result)
+
+    async def finish_shielded(self) -> None:
+        """Fail the waits for shielded work with Closed, and wait briefly until that is undone."""
+        while self._awaited.waiting:
+            self._awaited.drop(waiting := next(iter(self._awaited.waiting)))
+            waiting.errback(closed_error())
+        await self._finish_work()
+
+    async def _finish_work(self) -> None:
+        deadline = self.clock.seconds() + RELEASE_SECONDS
+        while self._unfinished and self.clock.seconds() < deadline:  # to undo some work is further work
+            await self.wait_briefly([*self._unfinished], deadline - self.clock.seconds())
+
+    def finish_before_exit(self) -> Deferred[None]:
+        """Return the jobs that nobody has got, delete the keys of ended leases, and close the idle sessions."""
+
+        async def finish() -> None:
+            await self._finish_work()
+            await self.wait_briefly([lease.revoke() for lease in [*self.leases] if lease.is_ended])
+            await self.close_idle_sessions()
+
+        return ensureDeferred(finish())
+
+    def wait_briefly(self, work: Sequence[Deferred[Any]], seconds: float = RELEASE_SECONDS) -> Deferred[Any]:
+        """Fire when all have ended. If the servers do not answer within some seconds, cancel them."""
+        ended: Deferred[Any] = DeferredList(work, consumeErrors=True)
+        if not ended.called:
+            ended.addTimeout(seconds, self.clock).addErrback(lambda failure: failure.trap(TimeoutError))
+        return ended
 
     def close(self) -> None:
+        self._awaited.stop()
         self._followers.close()
         super().close()
 

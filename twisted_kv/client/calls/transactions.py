@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv.client.batching.pending_calls import plain_text
-from twisted_kv.client.calls.leases import AnyLease, Lease, to_ms
+from twisted_kv.client.calls.leases import AnyLease, Lease, Seconds, to_ms
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
@@ -58,7 +58,7 @@ class Put(msgspec.Struct, frozen=True):
 
     key: str
     value: Any
-    ttl: float | None = None
+    ttl: Seconds | None = None
     lease: AnyLease | None = None
     keep_ttl: bool = False
 
@@ -98,7 +98,7 @@ class Enqueue(msgspec.Struct, frozen=True):
 
     queue: str
     value: Any
-    delay: float = 0.0
+    delay: Seconds = 0.0
     id: str | None = None
 
 

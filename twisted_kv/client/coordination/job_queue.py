@@ -6,27 +6,37 @@ holder of a lock, for which the others wait. So idle workers add nothing to the 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from traceback import format_exception_only
 from typing import Any, Final, Self, overload
 from weakref import ref
 
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, fail, succeed
 
+from twisted_kv.client.batching.pending_calls import TAKE_SECONDS_MAX
 from twisted_kv.client.calls.key_calls import KeyCalls
-from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
-from twisted_kv.client.calls.new_jobs import check_delay, id_keys
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, Seconds, in_seconds, to_ms
+from twisted_kv.client.calls.new_jobs import checked_delay, id_keys
 from twisted_kv.client.calls.optimistic import Fence
 from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, queue_prefix
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock
 from twisted_kv.client.coordination.older_queue import OlderQueue
-from twisted_kv.client.coordination.stored_jobs import JobState, StoredJob, StoredJobs, steps_to_fail
+from twisted_kv.client.coordination.stored_jobs import (
+    FAILED_JOB_BYTES_MAX,
+    FailedJob,
+    JobError,
+    JobState,
+    StoredJob,
+    StoredJobs,
+    describe_error,
+    steps_to_fail,
+)
 from twisted_kv.client.coordination.watch_requests import WatchRequests
-from twisted_kv.client.coordination.watches import check_wait
+from twisted_kv.client.coordination.watches import checked_wait
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import (
     BadRequest,
@@ -47,12 +57,16 @@ DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
 UNREVOKED_SECONDS_MAX: Final = 60.0
 """After a transaction has finished a job, its lease has no key. If it expires so soon, it is not worth a request."""
+TURN_TTL_MAX: Final = 10.0
+"""An idle worker that dies delays the others for so long, whatever the time to live of the jobs."""
+ANSWER_SECONDS: Final = 0.01
+"""The wait for a take ends so long after the timeout of its request, whose error says more."""
 _LOST: Final = "the lease of this job has ended, so another worker may do it, or has done it"
 
 
-def error_text(error: BaseException | None) -> str:
-    """Return what a failed job keeps of its last error."""
-    return "" if error is None else "".join(format_exception_only(error)).strip()
+def reason_to_give_back(error: BaseException | str | JobError | None) -> JobError:
+    """Return the error for a job that the program gives back: by default the exception that its thread is handling."""
+    return describe_error((sys.exception() or "the worker has given the job back") if error is None else error)
 
 
 class Job:
@@ -97,42 +111,55 @@ class Job:
         """
         return ensureDeferred(self._queue._finish(self))
 
-    def give_back(self, *, delay: float = 0.0) -> Deferred[None]:
+    def give_back(self, *, delay: Seconds = 0.0, error: BaseException | str | JobError | None = None) -> Deferred[None]:
         """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then.
 
-        The attempt counts. If it was the last one, the job has failed.
+        The attempt counts. If it was the last one, the job has failed, and keeps ``error``: an exception or a text, by
+        default the exception that is being handled.
         """
         try:
-            check_delay(delay)
-        except KVError as error:
-            return fail(error)
-        return self._give_back(delay, "the worker has given the job back")
-
-    def key_of(self, kind: str) -> str:
-        """Return one of the keys of this job, such as that of its "value"."""
-        return self._queue._key(kind, self._name)
-
-    def _give_back(self, delay: float, error: str) -> Deferred[None]:
+            delay = checked_delay(delay)
+        except KVError as refusal:
+            return fail(refusal)
         self._is_settled = True
         if self.value is not None and self.attempt >= self._queue._attempts_max:
-            steps = steps_to_fail(self._queue._prefix, self._name, self.value, self.attempt, error)
-            return self._give_back_with(*steps, timeout=None)
+            return self.fail(reason_to_give_back(error))
         if not delay:
             return self.lease.revoke()
         worker, delayed = (self.key_of(kind) for kind in ("worker", "delayed"))
         # The key of the worker is created anew, so that the token of this one is no longer valid.
         return self._give_back_with(Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay))
 
-    def leave_block(self, error: type[BaseException] | None, text: str) -> Deferred[None]:
-        """Do what the end of the block does, given the class and the text of the exception that has ended it."""
+    def fail(self, error: BaseException | str | JobError, *, value: str | bytes | None = None) -> Deferred[None]:
+        """Keep the job as failed with this exception or text, although it may have further attempts.
+
+        ``value`` replaces that of the job. If the store does not answer, the job is given back instead.
+        """
+        self._is_settled = True
+        text, traceback = describe_error(error)
+        router = self._queue._router
+        if router.value_bytes_max < FAILED_JOB_BYTES_MAX:
+            traceback = None
+        facts = FailedJob(self.attempt, text, router.unix_time(), router.process_name or None, traceback)
+        steps = steps_to_fail(self._queue._prefix, self._name, self.value if value is None else value, facts)
+        return self._give_back_with(*steps, timeout=None)
+
+    def key_of(self, kind: str) -> str:
+        """Return one of the keys of this job, such as that of its "value"."""
+        return self._queue._key(kind, self._name)
+
+    def leave_block(
+        self, kind: type[BaseException] | None, error: BaseException | str | JobError | None
+    ) -> Deferred[None]:
+        """Do what the end of the block does, given the exception that has ended it, and its class."""
         if self._is_settled:
             return succeed(None)
-        if error is None:
+        if kind is None:
             return self.finish()
-        if issubclass(error, Exception) and not issubclass(error, CancelledError):
-            return self._give_back(min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX), text)
+        if issubclass(kind, Exception) and not issubclass(kind, CancelledError):
+            return self.give_back(delay=min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX), error=error)
         # The worker was cancelled or interrupted. The attempt counts, since the reason may be that the job hangs.
-        return self._give_back(0.0, text)
+        return self.give_back(error=error)
 
     def _job_fence(self) -> Fence:
         """Return what ``Tx.finish`` demands and does."""
@@ -147,7 +174,9 @@ class Job:
 
     def return_unused(self) -> Deferred[None]:
         """Give back a job that the program has not got, so that this attempt does not count."""
-        return self._give_back_with(Put(self.key_of("running"), str(self.attempt - 1)))
+        returned = self._give_back_with(Put(self.key_of("running"), str(self.attempt - 1)), timeout=None)
+        self._queue._router.finish_before_close(returned)
+        return returned
 
     def _give_back_with(self, *steps: Put | Delete, timeout: float | None = RELEASE_SECONDS) -> Deferred[None]:
         """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
@@ -174,7 +203,7 @@ class Job:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        await self.leave_block(kind, error_text(error))
+        await self.leave_block(kind, error)
 
 
 class JobQueue:
@@ -188,22 +217,22 @@ class JobQueue:
     """
 
     def __init__(
-        self, clerk: KeyCalls, watch_requests: WatchRequests, name: str, ttl: float, attempts_max: int | None
+        self, clerk: KeyCalls, watch_requests: WatchRequests, name: str, ttl: Seconds, attempts_max: int | None
     ) -> None:
         if attempts_max is not None and (type(attempts_max) is not int or attempts_max < 1):
             raise BadRequest("attempts_max must be a whole number of at least 1, or None for no limit")
         self._clerk = clerk
-        self._router = clerk.router
+        self._router = clerk._router
         self._watch_requests = watch_requests
-        self._clock = clerk.router.clock
+        self._clock = clerk._router.clock
         self._name = name
         self._prefix = queue_prefix("queue", name)
-        self._ttl = ttl
+        self._ttl = in_seconds(ttl)
         self._attempts_max = attempts_max or inf
-        self._make_turn(inf)  # checks the time to live
+        to_ms(ttl)
 
     def put(
-        self, value: str | bytes, *, delay: float = 0.0, id: str | None = None, timeout: float | None = None
+        self, value: str | bytes, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None
     ) -> Deferred[str]:
         """Add a job. Fires with its id when it is stored.
 
@@ -247,6 +276,10 @@ class JobQueue:
         """Let a failed job wait again, with all its attempts. Fires with False if no failed job has this id."""
         return ensureDeferred(self._stored(timeout).retry(id))
 
+    def retry_all(self, *, timeout: float | None = None) -> Deferred[int]:
+        """Let all failed jobs wait again. Fires with their number. ``timeout``: for each request."""
+        return ensureDeferred(self._stored(timeout).retry_all())
+
     def clear(self, *, timeout: float | None = None) -> Deferred[int]:
         """Remove all jobs at one moment, and forget all ids. Fires with the number of jobs.
 
@@ -257,9 +290,9 @@ class JobQueue:
     @overload
     def next(self, *, wait: None = None) -> Deferred[Job]: ...
     @overload
-    def next(self, *, wait: float | None) -> Deferred[Job | None]: ...
-    def next(self, *, wait: float | None = None) -> Deferred[Any]:
-        """Wait for a job, also while the servers do not answer. Cancelling this loses no job.
+    def next(self, *, wait: Seconds | None) -> Deferred[Job | None]: ...
+    def next(self, *, wait: Seconds | None = None) -> Deferred[Any]:
+        """Wait for a job, also while the servers do not answer. Cancelling this loses no job, and no attempt.
 
         Args:
             wait: after so many seconds, fire with None if the servers confirm that no job waits. Fails with
@@ -278,7 +311,7 @@ class JobQueue:
 
     def _make_turn(self, ends_at: float) -> Lock:
         wait = None if ends_at == inf else self._seconds_until(ends_at)
-        return Lock(self._clerk, self._watch_requests, self._key("turn", ""), self._ttl, wait)
+        return Lock(self._clerk, self._watch_requests, self._key("turn", ""), min(self._ttl, TURN_TTL_MAX), wait)
 
     def _seconds_until(self, ends_at: float) -> float:
         return max(0.0, ends_at - self._clock.seconds())
@@ -292,39 +325,38 @@ class JobQueue:
     async def _put(self, job: Enqueue, timeout: float | None) -> str:
         if (refused := check_write("p", self._prefix, job.value, VALUE_BYTES_CEILING)) is not None:
             raise by_name(refused.error, refused.text)
-        name, steps = self._clerk._new_jobs().add(job)
-        is_added = await self._clerk.transact([Is(key, exists=False) for key in id_keys([job])], steps, timeout=timeout)
+        deadline = self._router.deadline_after(timeout)
+        name, steps = (await self._clerk._prepare_jobs([job], deadline)).add(job)
+        is_new = [Is(key, exists=False) for key in id_keys([job])]
+        is_added = await self._clerk.transact(is_new, steps, timeout=self._router.seconds_until(deadline))
         return id_of(name) if is_added or job.id is None else job.id
 
-    async def _next(self, wait: float | None) -> Job | None:
-        """The limit never interrupts a take, which may have been executed: its job would lose an attempt."""
-        check_wait(wait)
+    async def _next(self, given: Seconds | None) -> Job | None:
+        wait = checked_wait(given)
         ends_at = inf if wait is None else self._clock.seconds() + wait
         while True:
-            job: Job | None = None
             try:
                 if isinstance(found := await self._take(), Job):
                     return found
                 if not self._seconds_until(ends_at):
                     return None
-                async with self._make_turn(ends_at) as turn:
-                    job = await self._wait_for_job(turn, ends_at)
+                turn = self._make_turn(ends_at)
+                await turn.acquire()
+                # The release is not awaited: a cancellation of that wait would lose an attempt of the job.
+                return await ensureDeferred(self._wait_for_job(turn, ends_at)).addBoth(_release, turn)
             except LockHeld:
                 continue  # the worker that has the turn may be dead
-            except BaseException as error:
-                if job is not None:
-                    job.return_unused()
-                if isinstance(error, Closed) or not isinstance(
-                    error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable
-                ):
-                    raise
+            except Closed:
+                raise
+            except (LeaseLost, OutcomeUnknown, Overloaded, Unavailable) as error:
                 if not self._seconds_until(ends_at):
                     if error.retryable:
                         raise
-                    raise Unavailable(f"no answer to the request for a job of {self._name!r}: try again") from error
-            else:
-                return job
+                    raise self._no_answer() from error
             await self._router.pause(min(GUARD_AFTER_SECONDS, self._seconds_until(ends_at)))
+
+    def _no_answer(self) -> Unavailable:
+        return Unavailable(f"no answer to the request for a job of {self._name!r}: try again")
 
     async def _wait_for_job(self, turn: Lock, ends_at: float) -> Job | None:
         while isinstance(found := await self._take(), NoJob):
@@ -339,31 +371,42 @@ class JobQueue:
         return found
 
     async def _take(self) -> Job | NoJob:
-        """Take the oldest waiting job, with a lease of its own."""
+        """Take the oldest waiting job. If nobody waits for the answer any more, the job is returned unused."""
         while True:
-            lease = await self._clerk.lease(self._ttl)
+            if not self._router.known_shards:
+                await self._router.count_shards(self._router.deadline_after(None))
+            deadline = self._clock.seconds() + self._clerk.timeout + ANSWER_SECONDS
             try:
-                deadline = self._clock.seconds() + self._clerk.timeout
-                taken = await lease.begin_by(self._prefix, partial(self._request_job, lease), deadline)
-                taken = taken or await self._older_queue().take(lease)
-            except BaseException:
-                lease.revoke()
-                raise
-            if not isinstance(taken, TakenJob):
-                lease.revoke()
-                if taken is not None:
-                    return taken
-                continue
-            value = taken.data if taken.text is None else taken.text
-            job = Job(self, taken.name, value, taken.attempt, taken.token, lease)
-            if value is None:  # somebody is deleting or restoring the keys of this queue
-                await job.give_back(delay=DELAY_SECONDS_MAX)
-            elif job.attempt > self._attempts_max:
-                error = "the worker has not finished the job: it died, was cut off, or dropped the job"
-                steps = steps_to_fail(self._prefix, taken.name, value, job.attempt - 1, error)
-                await job._end_with(*steps, timeout=None)
-            else:
-                return job
+                found = await self._router.shield(ensureDeferred(self._take_any()), _return_unused, deadline)
+            except TimeoutError:
+                raise self._no_answer() from None
+            if found is not None:
+                return found
+
+    async def _take_any(self) -> Job | NoJob | None:
+        """Take a job, with a lease of its own. Return None if it is none for the program."""
+        lease = await self._clerk.lease(self._ttl)
+        try:
+            deadline = self._clock.seconds() + TAKE_SECONDS_MAX
+            taken = await lease.begin_by(self._prefix, partial(self._request_job, lease), deadline)
+            taken = taken or await self._older_queue().take(lease)
+        except BaseException:
+            lease.revoke()
+            raise
+        if not isinstance(taken, TakenJob):
+            lease.revoke()
+            return taken
+        value = taken.data if taken.text is None else taken.text
+        job = Job(self, taken.name, value, taken.attempt, taken.token, lease)
+        if value is None:  # somebody is deleting or restoring the keys of this queue
+            await job.give_back(delay=DELAY_SECONDS_MAX)
+        elif job.attempt > self._attempts_max:
+            error = "the worker has not finished the job: it died, was cut off, or dropped the job"
+            facts = FailedJob(job.attempt - 1, error, self._router.unix_time())
+            await job._end_with(*steps_to_fail(self._prefix, taken.name, value, facts), timeout=None)
+        else:
+            return job
+        return None
 
     async def _request_job(self, lease: Lease) -> TakenJob | NoJob | None:
         try:
@@ -416,4 +459,15 @@ class JobQueue:
             job._may_be_removed = finished.state == "removed" or (may_be_removed and finished.state == "absent")
             if not job._may_be_removed:
                 raise LeaseLost(_LOST)
+            job._is_settled = True
             return
+
+
+def _release(result: Any, turn: Lock) -> Any:
+    turn.release()
+    return result
+
+
+def _return_unused(found: Job | NoJob | None) -> None:
+    if isinstance(found, Job):
+        found.return_unused()

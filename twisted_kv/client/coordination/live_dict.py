@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import Awaitable, Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any, Self
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination.watches import KeyWatch
-from twisted_kv.errors import BadRequest, Closed
+from twisted_kv.errors import BadRequest, Closed, NotAuthorized
 from twisted_kv.scheduling.tasks import Occurrence
 
 
@@ -92,6 +93,7 @@ class LiveDict(LiveMapping):
     Args:
         watch: begins with the present keys.
         seconds: within which a server must answer first.
+        check_right: raises NotAuthorized if the user may not read the prefix. A watch just leaves out such keys.
 
     All changes of one revision of a shard appear together, also if they arrive in several answers.
 
@@ -99,8 +101,11 @@ class LiveDict(LiveMapping):
     right, each use raises it. After ``close`` it stays as it is.
     """
 
-    def __init__(self, watch: KeyWatch, seconds: float) -> None:
+    def __init__(
+        self, watch: KeyWatch, seconds: float, check_right: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         self._watch = watch
+        self._check_right = check_right
         self._seconds = seconds
         self._present = PresentValues()
         # What the program does not see yet: all present keys after a resync, and later changes by shard and revision.
@@ -131,7 +136,7 @@ class LiveDict(LiveMapping):
         """Whether it, or its Clerk, was closed."""
         return isinstance(self._error, Closed)
 
-    def changed(self, observer: object = None, *, wait: float | None = None) -> Deferred[bool]:
+    def changed(self, observer: object = None, *, wait: Seconds | None = None) -> Deferred[bool]:
         """Fire with True if a key has changed since the last call, or since all keys were there, else after a change.
 
         So a loop that reads, and then waits for this, misses no change. Fails if there will be none, since the watch
@@ -168,6 +173,13 @@ class LiveDict(LiveMapping):
         while not self._is_complete and self._error is None:
             await self._change.wait()
         self._check(None)
+        if self._check_right is not None and not self._present:
+            try:
+                await self._check_right()
+            except NotAuthorized as error:
+                self._end(error)
+                self._watch.close()
+                raise
 
     def _check(self, _: None) -> None:
         if self._error is not None:

@@ -19,13 +19,13 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.key_calls import KeyCalls
-from twisted_kv.client.calls.leases import RELEASE_SECONDS, SECONDS_LEFT_MIN, Lease, to_ms
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, SECONDS_LEFT_MIN, Lease, Loss, Seconds, in_seconds, to_ms
 from twisted_kv.client.calls.optimistic import Fence
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Put, encode_transaction
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
-from twisted_kv.client.coordination.watches import KeyWatch, check_wait
+from twisted_kv.client.coordination.watches import KeyWatch, checked_wait
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
@@ -38,7 +38,6 @@ from twisted_kv.errors import (
     Overloaded,
     Unavailable,
 )
-from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.commands import ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_ranges import end_of_prefix
@@ -146,14 +145,14 @@ class Lock(NotAwaitable):
         clerk: KeyCalls,
         watch_requests: WatchRequests,
         prefix: str,
-        ttl: float,
-        wait: float | None,
+        ttl: Seconds,
+        wait: Seconds | None,
         value: Any = "",
         holders_max: int = 1,
         timeout: float | None = None,
     ) -> None:
         to_ms(ttl)
-        check_wait(wait)
+        self._wait = checked_wait(wait)
         if timeout is None:
             timeout = clerk.timeout
         invalid = check_timeout(timeout)
@@ -161,17 +160,16 @@ class Lock(NotAwaitable):
             raise invalid
         self.token = 0
         self._clerk = clerk
-        self._router = clerk.router
+        self._router = clerk._router
         self._watch_requests = watch_requests
-        self._clock = clerk.router.clock
+        self._clock = clerk._router.clock
         self._prefix = prefix
-        self.ttl = ttl
-        self._wait = wait
+        self.ttl = in_seconds(ttl)
         self._value = value
         self._holders_max = holders_max
         self._timeout = timeout
         self._guard: Deferred[None] | None = None
-        self._loss = Occurrence()
+        self._loss = Loss()
         # Fires if the lock is released while it waits for others.
         self._ending: Deferred[None] | None = None
         self.lease: Lease | None = None
@@ -401,6 +399,9 @@ class Lock(NotAwaitable):
             waits.append(deferLater(self._clock, seconds))
         try:
             first = await first_of(waits)
+        except GeneratorExit:
+            watches = []  # Python deletes them with this coroutine, which their end would resume
+            raise
         finally:
             for watch in watches:
                 watch.close()

@@ -33,7 +33,8 @@ class OlderQueue:
             waiting, is_abandoned, revision = await self._read_state()
             if not is_abandoned:
                 break
-            await self._let_abandoned_wait()
+            router = self._clerk._router
+            await router.due_jobs.let_wait(self._prefix, router.deadline_after(None))
         if not waiting:
             return NoJob(revision)
         return await self._begin(waiting[self._draw_number(32) % len(waiting)], lease)
@@ -80,22 +81,9 @@ class OlderQueue:
         text, data = (value, None) if isinstance(value, str) else (None, value)
         return TakenJob(name, text, data, attempt, own.created)
 
-    async def _let_abandoned_wait(self) -> None:
-        """Let the running jobs wait again whose workers are gone."""
-        found = await self._read(self._read_step("running"), self._read_step("worker"))
-        jobs, workers = ([Entry(*stored) for stored in entries] for entries in found.results)
-        alive = {entry.key for entry in workers}
-        for job in jobs:
-            _, waiting, _, worker = job_keys(self._prefix, job.key.rpartition("/")[2])
-            if worker not in alive:
-                await self._clerk.transact(
-                    when=[Is(job.key, revision=job.revision), Is(worker, exists=False)],
-                    then=[Delete(job.key), Put(waiting, job.value)],
-                )
-
     def _read_step(self, kind: str, keys_max: int | None = None, by_age: ByAge | None = None) -> Step:
         start, end = range_of_kind(self._prefix, kind)
         return Step(READ_STEP, start, end=end, keys_max=keys_max, by_age=by_age)
 
     async def _read(self, *steps: Step) -> TransactionResult:
-        return await self._clerk.router.read_steps(self._prefix, Transaction((), steps))
+        return await self._clerk._router.read_steps(self._prefix, Transaction((), steps))

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls
-from twisted_kv.client.calls.leases import to_ms
+from twisted_kv.client.calls.leases import Seconds, in_seconds, to_ms
 from twisted_kv.client.calls.transactions import Is, Put, Transacted, queue_prefix
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.watch_requests import WatchRequests
@@ -20,8 +20,10 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import LeaseLost
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 
-DONE_SECONDS_MIN: Final = 10.0
-"""If the work took longer than the time within which it is done once, those who waited for it still see that it is."""
+WAITERS_SECONDS: Final = 10.0
+"""If less of the period is left at the end of the work, a second key tells those who waited for it that it is done."""
+DONE_SECONDS_MIN: Final = 1.0
+"""Older clients know only the first key."""
 
 
 class Once(Lock):
@@ -40,17 +42,18 @@ class Once(Lock):
         clerk: KeyCalls,
         watch_requests: WatchRequests,
         name: str,
-        within: float,
+        within: Seconds,
         value: Any,
-        ttl: float,
-        wait: float | None,
+        ttl: Seconds,
+        wait: Seconds | None,
         timeout: float | None = None,
     ) -> None:
         super().__init__(clerk, watch_requests, queue_prefix("once", name), ttl, wait, value, timeout=timeout)
         to_ms(within, "the argument within")
         self.done_by: Any = None
-        self._within = within
+        self._within = in_seconds(within)
         self._done_key = self._prefix.removesuffix("/")
+        self._waiters_key = f"{self._done_key}-waiters"
         self._begun_at = 0.0
 
     async def __aenter__(self) -> Self:
@@ -91,8 +94,11 @@ class Once(Lock):
         held = Is(self._key_of(self.lease), created=self.token)
 
         def put() -> Deferred[Transacted]:
-            left = max(DONE_SECONDS_MIN, self._within - (self._clock.seconds() - self._begun_at))
-            return self._clerk.transact([held], [Put(self._done_key, self._value, left)], timeout=self._timeout)
+            left = self._within - (self._clock.seconds() - self._begun_at)
+            steps = [Put(self._done_key, self._value, max(left, min(self._within, DONE_SECONDS_MIN)))]
+            if left < WAITERS_SECONDS:
+                steps.append(Put(self._waiters_key, self._value, WAITERS_SECONDS))
+            return self._clerk.transact([held], steps, timeout=self._timeout)
 
         with suppress(LeaseLost):
             # During an outage the work must not be lost as long as nobody else can begin it.
@@ -102,6 +108,9 @@ class Once(Lock):
         raise LeaseLost("the lock was lost before the work was stored as done, so another client may do it again")
 
     async def _read_done_by(self) -> Any:
-        read = Transaction((), (Step(READ_STEP, self._done_key),))
-        (found,) = (await self._router.read_steps(self._prefix, read, self._timeout)).results
-        return None if found is None else Entry(*found).value
+        read = Transaction((), (Step(READ_STEP, self._done_key), Step(READ_STEP, self._waiters_key)))
+        results = (await self._router.read_steps(self._prefix, read, self._timeout)).results
+        done, for_waiters = (stored and Entry(*stored) for stored in results)
+        if done is None and for_waiters is not None and 0 < self.token < for_waiters.revision:
+            done = for_waiters
+        return None if done is None else done.value

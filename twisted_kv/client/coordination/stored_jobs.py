@@ -5,9 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, Literal
+from traceback import format_exception, format_exception_only
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import astuple
+from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import KeyScan
@@ -32,6 +35,9 @@ from twisted_kv.state_machine.transactions import READ_STEP, TRANSACT, Condition
 
 JobState = Literal["waiting", "running", "delayed", "failed"]
 ERROR_CHARACTERS_MAX: Final = 1000
+TRACEBACK_CHARACTERS_MAX: Final = 4000
+FAILED_JOB_BYTES_MAX: Final = 32_000
+"""Both texts fit into a value of this size, also if JSON escapes each character."""
 PAGE_JOBS: Final = 200
 CLOCK_ERROR_SECONDS: Final = 3600.0
 """The clocks of clients may differ by so much."""
@@ -56,6 +62,8 @@ class StoredJob(msgspec.Struct, frozen=True):
         attempts: how often it has begun.
         delay: of a delayed job, the seconds that are left, at most a minute too many; else None.
         error: of a failed job, its last error; else None.
+        failed_at, worker, traceback: of a failed job, the seconds since 1970, "HOST:PID", and the end of the traceback
+            of that error. Each is None if it is not known. They do not count when jobs are compared.
     """
 
     id: str
@@ -64,13 +72,58 @@ class StoredJob(msgspec.Struct, frozen=True):
     attempts: int
     delay: float | None = None
     error: str | None = None
+    failed_at: float | None = None
+    worker: str | None = None
+    traceback: str | None = None
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, StoredJob) and astuple(self)[:6] == astuple(other)[:6]
+
+    def __hash__(self) -> int:
+        return hash(astuple(self)[:6])
 
 
-class _FailedJob(msgspec.Struct, frozen=True):
-    """The value of the key ``failed/ID/JOB``, as JSON."""
+class FailedJob(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The value of the key ``failed/ID/JOB``, as JSON. Older clients write and read only the first two fields."""
 
     attempts: int
     error: str
+    failed_at: float | None = None
+    worker: str | None = None
+    traceback: str | None = None
+
+
+class JobError(NamedTuple):
+    """What a failed job keeps of its last error."""
+
+    text: str
+    traceback: str | None = None
+
+
+def describe_error(error: BaseException | str | JobError) -> JobError:
+    """Return an error within the limits. The end of a traceback is kept, and the beginning of each message in it."""
+    if isinstance(error, JobError):
+        return error
+    if not isinstance(error, BaseException):
+        return JobError(_encodable(str(error)[:ERROR_CHARACTERS_MAX]))
+    parts = [
+        part if len(part) <= ERROR_CHARACTERS_MAX else part[:ERROR_CHARACTERS_MAX] + "…\n"
+        for part in format_exception(error)
+    ]
+    whole = "".join(parts)
+    shown = whole if len(whole) <= TRACEBACK_CHARACTERS_MAX else "…" + whole[1 - TRACEBACK_CHARACTERS_MAX :]
+    return JobError(_encodable(_summary(error)[:ERROR_CHARACTERS_MAX]), _encodable(shown))
+
+
+def _summary(error: BaseException) -> str:
+    text = "".join(format_exception_only(error)).strip()
+    if isinstance(error, BaseExceptionGroup):
+        text += ": " + "; ".join(map(_summary, error.exceptions))
+    return text
+
+
+def _encodable(text: str) -> str:
+    return text.encode(errors="replace").decode()
 
 
 def failed_keys(prefix: str, name: str) -> tuple[str, str]:
@@ -78,12 +131,14 @@ def failed_keys(prefix: str, name: str) -> tuple[str, str]:
     return f"{prefix}failed/{escaped(id_of(name))}/{name}", f"{prefix}failed-value/{name}"
 
 
-def steps_to_fail(prefix: str, name: str, value: Any, attempts: int, error: str) -> list[Put | Delete]:
+def steps_to_fail(prefix: str, name: str, value: Any, facts: FailedJob) -> list[Put | Delete]:
     """Return the steps that keep a running job as failed."""
-    text = error[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
     failed, failed_value = failed_keys(prefix, name)
-    facts = msgspec.json.encode(_FailedJob(attempts, text)).decode()
-    return [*map(Delete, job_keys(prefix, name)), Put(failed, facts), Put(failed_value, value)]
+    return [
+        *map(Delete, job_keys(prefix, name)),
+        Put(failed, msgspec.json.encode(facts).decode()),
+        Put(failed_value, value),
+    ]
 
 
 async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None = None) -> dict[str, JobCounts]:
@@ -114,7 +169,7 @@ class StoredJobs:
         counting = [_first_keys(*range_of_kind(self._prefix, kind), 0) for kind in COUNTED_KINDS]
         (_, oldest), *counted = await self._read([_first_keys(*range_by_time(self._prefix), 1), *counting])
         keys = {kind: count for kind, (count, _) in zip(COUNTED_KINDS, counted, strict=True)}
-        return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk.router.unix_time())
+        return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk._router.unix_time())
 
     async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
         """Return the first jobs of a state, or of one state after the other."""
@@ -140,7 +195,7 @@ class StoredJobs:
         if not _GENERATED_ID.fullmatch(id):
             # The key of the id has expired if the job has been due for a day. Usually there are no such jobs.
             start, _ = range_by_time(self._prefix)
-            end = f"{self._prefix}value/{time_part(self._clerk.router.unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
+            end = f"{self._prefix}value/{time_part(self._clerk._router.unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
             async for key in self._clerk.keys(start, end=end, timeout=self._timeout):
                 if id_of(name := _name_in(key)) == id and await self._remove(name, None):
                     return True
@@ -149,8 +204,23 @@ class StoredJobs:
     async def retry(self, id: str) -> bool:
         """Let a failed job wait again; return whether there was one."""
         _, name = await self._look_up(id)
-        if name is None:
-            return False
+        return name is not None and await self._retry(name)
+
+    async def retry_all(self) -> int:
+        """Let all failed jobs wait again, each once, in the order in which they were first due; return their number."""
+        start, end = range_of_kind(self._prefix, "failed-value")
+        count = 0
+        while keys := [
+            key
+            async for key in self._clerk.keys(
+                self._prefix, start=start, end=end, limit=PAGE_JOBS, timeout=self._timeout
+            )
+        ]:
+            count += sum((await for_each_key(keys, lambda key: ensureDeferred(self._retry(_name_in(key))))).values())
+            start = keys[-1] + "\0"
+        return count
+
+    async def _retry(self, name: str) -> bool:
         (failed, failed_value), (value, waiting, _, _) = failed_keys(self._prefix, name), job_keys(self._prefix, name)
         stored = await self._clerk.entry(failed_value, timeout=self._timeout)
         if stored is None:
@@ -163,7 +233,7 @@ class StoredJobs:
         """Remove all jobs and ids; return the number of jobs. The keys of idle workers stay."""
         kinds = ("value", "failed-value", "id", *COUNTED_KINDS)
         steps = tuple(Step("d", start, end=end) for start, end in (range_of_kind(self._prefix, k) for k in kinds))
-        return sum((await delete_ranges(self._clerk.router, self._prefix, steps, self._timeout))[:2])
+        return sum((await delete_ranges(self._clerk._router, self._prefix, steps, self._timeout))[:2])
 
     async def _look_up(self, id: str) -> tuple[Entry | None, str | None]:
         """Return the key of an id, and the name of a failed job that has this id."""
@@ -187,7 +257,7 @@ class StoredJobs:
                 is_present = (Condition(key, "revision", ">", 0), Condition(known.key, "revision", "=", known.revision))
                 steps.append(Step(TRANSACT, key, steps=Transaction(is_present, (Step("d", known.key),))))
         removal = Transaction((Condition(worker, "lease", "=", 0),), tuple(steps))
-        done = await self._clerk.router.execute(self._prefix, removal, self._timeout)
+        done = await self._clerk._router.execute(self._prefix, removal, self._timeout)
         return done.succeeded and (any(done.results[:2]) or None)
 
     async def _collect(self, state: str, kind: str, found: dict[str, StoredJob], count: int) -> None:
@@ -210,8 +280,10 @@ class StoredJobs:
 
     def _failed_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
         """Return jobs by their names, without their values."""
-        facts = {_name_in(entry.key): msgspec.json.decode(entry.value, type=_FailedJob) for entry in entries}
-        return {name: StoredJob(id_of(name), "failed", None, f.attempts, None, f.error) for name, f in facts.items()}
+        facts = {_name_in(entry.key): msgspec.json.decode(entry.value, type=FailedJob) for entry in entries}
+        return {
+            name: StoredJob(id_of(name), "failed", None, f.attempts, None, *astuple(f)[1:]) for name, f in facts.items()
+        }
 
     async def _present_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
         """Return the jobs of some keys in their present states, by their names and without their values."""
@@ -228,7 +300,7 @@ class StoredJobs:
 
     async def _read(self, steps: Iterable[Step]) -> Sequence[Any]:
         read = Transaction((), tuple(steps))
-        return (await self._clerk.router.read_steps(self._prefix, read, self._timeout)).results
+        return (await self._clerk._router.read_steps(self._prefix, read, self._timeout)).results
 
 
 def _first_keys(start: str, end: str, count: int) -> Step:

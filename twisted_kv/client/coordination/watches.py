@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
+from twisted_kv.client.calls.leases import Seconds, in_seconds
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.coordination.watch_requests import (
     AT_ONCE_SECONDS,
@@ -50,14 +51,15 @@ PAGE_SECONDS: Final = 10.0
 CONFIRM_PAUSE_SECONDS: Final = 0.05
 
 
-def check_wait(wait: Any) -> None:
-    """Raise WrongType or BadRequest unless this is a time to wait, or None for no limit."""
-    if wait is None:
-        return
+def checked_wait(given: Any) -> float | None:
+    """Return a time to wait in seconds, or None for no limit. Raises WrongType or BadRequest if it is neither."""
+    if (wait := in_seconds(given)) is None:
+        return None
     if not isinstance(wait, int | float) or isinstance(wait, bool):
         raise WrongType(f"wait must be a number of seconds, not {type(wait).__name__}")
     if not 0 <= wait < SECONDS_MAX:
         raise BadRequest(f"wait must be at least 0 and below {SECONDS_MAX:,.0f} seconds, or None for no limit")
+    return wait
 
 
 class KeyWatch:
@@ -180,8 +182,8 @@ class KeyWatch:
     @overload
     def next(self, *, wait: None = None) -> Deferred[Change]: ...
     @overload
-    def next(self, *, wait: float | None) -> Deferred[Change | None]: ...
-    def next(self, *, wait: float | None = None) -> Deferred[Any]:
+    def next(self, *, wait: Seconds | None) -> Deferred[Change | None]: ...
+    def next(self, *, wait: Seconds | None = None) -> Deferred[Any]:
         """Fire with the next change. If it is cancelled, no change is lost.
 
         Args:
@@ -203,10 +205,10 @@ class KeyWatch:
             self._ask()
         return found
 
-    def limit(self, begin: Callable[[], Deferred[Any]], wait: float) -> Deferred[Any]:
+    def limit(self, begin: Callable[[], Deferred[Any]], wait: Seconds) -> Deferred[Any]:
         """Begin a wait that a change of this watch ends, and limit it as ``next`` does."""
         try:
-            check_wait(wait)
+            checked_wait(wait)
         except BadRequest as error:
             return fail(error)
         waiting = begin()
@@ -223,7 +225,7 @@ class KeyWatch:
             confirming.cancel()
             return outcomes[0] if outcomes else result
 
-        confirming = deferLater(self._clock, wait, lambda: ensureDeferred(self._confirm_silence()))
+        confirming = deferLater(self._clock, in_seconds(wait), lambda: ensureDeferred(self._confirm_silence()))
         confirming.addBoth(on_confirmed)
         return waiting.addBoth(on_ended)
 

@@ -1,0 +1,60 @@
+"""Calls of a user who may use only some keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from twisted_kv import NotAuthorized
+from twisted_kv.testing import SimulatedCluster
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[SimulatedCluster]:
+    with SimulatedCluster(seed=3, groups=2, members=1, controllers=1, shards=8) as cluster:
+        rights = {"reads": ["shop/a", "shop/c"], "writes": ["shop/a", "shop/c", "drop/", "queue/{drop}/"]}
+        cluster.run(cluster.controller_clerk().set_user("web", **rights))
+        cluster.pass_time(5)
+        yield cluster
+
+
+@pytest.fixture
+def web(cluster: SimulatedCluster) -> Any:
+    clerk = cluster.clerk()
+    clerk.router.caller, clerk.router.may_lack_rights = "user:web", True
+    return clerk
+
+
+@pytest.mark.parametrize("count", [1, 40])
+@pytest.mark.parametrize("forbidden", ["other", "shop/", "shop/b", "shop/z"])
+def test_a_call_on_many_keys_changes_none_if_one_is_forbidden(
+    cluster: SimulatedCluster, web: Any, count: int, forbidden: str
+) -> None:
+    allowed = {f"shop/{letter}{number}": "1" for letter in "ac" for number in range(count)}
+    cluster.run(web.put_many(allowed))
+    for call in (web.put_many, web.delete_many):
+        with pytest.raises(NotAuthorized) as caught:
+            cluster.run(call(dict.fromkeys([*allowed, forbidden], "2")))
+        assert caught.value.definite and cluster.run(web.get_many(allowed)) == allowed
+    assert cluster.run(web.delete_many(allowed)) == len(allowed)
+    assert cluster.run(cluster.clerk().count("shop/")) == 0
+
+
+def test_the_right_to_write_is_enough_to_store_keys_and_jobs(cluster: SimulatedCluster, web: Any) -> None:
+    cluster.run(web.put_many({f"drop/{number}": "" for number in range(40)}))
+    cluster.run(web.queue("drop").put("job"))
+    assert cluster.run(cluster.clerk().count("drop/")) == 40 and cluster.run(cluster.clerk().queue("drop").count()) == 1
+
+
+def test_a_live_dictionary_is_not_empty_for_lack_of_a_right(cluster: SimulatedCluster, web: Any) -> None:
+    async def read(prefix: str) -> dict[str, Any]:
+        async with web.live_dict(prefix) as settings:
+            return dict(settings)
+
+    cluster.run(cluster.clerk().put_many({"config/colour": "red", "shop/a": "1", "shop/b": "2"}))
+    with pytest.raises(NotAuthorized, match="'config/'"):
+        cluster.run(read("config/"))
+    assert cluster.run(read("shop/")) == {"shop/a": "1"} and cluster.run(read("shop/c")) == {}
+    cluster.run(cluster.clerk().delete_prefix("shop/"))

@@ -1,0 +1,93 @@
+"""Lets the jobs that have become due wait before new ones are added (state_machine/keys/jobs).
+
+The servers move a job whose delay has ended, or whose worker has died, to the end of its queue only when a worker takes
+a job. While all workers are busy or stopped, new jobs would get ahead of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.entry import Entry
+from twisted_kv.errors import KVError, NotAuthorized
+from twisted_kv.scheduling.tasks import Occurrence
+from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
+from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Transaction, TransactionResult
+
+CHECK_SECONDS: Final = 1.0
+"""A Clerk looks at a queue once in so many seconds, and for at most so long."""
+PAGE_JOBS: Final = 200
+
+Request = Callable[[str, Transaction, float], Deferred[TransactionResult]]
+
+
+class DueJobs:
+    """Does this for one Clerk, given ``read_steps`` and ``execute`` of its router."""
+
+    def __init__(self, read: Request, execute: Request, clock: IReactorTime) -> None:
+        self._read = read
+        self._execute = execute
+        self._clock = clock
+        self._checking: dict[str, Occurrence] = {}
+        self._checked: set[str] = set()
+        self._checked_until = 0.0
+        self._unreadable: set[str] = set()
+
+    async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
+        """Return when jobs can be added to these queues. That takes at most half of the time that is left."""
+        now, waits = self._clock.seconds(), list[Awaitable[Any]]()
+        if now >= self._checked_until:
+            self._checked, self._checked_until = set(), now + CHECK_SECONDS
+        for prefix in prefixes:
+            if prefix in self._checking:
+                waits.append(self._checking[prefix].wait())
+            elif prefix not in self._checked and prefix not in self._unreadable:
+                waits.append(self._checking.setdefault(prefix, Occurrence()).wait())
+                ensureDeferred(self._check(prefix, now + min(CHECK_SECONDS, (deadline - now) / 2)))
+        for wait in waits:
+            await wait
+
+    async def _check(self, prefix: str, deadline: float) -> None:
+        try:
+            await self.let_wait(prefix, deadline)
+        except NotAuthorized:
+            self._unreadable.add(prefix)
+        except KVError:
+            pass  # the order is not worth an error
+        self._checked.add(prefix)
+        self._checking.pop(prefix).happen()
+
+    async def let_wait(self, prefix: str, deadline: float) -> None:
+        """Move the running jobs without a worker to the end of a queue, unless workers are doing so."""
+
+        def request(send: Request, when: Sequence[Condition], steps: Sequence[Step]) -> Deferred[TransactionResult]:
+            return send(prefix, Transaction(tuple(when), tuple(steps)), max(1e-3, deadline - self._clock.seconds()))
+
+        after = ""
+        while True:
+            ranges = [range_of_kind(prefix, kind) for kind in ("running", "worker")]
+            counting = [Step(READ_STEP, start + after, end=end, keys_max=0) for start, end in ranges]
+            (running_count, _), (worker_count, _) = (await request(self._read, (), counting)).results
+            if running_count <= worker_count:
+                return
+            listing = [Step(READ_STEP, start + after, end=end, keys_max=PAGE_JOBS) for start, end in ranges]
+            found = (await request(self._read, (), listing)).results
+            jobs, workers = (_by_name(page) for _, page in found)
+            when, steps = [], []
+            for name, job in jobs.items():
+                if name not in workers:
+                    _, waiting, _, worker = job_keys(prefix, name)
+                    when += [Condition(job.key, "revision", "=", job.revision), Condition(worker, "revision", "=", 0)]
+                    steps += [Step("d", job.key), Step("p", waiting, job.value)]
+            if (steps and not (await request(self._execute, when, steps)).succeeded) or len(jobs) < PAGE_JOBS:
+                return
+            after = max(jobs) + "\0"
+
+
+def _by_name(page: Iterable[Any]) -> dict[str, Entry]:
+    entries = [Entry(*stored) for stored in page]
+    return {entry.key.rpartition("/")[2]: entry for entry in entries}
