@@ -59,6 +59,15 @@ def test_a_listener_has_the_role_by_which_it_is_named(listeners: list[SimulatedR
     assert second.ask("ROLE")[0] == b"master"
 
 
+def test_every_listener_is_a_master_for_a_plain_client(listeners: list[SimulatedRedis]) -> None:
+    """GLIDE and StackExchange.Redis write to no other one."""
+    client = listeners[1].connect()
+    assert b"role:master" in client.ask("INFO REPLICATION") and b"role:master" in client.ask("INFO all")
+    for library, role in (("redis-py", b"role:master"), ("ioredis", b"role:slave")):
+        client.ask(f"CLIENT SETINFO LIB-NAME {library}")
+        assert role in client.ask("INFO")
+
+
 def test_a_listener_that_is_not_yet_in_the_register_names_the_preferred_one(listeners: list[SimulatedRedis]) -> None:
     starting = RunningRedis(listeners[0].cluster, "starting")
     assert starting.connect().ask(MASTER) == [b"first", b"6379"]

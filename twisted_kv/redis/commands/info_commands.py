@@ -69,7 +69,7 @@ async def info(client: RedisClient, *sections: bytes) -> Reply:
     """INFO [section…]"""
     named, facts = {shown(section).title() for section in sections}, _of_listener(client)
     wanted = {*facts} if not named or named & _EVERYTHING else named
-    if "Replication" in wanted and (master := await other_master(client)) is not None:
+    if not named and _may_be_ioredis(client) and (master := await other_master(client)) is not None:
         facts["Replication"] |= {"role": "slave", "master_host": master.host, "master_port": master.port}
         facts["Replication"] |= {"master_link_status": "up", "slave_read_only": 0}
     if wanted & {"Memory", "Keyspace"}:
@@ -82,6 +82,15 @@ async def info(client: RedisClient, *sections: bytes) -> Reply:
             if named:  # a monitor would show an empty store
                 raise
     return Text("\r\n".join([_section(title, fields) for title, fields in facts.items() if title in wanted]).encode())
+
+
+def _may_be_ioredis(client: RedisClient) -> bool:
+    """Return whether a client may compare the role in a plain INFO with the one that a sentinel has named.
+
+    ioredis and iovalkey reconnect for ever if the two differ, and their older versions send no name. For all other
+    clients each listener is a master: some do not write to a replica, and those for Sentinel use ROLE.
+    """
+    return client.names.get(b"lib-name", b"io").startswith(b"io")
 
 
 def _of_listener(client: RedisClient) -> dict[str, dict[str, object]]:
