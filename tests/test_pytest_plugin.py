@@ -81,3 +81,14 @@ def test_calls_at_import_do_not_reach_the_real_store_if_fixtures_are_used(
         environment["TWISTED_KV_CONTROLLERS"] = real.endpoint
         subprocess.run(command, cwd=tmp_path, env=environment, timeout=120, check=True)
         assert clerk.get("k") == ("" if fixture == "kv_store" else "w")
+
+
+def test_a_module_reads_the_address_of_the_real_store_at_its_import(tmp_path: Path) -> None:
+    (tmp_path / "test_a.py").write_text("from twisted_kv.blocking import Clerk\nClerk()\ndef test_it(kv_store): pass\n")
+    (tmp_path / "test_b.py").write_text(
+        "import os\nREAL = os.environ['TWISTED_KV_CONTROLLERS']\ndef test_it(): assert REAL == 'tcp:127.0.0.1:1'\n"
+    )
+    command = [sys.executable, "-m", "pytest", "-p", "twisted_kv.pytest_plugin", "-p", "no:cacheprovider"]
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": ""}
+    environment["TWISTED_KV_CONTROLLERS"] = "tcp:127.0.0.1:1"
+    subprocess.run(command, cwd=tmp_path, env=environment, timeout=120, check=True)

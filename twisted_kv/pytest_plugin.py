@@ -6,12 +6,13 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from fnmatch import fnmatch
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from twisted_kv.settings.default_store import before_first_use
+from twisted_kv.settings.default_store import stand_ins
 
 if TYPE_CHECKING:
     from twisted_kv.real_store import RealStore
@@ -23,22 +24,34 @@ _DURING_IMPORTS: Final = pytest.StashKey[ExitStack]()
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Give the clients that modules make at their import a store of their own, if the tests use these fixtures.
 
-    No fixture runs that early, so their calls would reach the real store. Other tests may be meant to reach it.
+    No fixture runs that early, so their calls would reach the real store. Other tests may be meant to reach it, and
+    may read its address at their import, so the environment stays as it is.
     """
 
-    def start_store() -> None:
-        if any(map(_names_a_fixture, _test_files(early_config))):
-            stack.enter_context(_default_store())
+    @cache
+    def start_store() -> str | None:
+        if not any(map(_names_a_fixture, _test_files(early_config))):
+            return None
+        from twisted_kv.adapters.deferred import redirect_clients
+        from twisted_kv.real_store import RealStore
+
+        store = stack.enter_context(RealStore())
+        stack.callback(redirect_clients)
+        return store.endpoint
 
     stack = early_config.stash[_DURING_IMPORTS] = ExitStack()
-    stack.callback(before_first_use.clear)
-    early_config.add_cleanup(stack.close)
-    before_first_use.append(start_store)
+    early_config.add_cleanup(partial(_end_imports, early_config))
+    stand_ins.append(start_store)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Stop that store."""
-    session.config.stash.get(_DURING_IMPORTS, ExitStack()).close()
+    _end_imports(session.config)
+
+
+def _end_imports(config: pytest.Config) -> None:
+    stand_ins.clear()
+    config.stash.get(_DURING_IMPORTS, ExitStack()).close()
 
 
 def _test_files(config: pytest.Config) -> Iterator[Path]:

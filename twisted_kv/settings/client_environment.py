@@ -15,7 +15,7 @@ import msgspec
 from twisted_kv.constants import CONTROLLERS_VARIABLE, KIB, NODE_ENDPOINT, TLS_NODE_ENDPOINT
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import BadRequest, WrongType
-from twisted_kv.settings.default_store import before_first_use
+from twisted_kv.settings.default_store import stand_ins
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.text_files import decode_text, read_toml
 from twisted_kv.transport.endpoints import Endpoints, split_list
@@ -62,8 +62,8 @@ def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]
 
 def find_controllers(controllers: Endpoints | None) -> Sequence[str]:
     """Return the endpoints of the controllers: as given, or from the environment, or a kv-node of this machine."""
-    while controllers is None and before_first_use:
-        before_first_use.pop()()
+    if controllers is None and stand_ins:
+        controllers = stand_ins[-1]()
     if controllers is None and os.environ.get(CREDENTIALS_VARIABLE) and not os.environ.get(CONTROLLERS_VARIABLE):
         controllers, _ = read_credentials_file(os.environ[CREDENTIALS_VARIABLE])
     elif controllers is None:

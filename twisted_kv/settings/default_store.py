@@ -1,7 +1,7 @@
-"""Lets the pytest plugin, which must import nothing that takes time, learn of clients without controllers."""
+"""Lets the pytest plugin, which must import nothing that takes time, redirect the clients without controllers."""
 
 from collections.abc import Callable
 from typing import Final
 
-before_first_use: Final[list[Callable[[], None]]] = []
-"""Functions that are removed and called before the next client looks for its controllers in the environment."""
+stand_ins: Final[list[Callable[[], str | None]]] = []
+"""The last of these functions returns the endpoint that replaces the controllers in the environment, or None."""
