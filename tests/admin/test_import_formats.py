@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -143,7 +144,14 @@ def test_the_first_line_may_be_indented() -> None:
         (b'key,value\na,"b\nc,d\n', "line 2: not CSV (unexpected end of data)"),
         (b",key,value\nfirst,a,b\n", "line 2: column 1 has no name in the header"),
         (b"key,value\na\n", 'line 2: no "value"'),
-        (b"key;value;ttl\na;b;1,5\n", 'line 2: "ttl" is "1,5", not the seconds'),
+        (b"key;value;ttl\na;b;3,600\n", 'line 2: "ttl" is 3,600: write it without separators of thousands'),
+        (b"key;value;ttl\na;b;1.234,5\n", "with a decimal point"),
+        (
+            b"key|value\na|1\nTime: 2 ms\n",
+            "line 3: no \"value\", since the line has no '|': remove it if it is a footer",
+        ),
+        (b'key\tvalue\na\t"b" c\n', "load it with --escapes"),
+        (b"key,value\na,b\\,c\n", "load it with --escapes"),
         (b"key,value\na,gr\xfc\n", "line 2: the byte 0xfc is not UTF-8"),
         (b'{"key" "a"}', "line 1: not JSON (Expecting ':' delimiter at character 8)"),
         (b'{"key": "a",\n"value" "b"}', "entry 1: not JSON (Expecting ':' delimiter at line 2, character 9)"),
@@ -384,3 +392,69 @@ def test_an_export_of_etcd_that_lacks_keys_is_a_problem(
     entries = EntryReader([json.dumps({"header": {}, "kvs": [pair] * count, **facts}) for count, facts in exports])
     assert len(list(entries)) == sum(count for count, _ in exports)
     assert [problem.partition("it has ")[2].partition(" keys")[0] for problem in entries.problems] == gaps
+
+
+def read_table(content: str, has_escapes: bool | None = None) -> tuple[list[tuple[Any, ...]], str]:
+    """Return key, value and time to live of each row, and the notes."""
+    entries = EntryReader(re.findall(".*\n|.+", content), has_escapes)
+    return [entry[1:4] for entry in entries], " ".join(entries.notes)
+
+
+@pytest.mark.parametrize("footer", ["(2 rows)", "(2 Zeilen)", "(2 rows affected)", "2 rows selected."])
+def test_the_number_of_rows_is_skipped(footer: str) -> None:
+    rows, notes = read_table(f"key|value\na|1\nb|(2 rows)\n{footer}\n")
+    assert rows == [("a", "1", None), ("b", "(2 rows)", None)] and notes.startswith("line 4: skipped")
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [("3600,0", 3600), ("0,25", 0.25), ("NULL", None), ("\\N", None)])
+def test_a_time_to_live_as_other_programs_write_it(ttl: str, seconds: float | None) -> None:
+    assert read_table(f"key;value;ttl\na;b;{ttl}\n")[0] == [("a", "b", seconds)]
+
+
+@pytest.mark.parametrize(
+    ("content", "value"),
+    [
+        ("key\tvalue\na\tC:\\\\temp\n", "C:\\temp"),
+        ("key\tvalue\na\t1\\n2\\t\\0\r\n", "1\n2\t\0"),
+        ("key|value\na|1\\n2\n", "1\n2"),
+        ('key\tvalue\nz\tplain\na\t"text"\n', '"text"'),
+        ('"key","value"\n"a","C:\\\\temp"\n', "C:\\temp"),
+    ],
+)
+def test_a_table_with_escapes_gets_a_note_until_an_option_settles_it(content: str, value: str) -> None:
+    rows, notes = read_table(content)
+    assert rows[-1] != ("a", value, None) and "--escapes" in notes and "--no-escapes" in notes
+    assert read_table(content, False) == (rows, "")
+    assert read_table(content, True) == ([*rows[:-1], ("a", value, None)], "")
+
+
+@pytest.mark.parametrize(
+    "content", ["key\tvalue\na\tC:\\Users\n", 'key\tvalue\na\t"1\t2"\n', 'key,value\na,"{""b"": ""1\\n\\\\""}"\n']
+)
+def test_a_table_without_escapes_gets_no_note(content: str) -> None:
+    assert read_table(content)[1] == ""
+
+
+@pytest.mark.parametrize(
+    ("row", "complaint"),
+    [("a\t\\N\n", '"value" is null'), ("a\tC:\\Users\n", "--no-escapes"), ("a\tb\\", "--no-escapes")],
+)
+def test_a_row_with_wrong_escapes_is_refused(row: str, complaint: str) -> None:
+    with pytest.raises(BadEntry, match=complaint):
+        read_table("key\tvalue\n" + row, True)
+
+
+@given(st.lists(st.text('\\nN,"\t\r\n \0é')), st.booleans())
+def test_escapes_are_read_as_they_were_written(values: list[str], is_outfile: bool) -> None:
+    """As by psql's \\copy, or by MySQL's INTO OUTFILE with commas and quotes."""
+    copied = str.maketrans({"\\": "\\\\", "\t": "\\t", "\r": "\\r", "\n": "\\n"})
+    written = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\\n", "\0": "\\0"})
+    rows = [f'"k","{each.translate(written)}"\n' if is_outfile else f"k\t{each.translate(copied)}\n" for each in values]
+    header = '"key","value"\n' if is_outfile else "key\tvalue\n"
+    assert read_table(header + "".join(rows), True) == ([("k", value, None) for value in values], "")
+
+
+@given(st.text('\\nN,"\t\r\n k'), st.sampled_from(",\t"))
+def test_any_text_with_escapes_is_read_or_refused(rows: str, delimiter: str) -> None:
+    with suppress(BadEntry):
+        assert all(type(value) is str for _, value, _ in read_table(f"key{delimiter}value\n{rows}", True)[0])

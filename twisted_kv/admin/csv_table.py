@@ -1,8 +1,9 @@
-"""Parses the CSV and TSV files for ``load``, with the quoting of RFC 4180.
+"""Parses the CSV and TSV files for ``load``, with the quoting of RFC 4180, or with the backslash escapes of databases.
 
-Nothing is guessed from the values. The header decides the delimiter, and whether the columns are padded. It is the
-first line that has a column ``key`` and a column for the value. Spreadsheets may put a title or a line ``sep=;`` above
-it. Files that were joined have a header each, which applies to the rows below it.
+Nothing is guessed from the values: what may be an escape is stored as it is, with a note. The header decides the
+delimiter, and whether the columns are padded. It is the first line that has a column ``key`` and a column for the
+value. Spreadsheets may put a title or a line ``sep=;`` above it. Files that were joined have a header each, which
+applies to the rows below it.
 """
 
 from __future__ import annotations
@@ -32,6 +33,17 @@ _RULE: Final = re.compile(r"[\s|+:]*+(?:[-=]++[\s|+:]*+)++|(?:[-=]{2,}+[\s,;]*+)
 _NO_KEYS: Final = frozenset(("", *COLUMNS))
 """A line that begins so may be empty, or a header."""
 _SPACES_KEPT: Final = "stored with the spaces around its cells; to remove them, put spaces into the header too"
+_FOOTER: Final = re.compile(r"\([0-9]+ [^\W\d]+( [^\W\d]+)?\)|[0-9]+ rows? (selected|in set|fetched)\b.*")
+"""The number of rows, as psql, sqlcmd, SQL*Plus and mysql print it."""
+_DECIMAL_COMMA: Final = re.compile(r"[0-9]+,(?![0-9]{3}$)[0-9]+")
+_ESCAPES: Final = dict(zip("ntr0bfvZ", "\n\t\r\0\b\f\v\x1a", strict=True)) | {
+    each: each for each in f'\\"\n{DELIMITERS}'
+}
+_ESCAPE: Final = re.compile(r"\\(.|\Z)", re.DOTALL)
+_NULL: Final = "\\N"
+_ESCAPES_ADVICE: Final = "if the table is from mysql, psql's \\copy or jq's @tsv, load it with --escapes"
+_ESCAPES_KEPT: Final = f"its backslashes were stored as they are; {_ESCAPES_ADVICE}, else with --no-escapes"
+_QUOTES_REMOVED: Final = f"the quotes around a cell were removed; {_ESCAPES_ADVICE}, else with --no-escapes"
 _QUOTE_ADVICE: Final = "a value that begins with a quote must end with one, and have those inside doubled"
 
 Row = tuple[str, str] | dict[str, Any]
@@ -51,6 +63,12 @@ class Header(NamedTuple):
     spelled: list[str]
     delimiter: str
     is_padded: bool
+    is_quoted: bool
+
+    @property
+    def may_lack_quoting(self) -> bool:
+        """Whether it may be from a program that escapes with backslashes, and for which quotes are plain text."""
+        return self.delimiter in "\t|" and not self.is_quoted
 
     @property
     def others(self) -> list[str]:
@@ -59,8 +77,9 @@ class Header(NamedTuple):
 
     def plain_rows(self) -> re.Pattern[str] | None:
         """Return a pattern for the rows of a key and a value that need no rule but the removal of their quotes."""
-        never = r'"\r\n\0\ufeff\ud800-\udfff'
-        cell = rf'(?:"([^{never}]++)"|((?!\s)[^{self.delimiter}{never}]++(?<!\s)))'
+        never = r'"\\\r\n\0\ufeff\ud800-\udfff'
+        quote = "(?!)" if self.may_lack_quoting else '"'
+        cell = rf'(?:{quote}([^{never}]++)"|((?!\s)[^{self.delimiter}{never}]++(?<!\s)))'
         is_plain = self.names == ["key", "value"] and not self.is_padded
         return re.compile(rf"{cell}[{self.delimiter}]{cell}?\r?\n?") if is_plain else None
 
@@ -72,15 +91,19 @@ class CsvTable:
         lines: each with its line end.
         number: that of the first of them.
         note: called with the number of a line, and what was done with it, if it may have been meant otherwise.
+        has_escapes: whether a backslash begins an escape. None: it does not, but that may have been meant otherwise.
 
     Attributes:
         number: of the line at which the last row began, or at which the error is.
     """
 
-    def __init__(self, lines: Iterator[str], number: int, note: Callable[[int, str], None]) -> None:
+    def __init__(
+        self, lines: Iterator[str], number: int, note: Callable[[int, str], None], has_escapes: bool | None = None
+    ) -> None:
         csv.field_size_limit(FIELD_CHARACTERS_MAX)
         self._lines = lines
         self._note = note
+        self._has_escapes = has_escapes
         self._above: set[str] = set()
         self.number = self._next_number = number
 
@@ -132,6 +155,8 @@ class CsvTable:
                 self._note(self.number, "skipped, since it repeats a line above the header")
             elif text and line[0] == "\ufeff":
                 raise ValueError("another file begins here, but not with a header such as key,value: load it alone")
+            elif header.delimiter not in line and _FOOTER.fullmatch(text):
+                self._note(self.number, "skipped, since it is the number of rows")
             elif text and any(map(str.strip, cells := self._cells_of(header, line))):
                 if is_first and not any(header.delimiter in each for each in self._above):
                     plain = header.plain_rows()
@@ -168,21 +193,70 @@ class CsvTable:
                 yield further
 
         delimiter, is_padded = header.delimiter, header.is_padded
+        if self._has_escapes:
+            return self._escaped_cells(header, line, following())
         rows = csv.reader(
             chain([line], following()), delimiter=delimiter, skipinitialspace=is_padded, strict=not is_padded
         )
         try:
             cells = next(rows)
         except csv.Error as error:
-            raise ValueError(f"not CSV ({error}): {_QUOTE_ADVICE}") from None
+            advice = f"; {_ESCAPES_ADVICE}" if header.may_lack_quoting or '\\"' in line else ""
+            raise ValueError(f"not CSV ({error}): {_QUOTE_ADVICE}{advice}") from None
         text = "".join(lines)
         if (byte := first_invalid_byte(text)) is not None:
             raise ValueError(not_utf8_message(byte))
+        if self._has_escapes is None and (doubt := _doubt_about(header, text, cells)):
+            self._note(self.number, doubt)
         if is_padded:
             return _padded_cells(text, delimiter)
         if any(cell.strip() not in ("", cell) and '"' + cell.replace('"', '""') not in text for cell in cells):
             self._note(self.number, _SPACES_KEPT)
         return cells
+
+    def _escaped_cells(self, header: Header, text: str, following: Iterator[str]) -> list[str]:
+        """Return the cells of a row with escapes. A null is an empty cell, except in the place of a key or a value."""
+        end = re.escape(header.delimiter)
+        quote = "(?!)" if header.may_lack_quoting else '"'
+        cell = re.compile(
+            rf'(?:{quote}((?:[^"\\]|\\.)*+)"|((?:[^{end}\\\r\n]|\\.|\r(?!\n))*+))({end}|\r?\n?\Z)', re.DOTALL
+        )
+        lines = [text]
+        while re.search(r"(?<!\\)(?:\\\\)*+\\\n", lines[-1]) and (further := next(following, "")):
+            lines.append(further)
+        text = "".join(lines)
+        if (byte := first_invalid_byte(text)) is not None:
+            raise ValueError(not_utf8_message(byte))
+        cells: list[str] = []
+        position = 0
+        while found := cell.match(text, position):
+            name = header.names[len(cells)] if len(cells) < len(header.names) else ""
+            if found[2] == _NULL and name in ("key", "value") and "value_base64" not in header.names:
+                raise ValueError(f'"{name}" is null ({_NULL}): leave the row out, or export an empty text')
+            if found[2] == "NULL" and name == "value":
+                self._note(self.number, "NULL was stored as text; mysql also prints a missing value so")
+            cells.append("" if found[2] == _NULL else _ESCAPE.sub(_unescape, found[1] or found[2] or ""))
+            if found[3] != header.delimiter:
+                return cells
+            position = found.end()
+        raise ValueError("the row ends within an escape: if its backslashes are plain text, load it with --no-escapes")
+
+
+def _unescape(found: re.Match[str]) -> str:
+    if found[1] not in _ESCAPES:
+        raise ValueError(f"{found[0]!r} is no escape: if the backslashes are plain text, load it with --no-escapes")
+    return _ESCAPES[found[1]]
+
+
+def _doubt_about(header: Header, text: str, cells: list[str]) -> str:
+    """Return a note if a row that was read by RFC 4180 would be another one with escapes, and likely has them."""
+    escapes = {*_ESCAPE.findall(text)}
+    if _NULL in cells or (header.may_lack_quoting and escapes and escapes <= _ESCAPES.keys()):
+        return _ESCAPES_KEPT
+    if "\\" in escapes and escapes <= _ESCAPES.keys() and not any('"' in cell for cell in cells):
+        return _ESCAPES_KEPT
+    needless = [cell for cell in cells if not re.search(f'["\r\n{header.delimiter}]', cell)]
+    return _QUOTES_REMOVED if header.may_lack_quoting and any(f'"{cell}"' in text for cell in needless if cell) else ""
 
 
 def _padded_cells(text: str, delimiter: str) -> list[str]:
@@ -203,8 +277,15 @@ def _padded_cells(text: str, delimiter: str) -> list[str]:
 def _fields_of(header: Header, cells: list[str]) -> dict[str, Any]:
     names, delimiter = header.names, header.delimiter
     if any(cell.strip() for cell in cells[len(names) :]):
+        advice = f"; {_ESCAPES_ADVICE}" if any(cell.endswith("\\") for cell in cells) else ""
         raise ValueError(
             f"the row has more cells than the header: write values with {delimiter!r} in quotes, and no row names"
+            + advice
+        )
+    if len(cells) == 1:
+        raise ValueError(
+            f'no "value", since the line has no {delimiter!r}: remove it if it is a footer or a comment, or put a '
+            "value of several lines in quotes"
         )
     fields: dict[str, Any] = {}
     for place, (name, cell) in enumerate(zip(names, cells, strict=False)):
@@ -216,6 +297,12 @@ def _fields_of(header: Header, cells: list[str]) -> dict[str, Any]:
     if {"value", "value_base64"} <= fields.keys() and not (fields["value"] and fields["value_base64"]):
         del fields["value" if fields["value_base64"] else "value_base64"]
     ttl = fields.pop("ttl", "").strip()
+    if ttl in (_NULL, "NULL"):
+        ttl = ""
+    elif _DECIMAL_COMMA.fullmatch(ttl):
+        ttl = ttl.replace(",", ".")
+    elif re.fullmatch(r"[0-9]+([,.'\s_]+[0-9]+)+", ttl) and not re.fullmatch(r"[0-9_]+(\.[0-9]+)?", ttl):
+        raise ValueError(f'"ttl" is {ttl[:40]}: write it without separators of thousands, and with a decimal point')
     # Where commas separate the cells, a point is a decimal one, unless a spreadsheet has added it with zeros.
     if _GROUPED_NUMBER.fullmatch(ttl) and (delimiter != "," or ttl.endswith("0")):
         raise ValueError(f'"ttl" is {ttl}, which can mean two numbers: write {ttl.replace(".", "")} or {ttl}0')
@@ -232,5 +319,5 @@ def _parse_header(line: str) -> Header | None:
         spelled = [cell.strip().strip('"').strip() for cell in cells]
         names = [name.lower() for name in spelled]
         if "key" in names and {"value", "value_base64"} & {*names}:
-            return Header(names, spelled, delimiter, any(cell != cell.strip() for cell in cells))
+            return Header(names, spelled, delimiter, any(cell != cell.strip() for cell in cells), '"' in line)
     return None

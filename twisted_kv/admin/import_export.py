@@ -62,6 +62,7 @@ async def load(
     on_progress: Callable[[int], None],
     report: Report = refuse,
     note: Callable[[str], None] = lambda _: None,
+    has_escapes: bool | None = None,
 ) -> KeyCounts:
     """Write the entries of a file to the cluster.
 
@@ -71,13 +72,14 @@ async def load(
         on_progress: called with the number of entries stored.
         report: called for each damaged collection, and if the file says that it is incomplete.
         note: called for each line whose meaning is not certain.
+        has_escapes: whether the backslashes in a table begin escapes; None: the user has not said it.
     Returns:
         the numbers of entries; a key that occurs twice counts twice.
     Raises:
         CommandRefused: an entry is invalid, or its key is empty. Those before it are stored.
         KVError: a key is not allowed, and those before it are stored; or puts failed, and the text lists them.
     """
-    entries, joiner = EntryReader(lines), CollectionJoiner()
+    entries, joiner = EntryReader(lines, has_escapes), CollectionJoiner()
     reading = iter(entries)
     done = leased = 0
     while True:

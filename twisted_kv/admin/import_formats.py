@@ -92,14 +92,16 @@ class EntryReader:
 
     Args:
         lines: of the file. Reading them may raise a ValueError whose text says why.
+        has_escapes: for a table, as in CsvTable.
 
     Attributes:
         noun: what ``KeyEntry.number`` counts: "line" or "entry".
         problems: after the last entry, a sentence for each part of the file that says that it is incomplete.
     """
 
-    def __init__(self, lines: Iterable[str | bytes]) -> None:
+    def __init__(self, lines: Iterable[str | bytes], has_escapes: bool | None = None) -> None:
         self._lines = lines
+        self._has_escapes = has_escapes
         self._count = 0
         self.noun = "line"
         self.problems: list[str] = []
@@ -147,7 +149,7 @@ class EntryReader:
 
     def _parse_table(self, first: str, lines: Iterator[str]) -> Iterator[KeyEntry]:
         number = self._count
-        table = CsvTable(chain([first], lines), number, self._note)
+        table = CsvTable(chain([first], lines), number, self._note, self._has_escapes)
         try:
             if (header := table.find_header()) is None:
                 raise BadEntry(number, _unknown_format_text(first))
