@@ -14,6 +14,7 @@ from twisted.internet.task import Clock
 from twisted_kv.cli import all_commands, command_clients, command_runner
 from twisted_kv.cli.command_runner import interrupted_status, report_result
 from twisted_kv.cli.options import CONTROLLERS_VARIABLE
+from twisted_kv.state_machine.users import Users
 
 
 async def iterate(found: Any) -> AsyncIterator[Any]:
@@ -52,6 +53,8 @@ class CommandLine:
             self.calls.append((name, *args, kwargs))
             if name in ("items", "keys", "watch"):
                 return iterate(self.answer)
+            if name == "users" and self.answer is None:
+                return succeed(Users())
             return fail(self.answer) if isinstance(self.answer, Exception) else succeed(self.answer)
 
         return call

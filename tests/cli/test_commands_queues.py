@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import platform
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
 
 import pytest
 
@@ -62,3 +67,38 @@ def test_a_worker_that_is_ended_gives_its_job_back(node: str) -> None:
             worker.terminate()
             assert worker.wait(120) == 128 + signal.SIGTERM
         assert [(job.state, job.attempts) for job in clerk.queue("ended").jobs()] == [("waiting", 1)]
+
+
+@pytest.mark.parametrize("status", [0, 3])
+def test_the_status_of_a_command_counts_also_if_its_worker_is_ended(node: str, status: int) -> None:
+    name, script = f"stopped {status}", f"trap 'exit {status}' TERM; echo begun; while :; do sleep 0.05; done"
+    with Clerk(node) as clerk:
+        clerk.queue(name).put("job")
+        working = command(node, "work", name, "--attempts-max", "1", "--", "sh", "-c", script)
+        with subprocess.Popen(working, stdout=subprocess.PIPE) as worker:
+            assert worker.stdout is not None and worker.stdout.readline() == b"begun\n"
+            worker.terminate()
+            assert worker.wait(120) == 128 + signal.SIGTERM
+        errors = [job.error for job in clerk.queue(name).jobs()]
+        assert errors == ([f"the worker was stopped, and sh has ended with status {status}"] if status else [])
+
+
+def test_failed_jobs_are_shown_and_all_retried(node: str) -> None:
+    with Clerk(node) as clerk:
+        queue = clerk.queue("shown", attempts_max=1)
+        queue.put("x\x1b", id="bad")
+        queue.put("soon", delay=3600, id="later")
+        with suppress(ValueError), queue.next():
+            raise ValueError("no \x1b disk")
+    header, later, bad, *traceback = run(node, "jobs", "shown", "--long")[1].decode().splitlines()
+    assert re.split("  +", header) == ["id", "state", "attempts", "due or failed at", "worker", "value"]
+    _, failed_at, worker, value = re.split("  +", bad)[2:]
+    assert (worker, value) == (f"{platform.node()}:{os.getpid()}", "x\\x1b")
+    assert 3500 < (datetime.fromisoformat(re.split("  +", later)[3]) - datetime.fromisoformat(failed_at)).seconds < 3700
+    assert traceback[0] == "    Traceback (most recent call last):" and traceback[-1] == "    ValueError: no \\x1b disk"
+    facts = json.loads(run(node, "jobs", "shown", "--state", "failed", "--json")[1])
+    assert facts["worker"] == worker and facts["failed_at"] and "raise ValueError" in facts["traceback"]
+    assert run(node, "retry", "shown", "--all") == (0, b"1\n", "")
+    assert run(node, "jobs", "shown", "--state", "failed") == (0, b"", "")
+    assert "the queue 'shwon' has no jobs" in run(node, "jobs", "shwon")[2]
+    assert run(node, "retry", "shown")[0] == 2

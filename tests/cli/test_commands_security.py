@@ -21,7 +21,7 @@ def cheap_logins(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def user_call(command_line: CommandLine) -> dict[str, object]:
-    (call,) = command_line.calls
+    _, call = command_line.calls
     command_line.calls.clear()
     assert call[:2] == ("set_user", "bob")
     found: dict[str, object] = call[2]
@@ -97,6 +97,21 @@ def test_rights_are_replaced_by_those_given(command_line: CommandLine) -> None:
     command_line.run("user", "set", "bob", "--admin", "--no-secret")
     call = user_call(command_line)
     assert call["admin"] is True and call["verifier"] is None and call["keep_secret"] is False
+
+
+@pytest.mark.parametrize(
+    ("before", "lost"),
+    [
+        (User("bob", reads=("a/x", "b c/"), writes=("",)), "--reads 'b c/' --writes ''"),
+        (User("bob", admin=True), "--admin"),
+        (User("bob", reads=("a/x",)), None),
+        (User("eve", admin=True), None),
+    ],
+)
+def test_rights_that_are_taken_away_are_named(command_line: CommandLine, before: User, lost: str | None) -> None:
+    command_line.answer = Users(1, (before,))
+    warning = f"twisted-kv: warning: bob has only the rights given here, and no longer {lost}\n" if lost else ""
+    assert command_line.run("user", "set", "bob", "--reads", "a/", "--writes", "a/") == (0, b"", warning)
 
 
 @pytest.mark.parametrize("option", ["--reads", "--writes"])

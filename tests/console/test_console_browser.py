@@ -363,6 +363,40 @@ def test_a_user_sees_only_keys_that_he_may_read(tls_node: TlsNode, console: Any)
     assert queue_rows(page) == []
 
 
+def test_failed_jobs_are_shown_as_text_and_changed_by_a_user_with_the_right(tls_node: TlsNode, console: Any) -> None:
+    name, markup = "<b>é</b>", "<img src=x onerror=alert(1)>"
+    prefix = f"queue/{{{name}}}/"
+    for id in ("a" + markup, "b"):
+        tls_node.kv("queue", "add", name, markup, "--id", id)
+    tls_node.kv("queue", "work", name, "--attempts-max", "1", "--wait", "0", "--", "false")
+    secret = tls_node.kv("user", "set", "eve", "--reads", prefix, "--new-secret").split()[-1]
+    page = ready(console(tls_node.address, ignore_https_errors=True))
+    page.locator("#enter").click()
+    page.get_by_label("Name").fill("eve")
+    page.get_by_label("Password").fill(secret)
+    dialog(page, "login-dialog").get_by_role("button", name="Log in").click()
+    page.get_by_role("button", name="Show queues").click()
+    show, jobs = page.get_by_role("button", name=f"Show the failed jobs of {name}"), page.locator("#failed-jobs li")
+    show.click()
+    page.wait_for_selector('#failed-note:has-text("You may not change this queue.")')
+    assert jobs.locator("strong").all_inner_texts() == ["a" + markup, "b"] and not jobs.locator("button, img").count()
+    assert jobs.first.locator("pre").all_inner_texts() == ["false has ended with status 1", markup]
+    assert re.search(r"1 attempt, failed on \d.*, worker \S+:\d+", jobs.first.inner_text())
+    tls_node.kv("user", "set", "eve", "--reads", prefix, "--writes", prefix)
+    while not jobs.locator("button").count():  # the server learns of the right
+        show.click()
+        page.wait_for_selector("#failed-jobs li")
+    jobs.first.get_by_role("button", name="Retry").click()
+    jobs.nth(1).wait_for(state="detached")
+    page.once("dialog", lambda question: question.accept())
+    jobs.first.get_by_role("button", name="Cancel the job").click()
+    page.wait_for_selector('#failed-note:has-text("This queue has no failed jobs.")')
+    show.wait_for(state="detached")
+    assert tls_node.kv("queue", "jobs", name).split("\t")[:3] == ["a" + markup, "waiting", "0"]
+    page.locator("#enter").click()
+    page.wait_for_selector("#failed", state="hidden")
+
+
 def test_the_keys_come_first_on_a_small_store(cluster: ServedCluster, tls_node: TlsNode, console: Any) -> None:
     """With one group, the map of shards is many equal squares."""
     titles = ".columns .column:first-child h2"

@@ -44,6 +44,25 @@ def find_program(command: Sequence[str]) -> str:
     return found
 
 
+class Interrupted(CancelledError):
+    """This command was interrupted, and the program has then ended with ``status``."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__()
+        self.status = status
+
+
+async def despite_interrupt(finishing: Deferred[None]) -> None:
+    """Wait for a call that records finished work. The first interrupt takes effect only when that is done."""
+    done: Deferred[None] = Deferred()
+    finishing.addBoth(lambda result: result if done.called else done.callback(result))
+    try:
+        await done
+    except CancelledError:
+        await finishing
+        raise
+
+
 class _Child(ProcessProtocol):
     """A running process group.
 
@@ -115,8 +134,12 @@ async def run_once(job: Once, command: Sequence[str], report: Callable[[Any], No
             return ExitStatus.DONE
         status = await run_while_held(job, command)
         if status == 0:
-            await job.finish()
+            await despite_interrupt(job.finish())
         return status
+    except Interrupted as stop:
+        if stop.status == 0:
+            await job.finish()
+        raise
     finally:
         await job.release()
 
@@ -138,8 +161,8 @@ async def run_guarded(
     try:
         status = await child.ended
     except CancelledError:
-        await _end(child)
-        raise
+        status = await _end(child)
+        raise Interrupted(ExitStatus.NO if guard.has_ended_program else status) from None
     finally:
         guard.stop()
     return ExitStatus.NO if guard.has_ended_program or held.is_lost else status
@@ -179,8 +202,8 @@ class _Guard:
         write_error(f"the {self._noun} {reason}: {self._name} is being ended")
 
 
-async def _end(child: _Child) -> None:
-    """End a program that runs, and wait for its end: until then the lock must not be released.
+async def _end(child: _Child) -> int:
+    """End a program that runs, and return its status: until then the lock must not be released.
 
     It gets the signal that this process got: many programs clean up only after Ctrl-C. A further interrupt, by an
     impatient user, kills it.
@@ -190,8 +213,6 @@ async def _end(child: _Child) -> None:
         child.ended = Deferred()
         child.send(signum)
         try:
-            await child.ended
+            return await child.ended
         except CancelledError:
             signum = signal.SIGKILL
-        else:
-            return

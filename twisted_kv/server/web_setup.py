@@ -14,9 +14,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.access.client_cache import FunctionCache, IClosable
 from twisted_kv.access.control import AccessControl
-from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.client.coordination.stored_jobs import count_queues
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import Overview
@@ -166,12 +164,13 @@ class WebSetup:
         if self._web_server is None:
             return
         from twisted_kv.web.console_auth import ConsoleAuth
+        from twisted_kv.web.console_keys import key_functions
 
         changes = ServerChanges(clients.controllers, self._reactor, self._network, call_leader)
         administrators = FunctionCache(
             clients.controller_clerk, lambda clerk: {**_controller_functions(clerk), **changes.functions(clerk)}
         )
-        readers = FunctionCache(clients.clerk, _key_functions)
+        readers = FunctionCache(clients.clerk, key_functions)
         self._clients += (changes, administrators, readers)
 
         def names(caller: str) -> Mapping[str, Callable[..., Any]]:
@@ -225,13 +224,6 @@ class _TimedMember:
 
 def _controller_functions(clerk: ControllerClerk) -> Mapping[str, Callable[..., Any]]:
     return {"query": clerk.query, "move": clerk.move, "leave": clerk.leave}
-
-
-def _key_functions(clerk: Clerk) -> Mapping[str, Callable[..., Any]]:
-    def queues(count_max: int, timeout: float) -> Any:
-        return ensureDeferred(count_queues(clerk, count_max, timeout))
-
-    return {"page": clerk.router.read_page, "entry": clerk.entry, "queues": queues}
 
 
 def _controllers(members: Sequence[MemberWithSettings]) -> tuple[str, ...]:

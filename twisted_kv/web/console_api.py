@@ -21,12 +21,12 @@ from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
 from twisted_kv.web.console_actions import ControllerFunctions, list_servers, make_change, plan
 from twisted_kv.web.console_auth import ConsoleAuth
-from twisted_kv.web.console_keys import KeyFunctions, read_keys, read_queues, read_value
+from twisted_kv.web.console_keys import KeyFunctions, change_job, read_failed_jobs, read_keys, read_queues, read_value
 from twisted_kv.web.restricted_http import HttpAnswer, Page, header_text
 
 JSON: Final = b"application/json"
 HEADER: Final = "x-twisted-kv"
-POSTS: Final = (b"login", b"logout", b"plan", b"act", b"servers", b"keys", b"value", b"queues")
+POSTS: Final = (b"login", b"logout", b"plan", b"act", b"servers", b"keys", b"value", b"queues", b"failed", b"job")
 
 
 class ConsoleApi:
@@ -66,6 +66,8 @@ class ConsoleApi:
             b"keys": self._post_page(self._read_keys),
             b"value": self._post_page(self._read_value),
             b"queues": self._post_page(self._read_queues),
+            b"failed": self._post_page(self._read_failed_jobs),
+            b"job": self._post_page(self._change_job),
         }
 
     def _get_login(self, request: Request) -> HttpAnswer:
@@ -156,6 +158,13 @@ class ConsoleApi:
 
     async def _read_queues(self, gate: ConsoleAuth, request: Request, _: dict[str, Any]) -> dict[str, Any]:
         return await read_queues(self._key_functions(self._require_reader(gate, request).caller))
+
+    async def _read_failed_jobs(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
+        caller = self._require_reader(gate, request).caller
+        return await read_failed_jobs(self._key_functions(caller), gate.access.users(), caller, asked)
+
+    async def _change_job(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
+        return await change_job(self._key_functions(self._require_reader(gate, request).caller), asked)
 
     def _require_reader(self, gate: ConsoleAuth, request: Request) -> Login:
         person = self._require_login(gate, request)

@@ -1,4 +1,4 @@
-"""Reads keys, values and the counts of queues for the console, with the rights of the user who is logged in.
+"""Reads keys and queues for the console, and changes failed jobs, with the rights of the user who is logged in.
 
 Keys arrive in Base64: they may have 4,096 bytes, and the header that contains the arguments of a request has a limit.
 """
@@ -11,13 +11,17 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.transactions import queue_prefix
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.coordination.stored_jobs import count_queues
 from twisted_kv.constants import MIB
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.users import Users, missing_right_text, prefixes
 
 PAGE_KEYS: Final = 100
@@ -26,11 +30,22 @@ PAGE_BYTES: Final = 16 * MIB
 TEXT_CHARACTERS_MAX: Final = 20_000
 DATA_BYTES_MAX: Final = 4_096
 QUEUES_MAX: Final = 100
+FAILED_JOBS_MAX: Final = 20
 READ_TIMEOUT_SECONDS: Final = 5.0
 
 KeyFunctions = Mapping[str, Callable[..., Deferred[Any]]]
-"""``page`` and ``entry``: ``router.read_page`` and ``entry`` of a Clerk of the user. ``queues``:
-``count_queues`` with that Clerk."""
+
+
+def key_functions(clerk: Clerk) -> KeyFunctions:
+    """Return the calls that the console makes with the Clerk of a user."""
+    return {
+        "page": clerk.router.read_page,
+        "entry": clerk.entry,
+        "queues": lambda count_max, timeout: ensureDeferred(count_queues(clerk, count_max, timeout)),
+        "failed": lambda name, **options: clerk.queue(name).jobs("failed", **options),
+        "retry": lambda name, id, timeout: clerk.queue(name).retry(id, timeout=timeout),
+        "cancel": lambda name, id, timeout: clerk.queue(name).cancel(id, timeout=timeout),
+    }
 
 
 async def read_keys(functions: KeyFunctions, users: Users, caller: str, asked: Mapping[str, Any]) -> dict[str, Any]:
@@ -69,13 +84,13 @@ async def read_value(functions: KeyFunctions, asked: Mapping[str, Any]) -> dict[
     ``size`` is None if the key does not exist.
     """
     entry = await functions["entry"](_key(asked, "key"), timeout=READ_TIMEOUT_SECONDS)
-    if entry is None:
-        return {"size": None}
-    if isinstance(entry.value, str):
-        text = entry.value[:TEXT_CHARACTERS_MAX]
-        return {"size": size_of(entry.value), "text": text, "is_cut": len(text) < len(entry.value)}
-    data = entry.value[:DATA_BYTES_MAX]
-    return {"size": size_of(entry.value), "hex": data.hex(" "), "is_cut": len(data) < len(entry.value)}
+    return {"size": None} if entry is None else _show_value(entry.value)
+
+
+def _show_value(value: Value) -> dict[str, Any]:
+    if isinstance(value, str):
+        return {"size": size_of(value), "text": value[:TEXT_CHARACTERS_MAX], "is_cut": len(value) > TEXT_CHARACTERS_MAX}
+    return {"size": len(value), "hex": value[:DATA_BYTES_MAX].hex(" "), "is_cut": len(value) > DATA_BYTES_MAX}
 
 
 async def read_queues(functions: KeyFunctions) -> dict[str, Any]:
@@ -83,6 +98,26 @@ async def read_queues(functions: KeyFunctions) -> dict[str, Any]:
     found = await functions["queues"](QUEUES_MAX + 1, timeout=READ_TIMEOUT_SECONDS)
     queues = [{"name": name, **msgspec.structs.asdict(counts)} for name, counts in found.items()]
     return {"queues": queues[:QUEUES_MAX], "has_more": len(queues) > QUEUES_MAX}
+
+
+async def read_failed_jobs(
+    functions: KeyFunctions, users: Users, caller: str, asked: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the first failed ``jobs`` of the queue ``asked["queue"]``, ``has_more``, and ``may_change``."""
+    name = _key(asked, "queue")
+    found = await functions["failed"](name, limit=FAILED_JOBS_MAX + 1, timeout=READ_TIMEOUT_SECONDS)
+    jobs = [msgspec.structs.asdict(job) | {"value": _show_value(job.value)} for job in found[:FAILED_JOBS_MAX]]
+    may_change = users.may_write(caller, queue_prefix("queue", name))
+    return {"jobs": jobs, "has_more": len(found) > len(jobs), "may_change": may_change}
+
+
+async def change_job(functions: KeyFunctions, asked: Mapping[str, Any]) -> dict[str, Any]:
+    """Retry or cancel the job ``asked["id"]`` of the queue ``asked["queue"]``, as ``asked["change"]`` says."""
+    if (change := asked.get("change")) not in ("retry", "cancel"):
+        raise BadRequest("the change of a job must be retry or cancel")
+    if not await functions[change](_key(asked, "queue"), _key(asked, "id"), timeout=READ_TIMEOUT_SECONDS):
+        raise BadRequest("this job is no longer among the failed ones")
+    return {}
 
 
 def readable_prefixes(users: Users, caller: str, prefix: str) -> list[str]:

@@ -166,8 +166,9 @@ def delete(options: ConnectionOptions, key: str, if_revision: int | None, prefix
 @DATA.command("incr")
 @click.argument("key", callback=check_key)
 @click.argument("by", type=int, default=1)
+@click.option("--ttl", type=float, metavar="SECONDS", help="If the key is missing, create it with this time to live.")
 @pass_clients
-async def increment(options: ConnectionOptions, clients: CommandClients, key: str, by: int) -> int:
+async def increment(options: ConnectionOptions, clients: CommandClients, key: str, by: int, ttl: float | None) -> int:
     """Add BY (1) to the whole number under KEY, and print the sum.
 
     A missing key counts as 0.
@@ -176,7 +177,8 @@ async def increment(options: ConnectionOptions, clients: CommandClients, key: st
     twisted-kv incr visits
     twisted-kv incr stock -- -5
     """
-    total = await clients.clerk.increment(key, by, timeout=options.timeout_seconds)
+    named = {} if ttl is None else {"ttl": ttl}
+    total = await clients.clerk.increment(key, by, timeout=options.timeout_seconds, **named)
     if options.as_json:
         render.write_json({"key": key, "value": total})
     else:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import time
 from collections.abc import Callable, Sequence
 from math import inf
 from tempfile import TemporaryFile
@@ -15,10 +17,11 @@ from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_wit
 from twisted_kv.cli.command_runner import ExitStatus, error_line, write_error
 from twisted_kv.cli.commands.coordination import COORDINATION, TTL_SECONDS, Duration
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, pass_connection_options, read_value
-from twisted_kv.cli.run_under_lock import TOKEN_VARIABLE, find_program, run_guarded
+from twisted_kv.cli.run_under_lock import TOKEN_VARIABLE, Interrupted, despite_interrupt, find_program, run_guarded
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
+from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.coordination.job_queue import Job
-from twisted_kv.client.coordination.stored_jobs import JOB_STATES, JobState, count_queues
+from twisted_kv.client.coordination.stored_jobs import JOB_STATES, JobState, StoredJob, count_queues
 from twisted_kv.errors import LeaseLost
 
 
@@ -65,25 +68,63 @@ async def list_queues(options: ConnectionOptions, clients: CommandClients, name:
 @click.argument("name")
 @click.option("--state", type=click.Choice(JOB_STATES), help="Print only the jobs in this state.")
 @click.option("--limit", type=IntegerRange(0), help="Print so many at most.")
+@click.option("--long", "is_long", is_flag=True, help="Print the table of a terminal also into a pipe or a file.")
 @pass_clients
 async def jobs(
-    options: ConnectionOptions, clients: CommandClients, name: str, state: JobState | None, limit: int | None
+    options: ConnectionOptions,
+    clients: CommandClients,
+    name: str,
+    state: JobState | None,
+    limit: int | None,
+    is_long: bool,
 ) -> int:
     """Print the jobs of the queue NAME.
 
-    Each line has the id, the state, the attempts and the value, and for a failed job its last error.
+    A terminal gets a table with the time at which a delayed job is due, and with the time, the worker and the traceback
+    of a failed one. Elsewhere each line has the id, the state, the attempts, the value and the last error.
 
     \b
     twisted-kv queue jobs images --state failed
+    twisted-kv queue jobs images --long | less
     """
-    for job in await clients.clerk.queue(name).jobs(state, limit=limit, timeout=options.timeout_seconds):
-        if options.as_json:
-            facts = {"id": job.id, "state": job.state, "attempts": job.attempts, "delay": job.delay}
-            render.write_json({**facts, "error": job.error, **render.json_value(job.value)})
-        else:
+    found = await clients.clerk.queue(name).jobs(state, limit=limit, timeout=options.timeout_seconds)
+    if not found:
+        await _report_unknown_queue(options, clients, name)
+    elif options.as_json:
+        for job in found:
+            facts = msgspec.structs.asdict(job)
+            value = facts.pop("value")
+            render.write_json(facts | render.json_value(value))
+    elif is_long or sys.stdout.isatty():
+        _write_table(found)
+    else:
+        for job in found:
             cells = [job.id, job.state, str(job.attempts), job.value, *([job.error] if job.error else [])]
             render.write_line("\t".join(map(render.one_line, cells)))
     return ExitStatus.DONE
+
+
+async def _report_unknown_queue(options: ConnectionOptions, clients: CommandClients, name: str) -> None:
+    """Say so if a queue has no keys at all, which is all that tells a misspelt name."""
+    prefix = queue_prefix("queue", name)
+    if not await clients.clerk.count(prefix, timeout=options.timeout_seconds):
+        write_error(f"the queue {name!r} has no jobs and no workers; twisted-kv queue list shows the others")
+
+
+def _write_table(found: Sequence[StoredJob]) -> None:
+    rows = []
+    for job in found:
+        moment = job.failed_at if job.delay is None else time.time() + job.delay
+        shown = "-" if moment is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(moment))
+        rows.append(
+            [*map(render.one_line, (job.id, job.state, str(job.attempts), shown, job.worker or "-", job.value))]
+        )
+    header, *lines = render.columns(["id", "state", "attempts", "due or failed at", "worker", "value"], rows)
+    render.write_line(header)
+    for job, line in zip(found, lines, strict=True):
+        render.write_line(line)
+        for text in (job.traceback or job.error or "").splitlines():
+            render.write_line("    " + render.one_line(text))
 
 
 @queue.command()
@@ -110,38 +151,63 @@ def add(options: ConnectionOptions, name: str, value: str, delay: float | None, 
     return run_with_clients(options, work)
 
 
-def _add_change(verb: str, done: str, refusal: str, help_text: str) -> None:
-    """Add a command that calls a method of the queue with each of some ids."""
+@queue.command()
+@click.argument("name")
+@click.argument("ids", metavar="ID...", nargs=-1, required=True)
+@pass_clients
+async def cancel(options: ConnectionOptions, clients: CommandClients, name: str, ids: tuple[str, ...]) -> int:
+    """Remove jobs that wait, are delayed or have failed.
 
-    @queue.command(verb, help=f"{help_text}\n\n\b\ntwisted-kv queue {verb} mail order-17")
-    @click.argument("name")
-    @click.argument("ids", metavar="ID...", nargs=-1, required=True)
-    @pass_clients
-    async def change(options: ConnectionOptions, clients: CommandClients, name: str, ids: tuple[str, ...]) -> int:
-        call: Callable[..., Any] = getattr(clients.clerk.queue(name), verb)
-        status = ExitStatus.DONE
-        for id in ids:
-            if not (is_done := await call(id, timeout=options.timeout_seconds)):
-                status = ExitStatus.NO
-            if options.as_json:
-                render.write_json({"id": id, done: is_done})
-            elif not is_done:
-                write_error(f"the job {id!r} {refusal}")
-        return status
+    Exits with 1 if one of them is running, done or unknown.
+
+    \b
+    twisted-kv queue cancel mail order-17
+    """
+    return await _change(options, clients.clerk.queue(name).cancel, ids, "cancelled", "is running, done or unknown")
 
 
-_add_change(
-    "cancel",
-    "cancelled",
-    "is running, done or unknown",
-    "Remove jobs that wait, are delayed or have failed.\n\nExits with 1 if one of them is running, done or unknown.",
-)
-_add_change(
-    "retry",
-    "retried",
-    "is not among the failed ones",
-    "Let failed jobs wait again, with all their attempts.\n\nExits with 1 if one of them has not failed.",
-)
+@queue.command()
+@click.argument("name")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option("--all", "everything", is_flag=True, help="Retry all failed jobs, and print their number.")
+@pass_connection_options
+def retry(options: ConnectionOptions, name: str, ids: tuple[str, ...], everything: bool) -> int:
+    """Let failed jobs wait again, with all their attempts.
+
+    Exits with 1 if one of them has not failed.
+
+    \b
+    twisted-kv queue retry mail order-17
+    twisted-kv queue retry mail --all
+    """
+    if everything == bool(ids):
+        raise click.UsageError("give either the ids of jobs or --all")
+
+    async def work(clients: CommandClients) -> int:
+        failed = clients.clerk.queue(name)
+        if ids:
+            return await _change(options, failed.retry, ids, "retried", "is not among the failed ones")
+        _write(options, "count", count := await failed.retry_all(timeout=options.timeout_seconds))
+        if not count:
+            await _report_unknown_queue(options, clients, name)
+        return ExitStatus.DONE
+
+    return run_with_clients(options, work)
+
+
+async def _change(
+    options: ConnectionOptions, call: Callable[..., Any], ids: Sequence[str], done: str, refusal: str
+) -> int:
+    """Call a method of a queue with each id."""
+    status = ExitStatus.DONE
+    for id in ids:
+        if not (is_done := await call(id, timeout=options.timeout_seconds)):
+            status = ExitStatus.NO
+        if options.as_json:
+            render.write_json({"id": id, done: is_done})
+        elif not is_done:
+            write_error(f"the job {id!r} {refusal}")
+    return status
 
 
 @queue.command()
@@ -189,8 +255,8 @@ def work(
 
     COMMAND reads the value of the job from its standard input. Its environment has TWISTED_KV_JOB_ID,
     TWISTED_KV_ATTEMPT and TWISTED_KV_TOKEN. If it exits with 0, the job is done; otherwise the job is repeated after a
-    delay. Ctrl-C and SIGTERM are passed on to COMMAND, and its job waits again. COMMAND is ended as by "lock" if
-    another worker could get the job.
+    delay. Ctrl-C and SIGTERM are passed on to COMMAND; unless it then exits with 0, its job waits again. COMMAND is
+    ended as by "lock" if another worker could get the job.
 
     \b
     twisted-kv queue work images --attempts-max 5 -- ./resize.sh
@@ -222,11 +288,16 @@ async def _do(job: Job, command: Sequence[str]) -> None:
         with TemporaryFile() as value:
             value.write(job.value.encode() if isinstance(job.value, str) else job.value)
             value.seek(0)
-            status = await run_guarded(job.lease, "job", command, variables, value.fileno())
+            try:
+                status = await run_guarded(job.lease, "job", command, variables, value.fileno())
+            except Interrupted as stop:
+                error = f"the worker was stopped, and {command[0]} has ended with status {stop.status}"
+                await (job.give_back(error=error) if stop.status else job.finish())
+                raise
         if status:
             error = f"{command[0]} has ended with status {status}"
             write_error(f"attempt {job.attempt} of the job {job.id!r} has failed: {error}")
-            await job.leave_block(Exception, error)
+        await despite_interrupt(job.leave_block(Exception, error) if status else job.finish())
 
 
 def _write(options: ConnectionOptions, field: str, value: str | int) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -199,9 +200,12 @@ def set_user(
             )
         keep = secret is None and not no_secret
         rights: dict[str, Any] = {"reads": reads, "writes": writes, "admin": everything}
+        before = (await clients.admin.users(timeout=options.timeout_seconds)).by_name.get(name)
         await clients.admin.set_user(
             name, **rights, verifier=verifier, keep_secret=keep, timeout=options.timeout_seconds
         )
+        if before is not None and (lost := _lost_rights(before, User(name, **rights))):
+            write_error(f"warning: {name} has only the rights given here, and no longer {shlex.join(lost)}")
         if out is not None:
             _write_credentials(out, options.credentials, endpoints, name, secret or "")
         if options.as_json:
@@ -211,6 +215,14 @@ def set_user(
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
+
+
+def _lost_rights(before: User, after: User) -> list[str]:
+    """Return the options for the rights that a user has lost, also in part."""
+    if after.admin or before.admin:
+        return [] if after.admin else ["--admin"]
+    kinds = ("--reads", before.reads, after.reads), ("--writes", before.writes, after.writes)
+    return [word for option, old, new in kinds for each in old if not each.startswith(new) for word in (option, each)]
 
 
 def _check_replaceable(path: Path) -> None:

@@ -36,7 +36,7 @@ function clear() {
 }
 
 /** Encode a key for a request. */
-function encode(text) {
+export function encode(text) {
   return btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 }
 
@@ -130,7 +130,8 @@ async function toggleValue(row, button, key) {
   }
 }
 
-function describe(value) {
+/** Return the nodes that show a value. */
+export function describe(value) {
   if (value.size === null) return [h("p", { class: "empty" }, "This key does not exist any more.")];
   const kind = value.text === undefined ? "bytes, in hexadecimal" : "text";
   const note = `${formatBytes(value.size)} of ${kind}${value.is_cut ? "; only the beginning is shown" : ""}`;

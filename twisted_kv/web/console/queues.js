@@ -1,5 +1,6 @@
 // Shows the queues with their counts, and reads them again every few seconds until the user hides them.
 
+import * as failedJobs from "./failed_jobs.js";
 import { byId, formatDuration, formatInteger, h, setText } from "./formats_and_elements.js";
 import { visible, whyClosed } from "./keys.js";
 import { post } from "./requests.js";
@@ -23,6 +24,7 @@ function setShown(next) {
   shown = next;
   setText(byId("queues-toggle"), shown ? "Hide queues" : "Show queues");
   byId("queues").replaceChildren();
+  failedJobs.hide();
   byId("queues-wrong").hidden = true;
   say(shown && "reading…");
   if (shown) refresh(shown);
@@ -37,7 +39,9 @@ async function refresh(own) {
   if (own !== shown) return;
   const { answer, error } = await post("queues", {}).then((answer) => ({ answer }), (error) => ({ error }));
   if (own !== shown) return;
+  const focused = document.activeElement.closest("#queues button")?.title;
   byId("queues").replaceChildren(...(answer?.queues.length ? [makeTable(answer.queues)] : []));
+  [...byId("queues").querySelectorAll("button")].find((button) => button.title === focused)?.focus();
   setText(byId("queues-wrong"), error?.message ?? "");
   byId("queues-wrong").hidden = !error;
   if (error) await fetchLogin(); // the login may have expired
@@ -53,12 +57,19 @@ function makeTable(queues) {
       "tr",
       {},
       h("td", { class: "name" }, ...visible(queue.name)),
-      ...STATES.map((state) => h("td", { class: "num" }, formatInteger(queue[state]))),
+      ...STATES.map((state) => (state === "failed" && queue.failed ? failedCell(queue) : h("td", { class: "num" }, formatInteger(queue[state])))),
       h("td", { class: "num" }, queue.oldest_seconds ? formatDuration(queue.oldest_seconds) : ""),
     ),
   );
   const head = h("tr", {}, h("th", { scope: "col", class: "name" }, "queue"), ...heads);
   return h("table", { "aria-labelledby": "queues-title" }, h("thead", {}, head), h("tbody", {}, ...rows));
+}
+
+function failedCell(queue) {
+  const label = `Show the failed jobs of ${queue.name}`;
+  const button = h("button", { type: "button", title: label, "aria-label": label }, formatInteger(queue.failed));
+  button.addEventListener("click", () => failedJobs.show(queue.name));
+  return h("td", { class: "num wrong" }, button);
 }
 
 /** ``onError`` finds out who is logged in. */
