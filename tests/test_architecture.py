@@ -53,6 +53,7 @@ ENTRY_POINTS = (
     "twisted_kv.asyncio",
     "twisted_kv.blocking",
     "twisted_kv.dask",
+    "twisted_kv.dramatiq",
     "twisted_kv.redis.script_process",
     "twisted_kv.server.host",
     "twisted_kv.server.hosted",

@@ -116,8 +116,9 @@ def needs(*modules: str) -> pytest.MarkDecorator:
         pytest.param("job-queue --systems=rq,node --workers=2", "kv-node ÷ RQ on Redis", marks=needs("rq")),
         pytest.param("redis-floor", "kv-node ÷ floor", marks=needs()),
         pytest.param("celery-tasks --processes=1", "three servers ÷ Redis", marks=needs("celery")),
+        pytest.param("dramatiq-tasks", "broker ÷ listener for Redis", marks=needs("dramatiq")),
     ],
-    ids=["batches", "job-queue", "new-client", "one-thread", "etcd", "rq", "floor", "celery"],
+    ids=["batches", "job-queue", "new-client", "one-thread", "etcd", "rq", "floor", "celery", "dramatiq"],
 )
 def test_a_short_run_measures_every_system(tmp_path: Path, words: str, last_line: str) -> None:
     name, *options = words.split()

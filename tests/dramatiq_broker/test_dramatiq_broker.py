@@ -1,0 +1,200 @@
+"""The broker with Dramatiq's own worker, in this process."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import Any
+
+import dramatiq
+import pytest
+
+from twisted_kv import Unavailable
+from twisted_kv.blocking import Clerk
+from twisted_kv.dramatiq import Broker
+from twisted_kv.testing import RealStore
+
+LIMIT_SECONDS = 120
+AT_ONCE = {"min_backoff": 1, "max_backoff": 1}
+
+
+@pytest.fixture(scope="module")
+def store() -> Iterator[RealStore]:
+    with RealStore() as store:
+        yield store
+
+
+@pytest.fixture
+def broker(store: RealStore) -> Iterator[Broker]:
+    with Clerk(store.endpoint, timeout=LIMIT_SECONDS) as clerk:
+        clerk.delete_prefix("", everything=True)
+        yield Broker(clerk)
+
+
+@pytest.fixture
+def start(broker: Broker) -> Iterator[Callable[..., dramatiq.Worker]]:
+    """Return a function that starts a worker."""
+    workers: list[dramatiq.Worker] = []
+
+    def start(of: Broker = broker, threads: int = 2) -> dramatiq.Worker:
+        workers.append(dramatiq.Worker(of, worker_timeout=10, worker_threads=threads))
+        workers[-1].start()
+        return workers[-1]
+
+    yield start
+    for worker in workers:
+        worker.stop()
+
+
+def join(broker: Broker) -> None:
+    broker.join("default", timeout=1000 * LIMIT_SECONDS)
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + LIMIT_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_each_task_runs_once_with_its_arguments(broker: Broker, start: Any) -> None:
+    done: list[Any] = []
+    task = dramatiq.actor(lambda number, word: done.append((number, word)), actor_name="task", broker=broker)
+    for number in range(50):
+        task.send(number, word="é")
+    start(), start()
+    join(broker)
+    assert sorted(done) == [(number, "é") for number in range(50)]
+
+
+def test_the_store_keeps_delays_and_ids(broker: Broker) -> None:
+    task = dramatiq.actor(lambda: None, actor_name="task", broker=broker)
+    task.send_with_options(delay=timedelta(hours=1), job_id="only one")
+    task.send_with_options(job_id="only one")
+    [job] = broker.clerk.queue("default").jobs()
+    assert (job.id, job.state, json.loads(job.value)["options"]) == ("only one", "delayed", {}) and job.delay > 3500
+    with pytest.raises(dramatiq.QueueJoinTimeout):
+        broker.join("default", timeout=1)
+    broker.flush_all()
+    broker.join("default", timeout=1)
+    with pytest.raises(dramatiq.QueueNotFound):
+        broker.join("misspelt")
+
+
+def test_a_message_that_is_given_up_is_a_failed_job_and_gets_all_its_retries_again(broker: Broker, start: Any) -> None:
+    runs: list[None] = []
+
+    @dramatiq.actor(broker=broker, max_retries=2, **AT_ONCE)
+    def send_mail() -> None:
+        runs.append(None)
+        raise dramatiq.Retry("no mail server", delay=0)
+
+    send_mail.send()
+    start()
+    queue = broker.clerk.queue("default")
+    for count in (3, 6):
+        join(broker)
+        [job] = queue.jobs()
+        assert len(runs) == count and job.state == "failed" and "no mail server" in job.error
+        assert "in send_mail" in job.traceback and queue.retry(job.id)
+
+
+def test_what_no_actor_can_do_is_a_failed_job(broker: Broker, start: Any) -> None:
+    known = dramatiq.actor(lambda: None, actor_name="known", broker=broker)
+    queue = broker.clerk.queue("default")
+    queue.put(b"\xff", id="1 no message")
+    queue.put(known.message().copy(actor_name="unknown").encode(), id="2 no actor")
+    queue.put(known.message().copy(queue_name="other").encode(), id="3 is done")
+    start()
+    join(broker)
+    errors = [job.error.partition(":")[0].rpartition(".")[2] for job in queue.jobs()]
+    assert errors == ["DecodeError", "ActorNotFound"]
+
+
+def test_a_message_is_sent_only_if_its_transaction_commits(broker: Broker) -> None:
+    task = dramatiq.actor(lambda _: None, actor_name="task", broker=broker)
+    with pytest.raises(ZeroDivisionError):
+        broker.clerk.transaction(lambda tx: broker.send_in(tx, task.message("never")) or 1 / 0)
+    broker.clerk.transaction(lambda tx: broker.send_in(tx, task.message("sent"), delay=60_000))
+    assert [(job.state, json.loads(job.value)["args"]) for job in broker.clerk.queue("default").jobs()] == [
+        ("delayed", ["sent"])
+    ]
+
+
+@pytest.mark.parametrize("max_retries", [0, 3])
+def test_a_task_that_has_finished_its_message_is_not_repeated(broker: Broker, start: Any, max_retries: int) -> None:
+    acknowledged = threading.Event()
+
+    class Observer(dramatiq.Middleware):
+        after_ack = after_nack = lambda *_: acknowledged.set()
+
+    @dramatiq.actor(broker=broker, max_retries=max_retries, **AT_ONCE)
+    def count() -> None:
+        broker.clerk.transaction(lambda tx: (tx.increment("counted"), broker.finish_in(tx)))
+        raise ValueError("after the commit")
+
+    broker.add_middleware(Observer())
+    count.send()
+    start()
+    assert acknowledged.wait(LIMIT_SECONDS)
+    assert (broker.clerk.get("counted"), broker.clerk.queue("default").jobs()) == ("1", [])
+    with pytest.raises(ValueError):
+        count()  # as a function, it has no message
+    assert broker.clerk.get("counted") == "2"
+
+
+def test_a_worker_holds_few_messages_and_gives_them_back_when_it_stops(broker: Broker, start: Any) -> None:
+    may_end, queue = threading.Event(), broker.clerk.queue("default")
+    task = dramatiq.actor(lambda: None if may_end.wait(LIMIT_SECONDS) else 1 / 0, actor_name="task", broker=broker)
+    for _ in range(10):
+        task.send()
+    worker = start(threads=1)
+    wait_until(lambda: worker.work_queue.qsize() == 1 and worker.work_queue.unfinished_tasks == 2)
+    assert queue.counts().running == 2
+    worker.workers[0].stop()
+    may_end.set()
+    worker.stop()
+    wait_until(lambda: queue.counts().waiting == 9)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ending", ["retry", "pipeline", "failure"])
+def test_what_follows_a_task_survives_an_outage(
+    store: RealStore, broker: Broker, start: Any, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    """Dramatiq only logs the error if its middleware cannot send a message, and acknowledges the first one."""
+    monkeypatch.setattr(dramatiq.worker, "POST_PROCESS_MESSAGE_RETRY_DELAY_SECS", 0.1)
+    followed, has_paused = threading.Event(), threading.Event()
+    with Clerk(store.endpoint, timeout=0.5) as impatient:
+        own = Broker(impatient, ttl=2)
+        follow = dramatiq.actor(lambda *_: followed.set(), actor_name="follow", broker=own)
+
+        @dramatiq.actor(broker=own, max_retries=int(ending == "retry"), on_retry_exhausted="follow", **AT_ONCE)
+        def task() -> None:
+            if has_paused.is_set():
+                return followed.set() if ending == "retry" else None
+            store.pause()
+            has_paused.set()
+            if ending != "pipeline":
+                raise ValueError
+            return None
+
+        following = {"pipe_target": follow.message().asdict()} if ending == "pipeline" else {}
+        broker.enqueue(task.message_with_options(**following))
+        worker = start(own)
+        assert has_paused.wait(LIMIT_SECONDS)
+        for _ in range(5):  # longer than the lease, and than every call of the worker
+            with pytest.raises(Unavailable):
+                impatient.get("any")
+        store.resume()
+        assert followed.wait(LIMIT_SECONDS)
+        assert all(thread.is_alive() for thread in [*worker.workers, *worker.consumers.values()])
+        worker.stop()
+
+
+def test_the_clerk_must_be_a_blocking_one() -> None:
+    with pytest.raises(TypeError, match=r"twisted_kv\.blocking\.Clerk, not str"):
+        Broker("tcp:127.0.0.1:1")  # type: ignore[arg-type]
