@@ -114,7 +114,7 @@ class Broker(dramatiq.Broker):
         job, current = _job_of(message, delay), _current.get()
         if current is None or not current.has_run:
             self.clerk.transact(then=[job])
-        elif message.message_id == current.message_id:
+        elif message.message_id == current.message_id and not (current.retry or current.failed):
             current.retry = job
         else:
             current.followers.append(job)

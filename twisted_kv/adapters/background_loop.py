@@ -181,7 +181,7 @@ class LoopThread:
             self._log_records.end()
 
 
-class _Process:
+class _ProcessState:
     """What the blocking clients of one process share.
 
     Attributes:
@@ -194,17 +194,17 @@ class _Process:
         self.log_workers: WeakSet[_Worker] = WeakSet()
 
 
-_processes: Final[dict[int, _Process]] = {}
+_processes: Final[dict[int, _ProcessState]] = {}
 
 
-def _this_process() -> _Process:
+def _this_process() -> _ProcessState:
     """Return the state of this process. That of a parent is given up: its threads are gone, and may hold its lock."""
     own = os.getpid()
     if own not in _processes:
         for other in [*_processes]:
             if other != own and (parent := _processes.pop(other, None)) and parent.thread is not None:
                 parent.thread.on_fork()
-    return _processes.get(own) or _processes.setdefault(own, _Process())
+    return _processes.get(own) or _processes.setdefault(own, _ProcessState())
 
 
 def acquire(client: LoopUser) -> LoopThread:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
 from math import ceil, inf
 from typing import Any, Final, Protocol, TypeVar, cast, overload
 from weakref import ref
@@ -25,7 +24,6 @@ from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
 
 T = TypeVar("T")
-Seconds = float | timedelta
 
 RELEASE_SECONDS: Final = 2.0
 """A client that ends waits so long for the servers to delete the keys of its leases."""
@@ -36,13 +34,22 @@ CALL_SECONDS_MAX: Final = 1e8
 """A time to live can be longer than any timeout."""
 
 
+class TimeSpan(Protocol):
+    """A timedelta."""
+
+    def total_seconds(self) -> float: ...
+
+
+Seconds = float | TimeSpan
+
+
 @overload
 def in_seconds(time: Seconds) -> float: ...
 @overload
 def in_seconds(time: Seconds | None) -> float | None: ...
 def in_seconds(time: Any) -> Any:
     """Return a timedelta as a number, and anything else as it is."""
-    return time.total_seconds() if isinstance(time, timedelta) else time
+    return time.total_seconds() if hasattr(time, "total_seconds") else time
 
 
 def to_ms(seconds: Any, name: str = "a time to live") -> int:
