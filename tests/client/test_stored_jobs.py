@@ -263,7 +263,15 @@ async for job in queue:
 
 
 @pytest.mark.parametrize("place", ["module", "function"])
-@pytest.mark.parametrize(("use", "expected"), [("continue", [1, 2]), ("later.append(lambda: job.finish())", [1])])
+@pytest.mark.parametrize(
+    ("use", "expected"),
+    [
+        ("continue", [1, 2]),
+        ("(lambda: job.value)()", [1, 2]),
+        ("later.append(lambda: job.finish())", [1]),
+        ("later.append((lambda: lambda: job.finish())())", [1]),
+    ],
+)
 def test_a_loop_keeps_a_job_that_another_function_can_read(
     cluster: SimulatedCluster, clerk: Any, place: str, use: str, expected: list[int]
 ) -> None:

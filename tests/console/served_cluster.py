@@ -119,7 +119,7 @@ class TlsNode(RealServers):
     def kv(self, *arguments: str) -> str:
         """Run ``twisted-kv`` as alice."""
         files = ["--tls-ca", "ca.pem", "--tls-cert", "admin-alice.pem", "--tls-key", "admin-alice.key"]
-        return run_kv(*arguments, "-c", f"tls:127.0.0.1:{self._at}", *files, cwd=self.path, status=0).output
+        return run_kv("-c", f"tls:127.0.0.1:{self._at}", *files, *arguments, cwd=self.path, status=0).output
 
     def certificate(self) -> dict[str, str]:
         """Return the certificate of alice for playwright."""

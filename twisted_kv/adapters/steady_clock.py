@@ -41,7 +41,7 @@ class SteadyTimers:
         self._start = self._offset()
         self._alarms: dict[DelayedCall, Any] = {}
         self._watcher: threading.Thread | None = None
-        self._watcher_lock = threading.Lock()
+        self._has_no_timers = threading.Event()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._reactor, name)
@@ -54,11 +54,11 @@ class SteadyTimers:
             self.seconds() + delay, callable, args, kwargs, self._clear_alarm, self._set_alarm, self.seconds
         )
         self._alarms[call] = self._reactor.callLater(delay, self._on_alarm, call)
-        with self._watcher_lock:
-            if self._watcher is None or not self._watcher.is_alive():  # twistd forks after it has made its services
-                self._watcher = threading.Thread(target=self._watch, args=(self._offset(),), name="twisted-kv clock")
-                self._watcher.daemon = True
-                self._watcher.start()
+        if self._watcher is None or not self._watcher.is_alive():  # twistd forks after it has made its services
+            self._has_no_timers = threading.Event()
+            self._watcher = threading.Thread(target=self._watch, args=(self._offset(),), name="twisted-kv clock")
+            self._watcher.daemon = True
+            self._watcher.start()
         return call
 
     def _offset(self) -> float:
@@ -66,6 +66,7 @@ class SteadyTimers:
 
     def _clear_alarm(self, call: DelayedCall) -> None:
         self._alarms.pop(call).cancel()
+        self._end_unneeded_watcher()
 
     def _set_alarm(self, call: DelayedCall) -> None:
         if (earlier := self._alarms[call]).active():
@@ -78,22 +79,25 @@ class SteadyTimers:
             return
         del self._alarms[call]
         call.called = 1
-        call.func(*call.args, **call.kw)
+        try:
+            call.func(*call.args, **call.kw)
+        finally:
+            self._end_unneeded_watcher()
 
     def _on_step(self) -> None:
         for call in [*self._alarms]:
             self._set_alarm(call)
 
     def _watch(self, offset: float) -> None:
-        while True:
-            time.sleep(STEP_CHECK_SECONDS)
+        while not self._has_no_timers.wait(STEP_CHECK_SECONDS):
             if abs(self._offset() - offset) > STEP_CHECK_SECONDS:
                 offset = self._offset()
                 self._reactor.callFromThread(self._on_step)
-            with self._watcher_lock:
-                if not self._alarms:
-                    self._watcher = None
-                    return
+
+    def _end_unneeded_watcher(self) -> None:
+        if not self._alarms and self._watcher is not None and self._watcher.is_alive():
+            self._has_no_timers.set()
+            self._watcher.join()
 
 
 _view_of: Final = cache(SteadyTimers)

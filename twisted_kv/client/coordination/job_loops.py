@@ -11,34 +11,41 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable
 from dis import get_instructions, opname
+from inspect import CO_OPTIMIZED
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, Final
 from weakref import ref
+
+_UNUSED_CODE: Final = (compile("", "", "exec"),)
 
 
 def job_iterator(queue: Any) -> Any:
     """Return the result of ``__iter__`` or ``__aiter__`` of a queue, which must call this directly."""
     caller = sys._getframe(1).f_back
-    variable = None if caller is None else _private_variable(caller.f_code, caller.f_lasti)
+    variable = None if caller is None else _loop_variable(caller.f_code, caller.f_lasti)
     return queue if variable is None else _JobLoop(queue, variable)
 
 
-def _private_variable(code: CodeType, offset: int) -> str | None:
-    """Return the variable of the loop that begins at an offset; None if there is no loop, or it shares its variable."""
+def _loop_variable(code: CodeType, offset: int) -> str | None:
+    """Return the variable of the loop that begins at an offset; None if there is none, or it is nonlocal."""
     if opname[code.co_code[offset]] not in ("GET_ITER", "GET_AITER"):
         return None
     for each in get_instructions(code):
         if each.offset > offset and each.opname.startswith("STORE_"):
-            name: str = each.argval[0] if isinstance(each.argval, tuple) else each.argval
-            is_local = each.opname.startswith("STORE_FAST")
-            return name if is_local or (each.opname == "STORE_NAME" and not _is_used_within(code, name)) else None
+            name = each.argval[0] if isinstance(each.argval, tuple) else each.argval
+            return None if name in code.co_freevars else name
     return None
 
 
-def _is_used_within(module: CodeType, name: str) -> bool:
-    """Return whether a function of a module may read one of its global variables."""
-    inner = [each for each in module.co_consts if isinstance(each, CodeType)]
-    return any(name in code.co_names or _is_used_within(code, name) for code in inner)
+def _has_reader(code: CodeType, name: str, is_global: bool) -> bool:
+    """Return whether an inner function exists now that may read a variable. Each function refers to its code."""
+    constants = code.co_consts
+    for place in [place for place, each in enumerate(constants) if isinstance(each, CodeType)]:
+        exists = sys.getrefcount(constants[place]) > sys.getrefcount(_UNUSED_CODE[0])
+        names = constants[place].co_names if is_global else constants[place].co_freevars
+        if (exists and name in names) or _has_reader(constants[place], name, is_global):
+            return True
+    return False
 
 
 class _JobLoop:
@@ -82,5 +89,7 @@ class _JobLoop:
     def _has_skipped(self, job: ref[Any]) -> bool:
         frame = self._waiting_frame
         if frame is None or job is not self._last or sys.getrefcount(job()) != 2:  # the argument counts, too
+            return False
+        if _has_reader(frame.f_code, self._variable, is_global=not frame.f_code.co_flags & CO_OPTIMIZED):
             return False
         return frame.f_locals.get(self._variable) is job()
