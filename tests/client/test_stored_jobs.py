@@ -256,6 +256,9 @@ def test_a_loop_gives_back_only_the_job_that_it_has_skipped(cluster: SimulatedCl
 
 
 LOOP = """
+def do():
+    job.finish()
+
 async for job in queue:
     attempts.append(job.attempt)
     {use}
@@ -268,6 +271,8 @@ async for job in queue:
     [
         ("continue", [1, 2]),
         ("(lambda: job.value)()", [1, 2]),
+        ("later.append(do)", [1]),
+        ("later.append(lambda: do())", [1]),
         ("later.append(lambda: job.finish())", [1]),
         ("later.append((lambda: lambda: job.finish())())", [1]),
     ],

@@ -11,12 +11,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable
 from dis import get_instructions, opname
-from inspect import CO_OPTIMIZED
+from inspect import CO_OPTIMIZED, isfunction
 from types import CodeType, FrameType
 from typing import Any, Final
 from weakref import ref
 
-_UNUSED_CODE: Final = (compile("", "", "exec"),)
+_UNUSED_CODE: Final = ((lambda: None).__code__.replace(),)
+"""Code to which only its tuple refers, as with a function that does not exist."""
 
 
 def job_iterator(queue: Any) -> Any:
@@ -37,13 +38,35 @@ def _loop_variable(code: CodeType, offset: int) -> str | None:
     return None
 
 
-def _has_reader(code: CodeType, name: str, is_global: bool) -> bool:
-    """Return whether an inner function exists now that may read a variable. Each function refers to its code."""
+def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
+    """Return whether a variable of a waiting frame has a job, and nothing else can read that variable meanwhile."""
+    code, snapshot = frame.f_code, frame.f_locals
+    is_global, values = not code.co_flags & CO_OPTIMIZED, dict(snapshot)
+    if type(snapshot) is dict and not is_global:
+        snapshot.clear()  # before Python 3.13 the frame keeps this copy, and with it further references
+    # Only the waiting frame can call a function whose references are its variable, ``values`` and the argument.
+    idle = [
+        id(values[name].__code__)
+        for name in values
+        if isfunction(values[name])
+        and sys.getrefcount(values[name]) == 3
+        and not _has_reader(code, name, is_global, [])
+    ]
+    return values.get(variable) is job() and not _has_reader(code, variable, is_global, idle)
+
+
+def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> bool:
+    """Return whether an inner function exists now that may read a variable. Each function refers to its code.
+
+    ``idle``: the id of the code of each function that does not count.
+    """
     constants = code.co_consts
     for place in [place for place, each in enumerate(constants) if isinstance(each, CodeType)]:
-        exists = sys.getrefcount(constants[place]) > sys.getrefcount(_UNUSED_CODE[0])
-        names = constants[place].co_names if is_global else constants[place].co_freevars
-        if (exists and name in names) or _has_reader(constants[place], name, is_global):
+        functions = sys.getrefcount(constants[place]) - sys.getrefcount(_UNUSED_CODE[0])
+        reads = name in (constants[place].co_names if is_global else constants[place].co_freevars)
+        if reads and functions > idle.count(id(constants[place])):
+            return True
+        if _has_reader(constants[place], name, is_global, idle):
             return True
     return False
 
@@ -90,6 +113,4 @@ class _JobLoop:
         frame = self._waiting_frame
         if frame is None or job is not self._last or sys.getrefcount(job()) != 2:  # the argument counts, too
             return False
-        if _has_reader(frame.f_code, self._variable, is_global=not frame.f_code.co_flags & CO_OPTIMIZED):
-            return False
-        return frame.f_locals.get(self._variable) is job()
+        return _only_holds(frame, self._variable, job)
