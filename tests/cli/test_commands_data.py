@@ -83,6 +83,8 @@ def test_incr(command_line: CommandLine) -> None:
     assert command_line.run("incr", "n") == (0, b"7\n", "")
     assert command_line.run("incr", "n", "--json", "--", "-5") == (0, b'{"key": "n", "value": 7}\n', "")
     assert [call[:3] for call in command_line.calls] == [("increment", "n", 1), ("increment", "n", -5)]
+    command_line.run("incr", "n", "--ttl", "60")
+    assert command_line.calls[-1][3]["ttl"] == 60
 
 
 def test_scan_prints_each_key_on_one_line(command_line: CommandLine) -> None:

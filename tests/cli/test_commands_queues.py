@@ -102,3 +102,14 @@ def test_failed_jobs_are_shown_and_all_retried(node: str) -> None:
     assert run(node, "jobs", "shown", "--state", "failed") == (0, b"", "")
     assert "the queue 'shwon' has no jobs" in run(node, "jobs", "shwon")[2]
     assert run(node, "retry", "shown")[0] == 2
+
+
+def test_once_records_a_command_that_ends_with_0_after_a_signal(node: str) -> None:
+    script = "trap 'exit 0' TERM; echo begun; while :; do sleep 0.05; done"
+    once = [*command(node)[:-1], "once", "stopped", "--for", "1h", "--", "sh", "-c", script]
+    with subprocess.Popen(once, stdout=subprocess.PIPE) as running:
+        assert running.stdout is not None and running.stdout.readline() == b"begun\n"
+        running.terminate()
+        assert running.wait(120) == 128 + signal.SIGTERM
+    with Clerk(node) as clerk, clerk.once("stopped", 1) as job:
+        assert job.done_by is not None
