@@ -11,10 +11,11 @@ import logging
 import threading
 import time
 from collections.abc import Iterable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ try:
 except ImportError as error:
     raise ImportError("the broker needs Dramatiq: python -m pip install 'twisted-kv[dramatiq]'") from error
 
-from twisted_kv.blocking import BadRequest, Clerk, Enqueue, Job, JobQueue, KVError, LeaseLost, OutcomeUnknown, Tx
+from twisted_kv.blocking import BadRequest, Clerk, Enqueue, Job, JobQueue, KVError, OutcomeUnknown, Tx
 
 __all__ = ["Broker"]
 
@@ -193,6 +194,7 @@ class _Consumer(dramatiq.Consumer):
         self._seconds = seconds
         self._places = threading.Semaphore(prefetch)
         self._takes: set[Future[Job | None]] = set()
+        self._finishes: set[Future[None]] = set()
         self._wanted = 0
         self._prefetch = prefetch
         # A take that has ended, or None when a place has become free.
@@ -221,16 +223,15 @@ class _Consumer(dramatiq.Consumer):
         self._send_followers(message)
         try:
             if message.retry is None:
-                with message.job:  # the task may have finished it already
-                    pass
+                # The thread does not wait, so that the next request can finish more jobs.
+                self._finishes.add(finish := message.job.finish_future())
+                finish.add_done_callback(partial(self._on_finished, message.message_id))
             else:
                 self._clerk.transaction(lambda tx: _replace(tx, message.job, message.retry))
-        except LeaseLost:
-            _log.warning("Message %r is done already, or another worker has got it.", message.message_id)
         except BadRequest as error:
             message.job.fail(error)
         except KVError as error:
-            _log.warning("Message %r may run again: %s", message.message_id, error)
+            _log.warning("The retry of message %r was not stored: %s", message.message_id, error)
             message.job.give_back()
         finally:
             message.consumer._free_place()
@@ -252,6 +253,12 @@ class _Consumer(dramatiq.Consumer):
         for take in takes:
             if not take.cancel() and take.exception() is None and (job := take.result()) is not None:
                 job.give_back()
+        wait(self._finishes.copy())
+
+    def _on_finished(self, message_id: str, finish: Future[None]) -> None:
+        self._finishes.discard(finish)
+        if (error := finish.exception()) is not None:
+            _log.warning("Message %r may run again: %s", message_id, error)
 
     def _free_place(self) -> None:
         self._places.release()

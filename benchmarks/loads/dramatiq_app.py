@@ -49,6 +49,8 @@ def main(port: str = "") -> None:
         workers.append(dramatiq.Worker(broker, worker_threads=THREADS, worker_timeout=100))
         workers[-1].start()
         done.wait()
+        if not port:  # this broker does not wait for the answer to an acknowledgement
+            broker.join("default")
 
     serve({"send": one_by_one(task.send), "work": work, "stop": stop, "flush": lambda _: broker.flush_all()})
 

@@ -93,3 +93,15 @@ def test_waiters_fail_when_their_clerk_is_closed(node: str) -> None:
             for _ in waits:  # each puts a key into a queue
                 next(change for change in watch if change.value is not None)
         assert [type(wait.exception(120)) for wait in waits] == [Closed] * 2
+
+
+def test_jobs_are_taken_and_finished_with_futures(node: str) -> None:
+    with Clerk(node) as clerk:
+        queue = clerk.queue("futures", attempts_max=1)
+        assert queue.next_future(wait=0).result(120) is None and queue.next_future().cancel()
+        takes = [queue.next_future() for _ in range(3)]
+        ids = {queue.put("job") for _ in takes}
+        jobs = [take.result(120) for take in takes]
+        assert {job.id for job in jobs} == ids
+        assert [finish.result(120) for finish in [job.finish_future() for job in jobs]] == [None] * 3
+        assert queue.jobs() == []

@@ -99,6 +99,10 @@ class Job(OfClient):
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
         self._ask(self.wrapped.finish)
 
+    def finish_future(self) -> Future[None]:
+        """End the job as its block does without an error, and return a Future at once. Several share requests."""
+        return self._background._start(partial(self._in_own_process, lambda: self.wrapped.leave_block(None, None)))
+
     # Errors are described in the thread of the caller, since the text of an exception can run any code.
 
     @copied_from(job_queue.Job.give_back)

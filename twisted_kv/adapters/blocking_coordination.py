@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, Self, TypeVar, cast, overload
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
@@ -49,13 +50,12 @@ class OfClient:
         Raises:
             BadRequest: this is a child, where it would have no result.
         """
+        return self._background._call(partial(self._in_own_process, step))
 
-        def take(client: Any) -> Deferred[T]:
-            if client is not self._client:
-                raise self._parents_error()
-            return step()
-
-        return self._background._call(take)
+    def _in_own_process(self, step: Callable[[], Deferred[T]], client: Any) -> Deferred[T]:
+        if client is not self._client:
+            raise self._parents_error()
+        return step()
 
     def _parents_error(self) -> BadRequest:
         kind = type(self).__name__.lower()
