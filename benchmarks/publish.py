@@ -80,6 +80,7 @@ PROGRAMS: Final = (
     Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", f"{TINY_TURNS} --keys 99"),
     Program("collections", "redis-collections --rounds 3", "--rounds 1 --members 2000 --commands 20"),
     Program("celery", "celery-tasks --rounds 4 --seconds 1.5", TINY_TURNS),
+    Program("dramatiq", "dramatiq-tasks --rounds 4 --seconds 2", TINY_TURNS),
     Program("mapreduce", "mapreduce --rounds 1 --texts 300", "--texts 2"),
     Program("compiled", f"batches --against {COMPILED}", TINY_TURNS),
 )

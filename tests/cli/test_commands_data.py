@@ -60,6 +60,15 @@ def test_load_prints_the_number_of_keys(
     assert command_line.run("load", "~/keys.jsonl") == (0, b"2 keys loaded\n", "")
 
 
+@pytest.mark.parametrize(("options", "value"), [((), "1\\n2"), (("--no-escapes",), "1\\n2"), (("--escapes",), "1\n2")])
+def test_load_warns_of_escapes_unless_an_option_settles_them(
+    command_line: CommandLine, tmp_path: Path, options: tuple[str, ...], value: str
+) -> None:
+    (file := tmp_path / "keys.tsv").write_text("key\tvalue\na\t1\\n2\n")
+    status, _, errors = command_line.run("load", str(file), *options)
+    assert (status, command_line.calls[-1][:3], "--escapes" in errors) == (0, ("put", "a", value), not options)
+
+
 def test_the_revision_of_a_key_is_the_condition_of_the_next_write(command_line: CommandLine) -> None:
     command_line.answer = Entry("k", b"\xff", 5, 4, 2)
     assert command_line.run("get", "k", "--revision") == (0, b"5\n", "")

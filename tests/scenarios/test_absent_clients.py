@@ -88,6 +88,17 @@ def test_a_lost_answer_after_a_long_pause(short_period, monkeypatch, knows_the_a
         assert cluster.run(clerk.get("k")) == ("ab" if knows_the_age else "a")
 
 
+def test_the_session_of_an_older_client_is_not_evicted_by_its_age(short_period, monkeypatch):
+    """Such a client would still write in it, and could not repeat a write whose connection breaks."""
+    with limited_cluster(groups=1) as cluster:
+        cluster.run(cluster.clerk().put("k", "of a new client"))
+        monkeypatch.setattr(key_router, "draw_nonce", lambda random: random.randbytes(16))
+        cluster.run(cluster.clerk().put("k", "of an older one"))
+        assert sessions(cluster) == 2
+        cluster.pass_time(4 * PERIOD)
+        assert sessions(cluster) == 1
+
+
 def test_killed_programs_do_not_fill_a_group(monkeypatch):
     monkeypatch.setattr(session_eviction, "COMMAND_OBJECTS_MAX", 20)
     with limited_cluster(groups=1) as cluster:

@@ -81,8 +81,8 @@ class Sessions:
         self._result_bytes_max = result_bytes_max
         self._opened = 0
         self._uses = 0
-        # No session was last used before this. It only saves searches.
-        self._first_use = 0
+        # Beginning of a nonce → no such session was last used before this. It only saves searches.
+        self._first_uses: dict[bytes, int] = {}
         self._result_bytes = self.result_count = self.result_memory = 0
         self._sessions: dict[int, _Session] = {}
         self._numbers: dict[bytes, int] = {}
@@ -99,12 +99,12 @@ class Sessions:
         """The number of uses so far, which is the time of the last one."""
         return self._uses
 
-    def unused_since(self, uses: int) -> list[tuple[int, int, int]]:
-        """Return number, last use and count of results of each session whose last use is at most ``uses``."""
-        if uses < self._first_use:
+    def unused_since(self, uses: int, nonce_start: bytes = b"") -> list[tuple[int, int, int]]:
+        """Return number, last use and count of results of each such session whose last use is at most ``uses``."""
+        if uses < self._first_uses.get(nonce_start, 0):
             return []
-        sessions = self._sessions
-        self._first_use = min([session.used for session in sessions.values()], default=self._uses + 1)
+        sessions = {number: each for number, each in self._sessions.items() if each.nonce.startswith(nonce_start)}
+        self._first_uses[nonce_start] = min([session.used for session in sessions.values()], default=self._uses + 1)
         return [(number, each.used, len(each.results)) for number, each in sessions.items() if each.used <= uses]
 
     def close_unused(self, number: int, used: int) -> bool:
@@ -276,7 +276,7 @@ class Sessions:
                 raise Malformed(f"a result of session {int(number)}, which does not exist")
             self._add_result(owner, int(sequence), RESULTS.decode(value))
             return
-        head, self._first_use = HEADS.decode(value), 0
+        head, self._first_uses = HEADS.decode(value), {}
         session = self._sessions[int(number)] = _Session(head.nonce, head.floor, head.used)
         self._numbers[head.nonce] = int(number)
         for sequence_number, result in head.results:

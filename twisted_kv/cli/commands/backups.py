@@ -101,8 +101,14 @@ def _explaining_interrupt(advice: str) -> Iterator[None]:
 
 @DATA.command("load")
 @click.argument("file", type=FileParameter("rb"))
+@click.option(
+    "--escapes/--no-escapes",
+    default=None,
+    help="Whether a table has backslash escapes, as from mysql, psql's \\copy and jq's @tsv. By default it has none, "
+    "and a warning names the rows that look so.",
+)
 @pass_connection_options
-def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
+def load_command(options: ConnectionOptions, file: BinaryIO, escapes: bool | None) -> int:
     """Store the keys of a file of JSON lines, CSV or TSV.
 
     Each line is {"key": ..., "value": ...}, or has "value_base64" for bytes; "ttl" are the seconds until the key
@@ -129,7 +135,7 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
         with _explaining_interrupt("load all again"), render.progress_bar("loading keys", None) as update:
             lines, on_progress = read_lines(interruptible_file(file)), lambda done: update(done, _share_read(file))
             found = await import_export.load(
-                clients.clerk, lines, options.timeout_seconds, on_progress, problems.report, write_error
+                clients.clerk, lines, options.timeout_seconds, on_progress, problems.report, write_error, escapes
             )
         if not any(found) and not problems:
             write_error("the input has no keys; if it comes from another program, that one may have failed")

@@ -1,8 +1,9 @@
 """Evicts the sessions of clients that have ended without closing them.
 
-The leader evicts a session that is old by the clock of the group (state_machine/group/group_state). If the sessions
-take much of the free memory, it also evicts those that were not used for the longest time. A client that still runs
-opens a new session. Only a write whose answer it has not received by then ends with OutcomeUnknown.
+The leader evicts a session that is old by the clock of the group (state_machine/group/group_state), unless its client
+is of an older version, which would still write in it. If the sessions take much of the free memory, it also evicts
+those that were not used for the longest time. A client that still runs opens a new session. Only a write whose answer
+it has not received by then ends with OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final
 from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import NotLeader
+from twisted_kv.constants import EXPIRING_NONCE
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
@@ -56,11 +58,11 @@ class SessionEviction(Periodic):
     def _evict(self) -> None:
         if self._is_logging:
             return
-        marks = [self._machine.session_ages.old]
-        if self._is_memory_short():
-            marks += [*self._marks][:-IDLE_CHECKS_MIN]
-        sessions = next(filter(None, map(self._unused_since, marks)), None)
-        if sessions is None:
+        old = self._machine.session_ages.old
+        sessions = self._unused_since(old, EXPIRING_NONCE)
+        if not sessions and self._is_memory_short():
+            sessions = next(filter(None, map(self._unused_since, [old, *[*self._marks][:-IDLE_CHECKS_MIN]])), ())
+        if not sessions:
             return
         try:
             logged = self._replica.submit(GROUP_COMMANDS.encode(EvictSessions(sessions)))
@@ -76,12 +78,12 @@ class SessionEviction(Periodic):
         need = sum([sessions_need(copy.contents) for copy in self._machine.served_copies])
         return need > max(capacity // CAPACITY_DIVISOR, capacity - self._machine.memory_need())
 
-    def _unused_since(self, mark: Mapping[int, int]) -> tuple[tuple[int, int, int], ...]:
+    def _unused_since(self, mark: Mapping[int, int], nonce_start: bytes = b"") -> tuple[tuple[int, int, int], ...]:
         """Return the sessions for one command. The client of an open transaction waits without using its session."""
         found: list[tuple[int, int, int]] = []
         objects = 0
         for copy in self._machine.served_copies:
-            unused = copy.contents.sessions.unused_since(mark.get(copy.shard, 0))
+            unused = copy.contents.sessions.unused_since(mark.get(copy.shard, 0), nonce_start)
             if not unused:
                 continue
             waiting = {number for _, number, _ in copy.contents.keys.homed.rows}
