@@ -34,8 +34,6 @@ SHARD = "shard-0000.jsonl.gz"
 
 def add(folder, revision, day=None, keep=2, cluster=CLUSTER, is_killed=False):
     """Take a regular backup of one shard. Unless the day is given, the clock is right."""
-    if not folder.listing():
-        try_folder(folder)
     backup = RegularBackup(folder, cluster, datetime(2026, 1, day or revision, tzinfo=UTC))
     backup.prepare()
     with backup.target.writing() as directory:
@@ -209,16 +207,17 @@ def test_empty_folders_are_deleted_where_a_storage_has_them(monkeypatch):
     assert days(ObjectTarget("memory://bucket/kv")) == [2]
 
 
-def test_a_directory_is_neither_created_nor_used_when_it_has_become_empty(tmp_path):
-    """It may be a mount point."""
+def test_a_directory_is_not_created_but_may_be_empty(tmp_path):
+    """Another program may move the backups away, and a host that begins to lead may have its own directory."""
     folder = parse_target(f"file://{tmp_path}/mount")
     backup = RegularBackup(folder, CLUSTER, datetime.now(UTC))
     for attempt in (lambda: try_folder(folder), backup.prepare):
         with pytest.raises(CommandRefused, match="not a directory: create it, or mount it"):
             attempt()
     Path(folder.location).mkdir()
-    with pytest.raises(CommandRefused, match="not the directory that was set"):
-        backup.prepare()
+    try_folder(folder)
+    assert folder.listing() == {}
+    assert not add(folder, 1).problems and newest(folder) == 1
 
 
 @pytest.mark.parametrize("fails", ["put", "list", "get", "delete", None])

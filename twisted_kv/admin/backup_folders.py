@@ -28,8 +28,6 @@ CLUSTER_CHARACTERS: Final = 8
 ATTEMPTS_MAX: Final = 3
 """So often a folder is read, if it changes meanwhile."""
 GIVEN_UP: Final = "unfinished"
-TRIED: Final = ".twisted-kv"
-"""A directory has this file until its first backup. So one that is empty is not the one that was tried."""
 _NAME: Final = re.compile(rf"backup-[0-9]{{8}}T[0-9]{{6}}Z-([0-9a-z]{{{CLUSTER_CHARACTERS}}})[0-9a-z]*")
 
 
@@ -111,7 +109,7 @@ def try_folder(folder: Target) -> None:
     """Do with a small file all that regular backups do: write, list, read and delete it."""
     _require_directory(folder)
     content = secrets.token_hex(4).encode()
-    name = f"{TRIED}-{content.decode()}"
+    name = f".twisted-kv-{content.decode()}"
     folder.write(name, content)
     try:
         listing = folder.listing() or {}
@@ -119,8 +117,6 @@ def try_folder(folder: Target) -> None:
             raise CommandRefused(f"{folder.location} does not keep a file that was written to it")
     finally:
         folder.delete(name)
-    if len(listing) == 1 and not isinstance(folder, ObjectTarget):
-        folder.write(TRIED, b"")
 
 
 class RegularBackup:
@@ -139,14 +135,8 @@ class RegularBackup:
 
     def prepare(self) -> None:
         """Delete what interrupted backups have left, which must not fill the storage."""
-        folder = self._folder
-        _require_directory(folder)
-        if not isinstance(folder, ObjectTarget) and not folder.listing():
-            raise CommandRefused(
-                f"{folder.location} is empty, so it is not the directory that was set: mount it on this host, or "
-                "repeat twisted-kv host set --backup-to"
-            )
-        folder.abort_uploads(lambda path: self._is_ours(path.partition("/")[0]))
+        _require_directory(self._folder)
+        self._folder.abort_uploads(lambda path: self._is_ours(path.partition("/")[0]))
         for target in self._others():
             with _noting(self.problems):
                 self._delete_if_unfinished(target)
@@ -173,9 +163,6 @@ class RegularBackup:
             if old is not new and old.rank < kept[-1].rank and all(backup.includes(old) for backup in kept):
                 with _noting(self.problems):
                     self._delete(old.target, _listing_of(old.target))
-        if not isinstance(self._folder, ObjectTarget):
-            with _noting(self.problems):
-                self._folder.delete(TRIED)
 
     def _is_ours(self, name: str) -> bool:
         return (match := _NAME.fullmatch(name)) is not None and match[1] == self._owner
