@@ -1,4 +1,4 @@
-"""One command undoes a mistake, and no backup is taken of a restore that is unfinished."""
+"""One command undoes a mistake, and no regular backup is taken of a restore that is unfinished."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from real_processes import RealServers, run_kv
 from test_complete_backups import NOW, small_cluster
 from test_restore import no_preparation, take_backup
@@ -15,6 +16,7 @@ from twisted_kv.admin.restore import restore
 from twisted_kv.admin.restore_comparison import KeySelection, check_restore
 from twisted_kv.admin.restore_marks import MARK_PREFIX, delete_marks, put_marks
 from twisted_kv.blocking import Clerk
+from twisted_kv.cli.all_commands import cli
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.key_shards import shard_of
 
@@ -155,10 +157,21 @@ def test_no_backup_is_taken_until_each_restore_has_ended(tmp_path: Path) -> None
         assert sorted(configuration.shards[shard_of(key, 4)] for key in marks) == [100, 100, 101, 101]
         [other] = cluster.run(delete_marks(clerk, ["shop/"], 5))
         with pytest.raises(CommandRefused, match="while a restore of 'web/' is unfinished") as refusal:
-            take_backup(cluster, tmp_path / "b")
+            take_backup(cluster, tmp_path / "b", is_regular=True)
         assert str(refusal.value) == other and not (tmp_path / "b").exists()
         cluster.run(clerk.delete_prefix(other.split()[-1]))
-        assert take_backup(cluster, tmp_path / "b").manifest.keys == 0
+        assert take_backup(cluster, tmp_path / "b", is_regular=True).manifest.keys == 0
+
+
+def test_a_backup_by_hand_is_taken_during_a_restore_and_says_so(mistake: Mistake, tmp_path: Path) -> None:
+    cluster, clerk = mistake.cluster, mistake.clerk
+    cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), ["shop/"], 5))
+    saved = take_backup(cluster, tmp_path / "by-hand")
+    for archive in (mistake.archive, saved):
+        ended = CliRunner().invoke(cli, ["verify-backup", str(archive.directory)])
+        assert ended.exit_code == 0 and ("taken during a restore" in ended.output) == (archive is saved)
+    keys = [key for _, page in KeySelection().read_pages(saved) for key in page.values]
+    assert "web" in keys and not any(key.startswith(MARK_PREFIX) for key in keys)
 
 
 async def marks_in(clerk):
@@ -189,3 +202,6 @@ def test_the_command(tmp_path: Path, real_servers: RealServers) -> None:
         kv(*undo, "--check", status=0)
         assert "no key with the prefix 'shpo/'" in kv(*undo, "--prefix", "shpo/", "--yes", status=1).errors
         kv(*undo, "--prefix", "", "--yes", status=2)
+        clerk.put(f"{MARK_PREFIX}00000000/0", "")
+        assert "taken during a restore" in kv("backup", tmp_path / "by-hand", status=0).errors
+        assert "no regular backup" in kv("backup", tmp_path / "backup-20260101T000000Z-c0ffee01", status=1).errors

@@ -33,7 +33,7 @@ from twisted_kv.admin.backup_directory import (
 from twisted_kv.admin.backup_snapshots import RETRY_SECONDS, GroupSnapshots, GroupUnreadable, ask_server
 from twisted_kv.admin.backup_sources import FoundCopy, is_complete, is_of_old_server, parse_copy, select_copies
 from twisted_kv.admin.key_pages import Progress
-from twisted_kv.admin.restore_marks import refuse_unfinished_restore
+from twisted_kv.admin.restore_marks import find_unfinished_restore
 from twisted_kv.client.routing.cluster_vote import query_newest
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
@@ -85,9 +85,11 @@ class Backup:
         archive: an empty one.
         seconds: timeout of each call, and how long to repeat after a failure.
         on_progress: gets the keys that were read from the servers.
+        is_regular: refuse a store with an unfinished restore, since this backup would be chosen as the newest one.
 
     Attributes:
         has_old_servers: whether a group runs a version that restores only backups of format 1.
+        unfinished_restore: what to tell the user about one; "" if there is none.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class Backup:
         archive: ArchiveWriter,
         seconds: float,
         on_progress: Progress,
+        is_regular: bool = False,
     ) -> None:
         self._network = network
         self._clock = clock
@@ -108,7 +111,8 @@ class Backup:
         self._archive = archive
         self._seconds = seconds
         self._on_progress = on_progress
-        self._cluster = ""
+        self._is_regular = is_regular
+        self._cluster = self.unfinished_restore = ""
         self._finished: dict[int, ShardEntry] = {}
         self._has_ttl = self._has_unordered_jobs = False
         self._users = Users()
@@ -145,6 +149,8 @@ class Backup:
             plain["users"] = self._archive.write_users(self._users.users)
         if self._has_unordered_jobs:
             plain["unordered_jobs"] = True
+        if self.unfinished_restore:
+            plain["unfinished_restore"] = True
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
         if self.has_old_servers and not self._has_ttl:
             manifest = manifest.in_format_1()
@@ -283,7 +289,9 @@ class Backup:
         for (shard, _, space), rows in groupby(answer.rows, _PLACE):
             values: dict[str, Any] = {row.name: row.value for row in rows}
             if space == _KEY and part is not None:
-                refuse_unfinished_restore(values)
+                self.unfinished_restore = self.unfinished_restore or find_unfinished_restore(values)
+                if self.unfinished_restore and self._is_regular:
+                    raise CommandRefused(self.unfinished_restore)
                 self._has_unordered_jobs |= not answer.created and bool(keys_that_offer_jobs(values))
                 self._keys_read += len(values)
                 part.add(values, answer.created)

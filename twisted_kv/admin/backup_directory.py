@@ -82,8 +82,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
         configuration: the newest one when the backup began: num, shards, groups. If there are users, ``users`` is the
-            SHA-256 of their file. ``unordered_jobs`` is there if servers could not tell the order of waiting jobs. Both
-            stand here because earlier versions refuse a manifest with further fields.
+            SHA-256 of their file. ``unordered_jobs`` is there if servers could not tell the order of waiting jobs, and
+            ``unfinished_restore`` if the store was in the middle of one. These stand here because earlier versions
+            refuse a manifest with further fields.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: as in ``ShardEntry``, of all shards.

@@ -58,13 +58,18 @@ class StoredBackup(NamedTuple):
     def text(self) -> str:
         """How to name it, with its date and its size."""
         location = self.target.location
-        name = location if _NAME.fullmatch(os.path.basename(location)) else os.path.join(location, MANIFEST)
+        name = location if is_regular(self.target) else os.path.join(location, MANIFEST)
         return f"{name} ({self.begun}, {self.keys} keys{'' if self.is_whole else ', lacks files'})"
 
     def includes(self, other: StoredBackup) -> bool:
         """Return whether this backup has every change that another one has."""
         is_later = all(self.revisions.get(shard, 0) >= revision for shard, revision in other.revisions.items())
         return is_later and self.cluster == other.cluster
+
+
+def is_regular(target: Target) -> bool:
+    """Return whether a backup has the name of a regular one, by which it is found in its folder."""
+    return _NAME.fullmatch(os.path.basename(target.location)) is not None
 
 
 def find_backups(folder: Target) -> list[StoredBackup]:

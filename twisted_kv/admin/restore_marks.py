@@ -1,4 +1,4 @@
-"""Keys that exist from the first write of a restore until its last one. No backup is taken of a store that has them.
+"""Keys that exist from the first write of a restore until its last one. No regular backup is taken meanwhile.
 
 They are put by one transaction, one into each group. A backup contains a transaction completely or not at all. So all
 its snapshots are from before the restore, or one of them has a mark, or all are from after the last write.
@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.errors import BadRequest, CommandRefused, KVError, Reason, reason_of
+from twisted_kv.errors import BadRequest, KVError, Reason, reason_of
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -60,10 +60,10 @@ async def delete_marks(clerk: Clerk, prefixes: Sequence[str], timeout: float) ->
     return [*{_unfinished_text(*mark): None for mark in others.items()}]
 
 
-def refuse_unfinished_restore(values: Mapping[str, Value]) -> None:
-    """Raise CommandRefused if some keys of a snapshot contain a mark."""
-    for key in filter(is_mark, values) if MARK_PREFIX in "".join(values) else ():
-        raise CommandRefused(_unfinished_text(key, values[key]))
+def find_unfinished_restore(values: Mapping[str, Value]) -> str:
+    """Return a text about a mark among some keys of a snapshot; "" if they contain none."""
+    marks = filter(is_mark, values) if MARK_PREFIX in "".join(values) else ()
+    return next((_unfinished_text(key, values[key]) for key in marks), "")
 
 
 def _name_of(prefixes: Sequence[str]) -> str:
@@ -79,6 +79,6 @@ def _read(value: Value) -> list[str]:
 def _unfinished_text(key: str, value: Value) -> str:
     scope = "" if (prefixes := _read(value)) == [""] else f" of {', '.join(map(quote, prefixes))}"
     return (
-        f"no backup is taken while a restore{scope} is unfinished: let it end, or repeat it. To accept the keys as "
-        f"they are, run twisted-kv delete --prefix {key.rpartition('/')[0]}/"
+        f"no regular backup is taken while a restore{scope} is unfinished: let it end, or repeat it. To accept the "
+        f"keys as they are, run twisted-kv delete --prefix {key.rpartition('/')[0]}/"
     )

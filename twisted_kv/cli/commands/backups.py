@@ -22,7 +22,7 @@ from twisted_kv.admin import import_export
 from twisted_kv.admin.atomic_file import write_atomically
 from twisted_kv.admin.backup import Backup, read_users
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
-from twisted_kv.admin.backup_folders import find_backups
+from twisted_kv.admin.backup_folders import find_backups, is_regular
 from twisted_kv.admin.backup_targets import MANIFEST, parse_target
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
@@ -64,6 +64,7 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import User
 
 _UNORDERED_JOBS: Final = "this backup lacks the order of the waiting jobs, which versions before 0.3 do not provide"
+_PARTLY_RESTORED: Final = "warning: this backup was taken during a restore, so it may lack keys"
 
 
 class _TargetParameter(PathParameter):
@@ -270,8 +271,7 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
     DIR must be new or empty. It can also be the URL of a folder in object storage. Each shard is complete, as of one
     moment, and contains every write that was acknowledged before the backup began. Keys with a lease, such as locks,
     are left out: the clients that own them store them again. An interrupted backup has no manifest, and cannot be
-    restored. No backup is taken while a restore is unfinished. Keep a backup secret, since it contains the hashes of
-    all passwords.
+    restored. Keep a backup secret, since it contains the hashes of all passwords.
 
     \b
     twisted-kv backup backups/monday
@@ -290,9 +290,12 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
                 archive,
                 options.timeout_seconds,
                 on_progress,
+                is_regular(place),
             )
             manifest = await taking.take(_utc_time)
         write_manifest(manifest, options.as_json)
+        if taking.unfinished_restore:
+            write_error(f"{_PARTLY_RESTORED}; {taking.unfinished_restore}")
         if "unordered_jobs" in manifest.configuration:
             write_error(f"{_UNORDERED_JOBS}; twisted-kv dump keeps it")
         if taking.has_old_servers and manifest.format > 1:
@@ -334,7 +337,10 @@ def _open_backup(text: str, earlier_max: int | None) -> Iterator[Archive]:
             for earlier in found[1:][:earlier_max]:
                 write_error(f"an earlier one is {earlier.text}")
         with (found[0].target if found else target).reading() as directory:
-            yield open_archive(directory)
+            archive = open_archive(directory)
+            if "unfinished_restore" in archive.manifest.configuration:
+                write_error(_PARTLY_RESTORED)
+            yield archive
     except CommandRefused as refusal:
         raise click.ClickException(str(refusal)) from None
     finally:
@@ -502,7 +508,7 @@ class _Restore:
         try:
             self._is_marked = await put_marks(clerk, configuration, self._selection.prefixes, timeout)
         except (NotAuthorized, GroupFull) as error:
-            text = f"this restore cannot keep backups from being taken before it has ended: {error.text}"
+            text = f"this restore cannot keep regular backups from being taken before it has ended: {error.text}"
             if self.mode == "replace":
                 raise CommandRefused(f"{text}; nothing was changed") from None
             write_error(f"warning: {text}")
