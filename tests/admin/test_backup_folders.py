@@ -26,6 +26,7 @@ from twisted_kv.admin.backup_folders import GIVEN_UP, RegularBackup, find_backup
 from twisted_kv.admin.backup_targets import ObjectTarget, Target, parse_target
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.errors import CommandRefused
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
 OTHER_CLUSTER = "0dd0dd0123456789"
@@ -86,8 +87,23 @@ def test_backups_of_a_real_cluster_are_ordered_also_with_the_names_of_earlier_ve
             path = tmp_path / f"backup-2026010{day}T000000Z-{clerk.cluster[:8]}"
             taken = take_backup(cluster, path).manifest
             found = find_backups(Target(str(tmp_path)))[0]
-            assert found.target.location == str(path) or day == 6, "only a move changes nothing"
+            assert found.target.location == str(path)
             assert found.revisions == {each.shard: each.revision for each in taken.shards if each.revision}
+
+
+def test_backups_with_the_same_keys_are_ordered_after_a_move_to_a_group_with_a_shorter_log(tmp_path):
+    """They can differ in their users."""
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
+        clerk, admin = cluster.clerk(), cluster.controller_clerk()
+        for number in range(50):
+            cluster.run(clerk.put("a", str(number)))
+        busy = cluster.run(clerk.configuration()).shards[shard_of("a", 2)]
+        take_backup(cluster, tmp_path / f"backup-20260102T000000Z-{clerk.cluster[:8]}")
+        cluster.run(admin.leave([busy]))
+        cluster.run(admin.set_user("ann"))
+        cluster.settle()
+        last = take_backup(cluster, tmp_path / f"backup-20260101T000000Z-{clerk.cluster[:8]}")
+    assert find_backups(Target(str(tmp_path)))[0].target.location == str(last.directory)
 
 
 def test_a_backup_in_the_folder_itself_hides_no_later_one(folder):

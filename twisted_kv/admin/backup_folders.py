@@ -36,7 +36,8 @@ class StoredBackup(NamedTuple):
 
     Attributes:
         revisions: shard → that of its last change, of the shards that have had one.
-        indexes: the sum of the indexes of the log, which orders backups with the same keys.
+        progress: the number of the configuration, and the sum of the indexes of the log, which a move can lower. It
+            orders backups with the same keys.
         is_whole: whether all files of the manifest are listed, with their sizes.
     """
 
@@ -45,14 +46,14 @@ class StoredBackup(NamedTuple):
     begun: str
     keys: int
     revisions: dict[int, int]
-    indexes: int
+    progress: tuple[int, int]
     is_whole: bool
     is_given_up: bool
 
     @property
-    def rank(self) -> tuple[int, int, str]:
+    def rank(self) -> tuple[int, int, int, str]:
         """Higher than that of each backup with earlier changes. All hosts get the same order from it."""
-        return sum(self.revisions.values()), self.indexes, os.path.basename(self.target.location)
+        return sum(self.revisions.values()), *self.progress, os.path.basename(self.target.location)
 
     @property
     def text(self) -> str:
@@ -235,7 +236,7 @@ def _examine(target: Target) -> StoredBackup | None:
         manifest.begun,
         manifest.keys,
         {each.shard: each.revision for each in manifest.shards if each.revision},
-        sum(each.index for each in manifest.shards),
+        (manifest.configuration.get("num", 0), sum(each.index for each in manifest.shards)),
         is_whole and (USERS in files or "users" not in manifest.configuration),
         GIVEN_UP in files,
     )
