@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -38,6 +39,8 @@ LINES = (
     b'{"key": "\\ud800", "value": "b"}', b'{"key": "a", "value_base64": "\xc3\xa9"}', b"[" * 100_000, b"9" * 5000,
     b'{"key": "", "value": ""}', b'{"key": "' + b"a" * 5000 + b'", "value": ""}', b"",
 )  # fmt: skip
+OVERRIDDEN = re.compile(r"twisted-kv: warning: --[a-z]+ before the command is overridden by an option after it\n")
+"""This warning precedes the command, so it is no part of its one line."""
 SECONDS_MAX = 40.0
 
 
@@ -84,6 +87,7 @@ class CommandLine(Target):
     def feed(self, given: list[Any]) -> Verdict:
         arguments, stdin, controllers = given
         status, error_output, shown = self._execute([os.fsdecode(each) for each in arguments], stdin, controllers)
+        error_output = OVERRIDDEN.sub("", error_output)
         if status not in {*map(int, ExitStatus)} - {ExitStatus.BUG}:
             raise Finding(f"the exit status is {status}: {error_output}")
         if "Traceback" in error_output or ("Usage: " not in error_output and error_output.count("\n") > 1):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -169,6 +170,12 @@ def test_unbounded_parts_are_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
 
 
 @pytest.mark.usefixtures("quick")
+def test_the_warning_of_an_overridden_option_is_no_second_line() -> None:
+    with closing(BY_NAME["commands"](1)) as target:
+        verdict = target.feed([[b"--timeout", b"0.3", b"get", b"k", b"--timeout", b"1"], b"", None])
+    assert verdict == Verdict(True, "UNAVAILABLE")
+
+
 def test_a_traceback_on_the_command_line_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Operators get one clear line."""
     from twisted_kv.settings import server_settings as settings_module
