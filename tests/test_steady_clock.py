@@ -1,7 +1,9 @@
 """The Clerk for Deferreds does not follow the wall clock, and leaves the reactor of its program as it is."""
 
+import gc
 import subprocess
 import sys
+import weakref
 
 import pytest
 from twisted.internet.task import Clock
@@ -65,3 +67,25 @@ def test_timers_can_be_moved_and_cancelled_and_ignore_a_step_forward(monkeypatch
         assert called == expected
         called.clear()
     assert not reactor.getDelayedCalls() and not any(call.active() for call in calls.values())
+
+
+def test_a_timer_that_was_put_off_can_be_brought_forward(monkeypatch: pytest.MonkeyPatch) -> None:
+    reactor, called = Clock(), []
+    monkeypatch.setattr(steady_clock, "seconds_since_boot", reactor.seconds)
+    monkeypatch.setattr(steady_clock.SteadyTimers, "_watch", lambda *_: None)
+    call = steady_clock.SteadyTimers(reactor).callLater(1, called.append, "timer")
+    call.reset(60)
+    reactor.advance(1)
+    call.reset(1)
+    reactor.advance(1)
+    assert called == ["timer"]
+
+
+def test_the_view_of_a_reactor_is_shared_and_does_not_keep_it() -> None:
+    reactor = Clock()
+    reactor.seconds = steady_clock.wall_clock
+    view, kept = steady_clock.with_steady_timers(reactor), weakref.ref(reactor)
+    assert view is not reactor and steady_clock.with_steady_timers(reactor) is view
+    del reactor, view
+    gc.collect()
+    assert kept() is None

@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from functools import cache
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from twisted.internet.base import DelayedCall
 from twisted.python.runtime import seconds as wall_clock
@@ -25,7 +25,7 @@ def seconds_since_boot() -> float:
 
 def with_steady_timers(reactor: Any) -> Any:
     """Return a reactor whose timers ignore the wall clock. The given one belongs to the program, and is not changed."""
-    return _view_of(reactor) if reactor.seconds is wall_clock else reactor
+    return _views.setdefault(id(reactor), SteadyTimers(reactor)) if reactor.seconds is wall_clock else reactor
 
 
 class SteadyTimers:
@@ -71,6 +71,7 @@ class SteadyTimers:
     def _set_alarm(self, call: DelayedCall) -> None:
         if (earlier := self._alarms[call]).active():
             earlier.cancel()
+        call.activate_delay()  # a call reports a reset only if that is before the time without its delay
         self._alarms[call] = self._reactor.callLater(max(0.0, call.getTime() - self.seconds()), self._on_alarm, call)
 
     def _on_alarm(self, call: DelayedCall) -> None:
@@ -100,8 +101,8 @@ class SteadyTimers:
             self._watcher.join()
 
 
-_view_of: Final = cache(SteadyTimers)
-"""All Clerks of a reactor share one thread."""
+_views: Final[WeakValueDictionary[int, SteadyTimers]] = WeakValueDictionary()
+"""By the id of the reactor, so that all its Clerks share one thread."""
 
 
 def use_steady_clock(reactor: Any, steady: Callable[[], float]) -> None:
