@@ -291,6 +291,21 @@ def test_a_loop_keeps_a_job_that_another_function_can_read(
     assert names["attempts"][:2] == expected
 
 
+def test_a_loop_leaves_the_result_of_locals_to_the_program(cluster: SimulatedCluster, clerk: Any) -> None:
+    queue, lines = clerk.queue("q", ttl=2), []
+
+    async def work(name: str) -> None:
+        arguments = locals()
+        async for job in queue:
+            lines.append((arguments["name"], job.attempt))
+
+    cluster.run(queue.put("job"))
+    worker = cluster.start(work("mail"))
+    cluster.pass_time(3)
+    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+    assert lines[:2] == [("mail", 1), ("mail", 2)]
+
+
 @pytest.mark.parametrize("way", ["block", "give_back", "argument", "fail"])
 def test_a_failed_job_tells_when_where_and_why(cluster: SimulatedCluster, clerk: Any, way: str) -> None:
     clerk.router.process_name = "web-1:77"

@@ -42,8 +42,9 @@ def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
     """Return whether a variable of a waiting frame has a job, and nothing else can read that variable meanwhile."""
     code, snapshot = frame.f_code, frame.f_locals
     is_global, values = not code.co_flags & CO_OPTIMIZED, dict(snapshot)
-    if type(snapshot) is dict and not is_global:
-        snapshot.clear()  # before Python 3.13 the frame keeps this copy, and with it further references
+    # Before Python 3.13 the frame keeps this copy, and with it further references. The program may have it, too.
+    if type(snapshot) is dict and not is_global and sys.getrefcount(snapshot) == 3:
+        snapshot.clear()
     # Only the waiting frame can call a function whose references are its variable, ``values`` and the argument.
     idle = [
         id(values[name].__code__)
