@@ -137,8 +137,9 @@ class Broker(dramatiq.Broker):
         """Finish the message of the running task in a transaction, whose writes therefore happen exactly once.
 
         The transaction fails with LeaseLost if another worker may have got the message. After the commit, the task is
-        not repeated, even if it raises an exception. If the program has called the task as a function, there is no
-        message, and this does nothing. That is also so in a thread that a task starts without copying its context.
+        not repeated, even if it raises an exception. Outside a task there is no message, and this does nothing. That is
+        also so in a thread that a task starts without copying its context. An actor that another task calls as a
+        function finishes the message of that task, so send it a message instead.
         """
         if (current := _current.get()) is not None:
             tx.finish(current.job)
