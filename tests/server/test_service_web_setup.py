@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import StartRefused, Unavailable
+from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -59,13 +60,6 @@ class ServingMember(Member):
 
     def status(self) -> dict[str, Any]:
         return {"role": "forming"}
-
-
-def test_without_the_option_nothing_happens() -> None:
-    setup = WebSetup(None, Clock(), None, OPEN)  # type: ignore[arg-type]
-    assert setup.listen(None).called
-    setup.set_members(None)  # type: ignore[arg-type]
-    assert setup.close().called
 
 
 def test_the_web_server_gets_the_members(tmp_path: Path) -> None:
@@ -131,10 +125,12 @@ def test_who_may_log_in_to_the_console(
     assert setup.close().called
 
 
-def test_requests_are_not_measured_without_the_option() -> None:
-    setup, member = WebSetup(None, Clock(), None, OPEN), Member(GroupMachine(100))  # type: ignore[arg-type]
-    assert setup.with_timing(member) is member  # type: ignore[arg-type, comparison-overlap]
-    assert setup.slow_requests() is None
+def test_without_the_option_nothing_is_observed_or_measured(tmp_path: Path) -> None:
+    settings, member = Settings("group", tmp_path, LISTEN), Member(GroupMachine(100))
+    setup = CommonSetup(settings, Clock(), lambda failure: None)
+    served, slow_requests = setup.observe_group(None, (settings, member))  # type: ignore[arg-type]
+    assert (setup.web, served, slow_requests()) == (None, member, None)
+    assert setup.listen(None).called and setup.close().called
 
 
 def test_slow_requests_are_measured() -> None:

@@ -5,25 +5,29 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.access.control import AccessControl
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.memory.request_memory import request_memory
+from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
-from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
+from twisted_kv.server.server import IMember, IRunnable, ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.server_process.directories import Directories
 from twisted_kv.server_process.garbage import freeze_gc
+from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.server_process.reactor_setup import prepare_reactor
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
-from twisted_kv.web.monitor import ServerMonitor
+
+if TYPE_CHECKING:
+    from twisted_kv.server.web_setup import WebSetup
+    from twisted_kv.web.monitor import ServerMonitor
 
 
 def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, Failed], IRunnable]) -> ServerService:
@@ -55,12 +59,12 @@ class IFrontEnd(Protocol):
 
 
 class CommonSetup:
-    """The parts of a server that exist before its members.
+    """The parts of a server that exist before its members. It imports an optional part only if that is configured.
 
     Attributes:
         access: the logins and limits of all listeners.
-        web: observes the members, for the web server or for a host.
-        front_ends: the listeners for etcd and Redis that are configured. Only their modules are imported.
+        web: observes the members, for the web server or for a host; None if there is neither.
+        front_ends: the listeners for etcd and Redis that are configured.
 
     Args:
         monitor: for a server of a host; it is connected with the members.
@@ -71,7 +75,11 @@ class CommonSetup:
         self.network = network = make_network(settings, reactor)
         security: Any = network.security
         self.access = AccessControl(reactor, security, settings.requests_per_second)
-        self.web = WebSetup(settings.web, reactor, network, self.access, monitor)
+        self.web: WebSetup | None = None
+        if settings.web is not None or monitor is not None:
+            from twisted_kv.server import web_setup
+
+            self.web = web_setup.WebSetup(settings.web, reactor, network, self.access, monitor)
         self.front_ends: list[IFrontEnd] = []
         if settings.etcd is not None:
             from twisted_kv.server.etcd_setup import EtcdSetup
@@ -82,7 +90,8 @@ class CommonSetup:
 
             redis = RedisSetup(settings, reactor, network, self.access)
             self.front_ends.append(redis)
-            self.web.redis = redis.listener
+            if self.web is not None:
+                self.web.redis = redis.listener
         self.directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
 
     def server(self, make_parts: Callable[[Any], ServerParts]) -> ListeningServer:
@@ -93,11 +102,26 @@ class CommonSetup:
             settings.listen, network, make_parts, self._failed, authenticator, self, self.directories
         )
 
+    def observe_group(
+        self, lag: ReactorLag, *members: tuple[Settings, Member]
+    ) -> tuple[IMember, Callable[[], list[dict[str, Any]] | None]]:
+        """Let ``web`` observe the members, of which the last is that of a group.
+
+        Returns:
+            That member with the handlers to serve, and a function for its slow requests (None: not measured).
+        """
+        _, member = members[-1]
+        if self.web is None:
+            return member, lambda: None
+        self.web.set_members(lag, *members)
+        return self.web.with_timing(member), self.web.slow_requests
+
     def listen(self, port: Any) -> Deferred[None]:
         """Start the optional listeners, one after the other."""
 
         async def listen() -> None:
-            await self.web.listen(port)
+            if self.web is not None:
+                await self.web.listen(port)
             for front_end in self.front_ends:
                 await front_end.listen()
 
@@ -118,4 +142,4 @@ class CommonSetup:
 
     def close(self) -> Deferred[None]:
         """Stop the optional listeners."""
-        return close_in_order(self.web.close, *[front_end.close for front_end in self.front_ends])
+        return close_in_order(*[each.close for each in (self.web, *self.front_ends) if each is not None])

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.member_status import controller_status
 from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
+from twisted_kv.hosts.arranger import Arranger
+from twisted_kv.hosts.backup_process import take_backup
+from twisted_kv.interfaces import INetwork
+from twisted_kv.replica.member import Member
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.factory import UserTable, make_arranger, make_controller
+from twisted_kv.server.factory import Failed, UserTable, fresh_random, make_controller
 from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.server_clients import ServerClients
@@ -19,6 +26,7 @@ from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.web.monitor import ServerMonitor
 
 
@@ -54,7 +62,8 @@ def controller_server(
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         arranger = make_arranger(member, settings.data, reactor, network, failed)
-        setup.web.set_members(lag, (settings, member), placement=arranger.overview)
+        if setup.web is not None:
+            setup.web.set_members(lag, (settings, member), placement=arranger.overview)
         setup.connect(clients, settings.peers.get(settings.node, ""))
         own = {"status": arranger.add_to(unjoined.add_to(lag.add_to(partial(controller_status, member))))}
         return ServerParts(
@@ -67,3 +76,10 @@ def controller_server(
         )
 
     return setup.server(make_parts)
+
+
+def make_arranger(controller: Member, data: Path, reactor: Any, network: INetwork, failed: Failed) -> Arranger:
+    """Return the part of a controller that manages hosts. ``data`` is its directory, which lies in that of its host."""
+    assert isinstance(controller.machine, ControllerMachine)
+    call_leader, take = LeaderPool(reactor, fresh_random(), network), partial(take_backup, reactor, data.parent)
+    return Arranger(controller, controller.machine, call_leader, time.time, failed, take)

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -31,8 +30,6 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import HISTORY_BYTES_DEFAULT, LOG_BYTES_MAX_DEFAULT, SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused
-from twisted_kv.hosts.arranger import Arranger
-from twisted_kv.hosts.backup_process import take_backup
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
 from twisted_kv.memory.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
@@ -142,13 +139,6 @@ def make_controller(
         member = assemble_controller(parts, failed, time.time, shards, value_bytes_max)
     warn_about_ineffective_options(settings, machine, member.long_polls)
     return member
-
-
-def make_arranger(controller: Member, data: Path, reactor: Any, network: INetwork, failed: Failed) -> Arranger:
-    """Return the part of a controller that manages hosts. ``data`` is its directory, which lies in that of its host."""
-    assert isinstance(controller.machine, ControllerMachine)
-    call_leader, take = LeaderPool(reactor, fresh_random(), network), partial(take_backup, reactor, data.parent)
-    return Arranger(controller, controller.machine, call_leader, time.time, failed, take)
 
 
 def make_group_member(

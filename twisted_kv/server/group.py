@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from twisted.python.failure import Failure
 
@@ -24,7 +24,9 @@ from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.transport.local_calls import LocalCalls
-from twisted_kv.web.monitor import ServerMonitor
+
+if TYPE_CHECKING:
+    from twisted_kv.web.monitor import ServerMonitor
 
 
 class Options(ControllersOption, PeerOptions):
@@ -55,7 +57,7 @@ def group_server(
 ) -> ListeningServer:
     """Return a server with one member of a group; it does not listen yet. A host passes the last two."""
     setup = CommonSetup(settings, reactor, failed, monitor)
-    network, web = setup.network, setup.web
+    network = setup.network
 
     def make_parts(_: Any) -> ServerParts:
         directory = setup.directories.open_or_create()[settings.data]
@@ -66,13 +68,12 @@ def group_server(
         clerks = clients.key_functions()
         lag, events = ReactorLag(reactor), RecentEvents()
         announcer = UnjoinedAnnouncer(settings.gid, settings.node, member.peers, controllers, machine, network, reactor)
-        web.set_members(lag, (settings, member))
-        timed = web.with_timing(member)
+        timed, slow_requests = setup.observe_group(lag, (settings, member))
         local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)
         setup.connect(replace(clients, network=local, member=member), settings.peers.get(settings.node, ""))
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
-            "loads": partial(group_loads, member, web.slow_requests),
+            "loads": partial(group_loads, member, slow_requests),
         }
         return ServerParts(
             (timed,),

@@ -21,6 +21,7 @@ from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.host_options import host_settings
 from twisted_kv.hosts.host_start import HostStart
 from twisted_kv.hosts.processes import STOP_SECONDS, ChildProcesses
 from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
@@ -63,6 +64,9 @@ class Options(ServiceOptions):
     )
     optParameters = parameters_of("host")
     optFlags = flags_of("host")
+
+    def _read(self, given: dict[str, Any], config: dict[str, Any], file: str) -> Settings:
+        return host_settings(given, config, file)
 
 
 def makeService(options: Options) -> ServerService:
@@ -213,7 +217,8 @@ class HostServer:
         admins, clerks = clients.controller_functions(), clients.key_functions()
         lag = ReactorLag(reactor, HOST_PROBE_SECONDS)
         setup.connect(clients, supervisor.record.row.address.endpoint())
-        setup.web.set_host(lag, supervisor, self._children, clients)
+        if setup.web is not None:
+            setup.web.set_host(lag, supervisor, self._children, clients)
         sign = (lambda answer, *_: answer) if certificates is None else certificates.sign_for
         gateway = HostGateway(supervisor, network, call_leader, sign)
         return ServerParts((), (admins, clerks, lag), plain, lambda: supervisor.users, gateway.handlers)

@@ -33,7 +33,8 @@ from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Moment, refusal_of
 from twisted_kv.script_api import ScriptFunction
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.factory import UserTable, make_arranger, make_controller, make_group_member
+from twisted_kv.server.controller import make_arranger
+from twisted_kv.server.factory import UserTable, make_controller, make_group_member
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.server_clients import ServerClients
@@ -84,7 +85,7 @@ def makeService(options: Options) -> ServerService:
 def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
     """Return a server with a controller and a member of a group; it does not listen yet."""
     setup = CommonSetup(settings, reactor, failed)
-    network, web = setup.network, setup.web
+    network = setup.network
 
     def make_parts(host: Any) -> ServerParts:
         endpoint = client_endpoint(host, closed=settings.tls_ca is not None)
@@ -103,8 +104,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         admin, admins, clerks = clients.controller_clerk(), clients.controller_functions(), clients.key_functions()
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
-        web.set_members(lag, (for_controller, controller), (for_group, group))
-        timed = web.with_timing(group)
+        timed, slow_requests = setup.observe_group(lag, (for_controller, controller), (for_group, group))
         local = LocalCalls(
             network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **timed.handlers}
         )
@@ -118,7 +118,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             return {"controller": controller_fields(), "group": group_fields()}
 
         def plain(caller: str) -> dict[str, ScriptFunction]:
-            own: dict[str, ScriptFunction] = {"status": status, "loads": partial(group_loads, group, web.slow_requests)}
+            own: dict[str, ScriptFunction] = {"status": status, "loads": partial(group_loads, group, slow_requests)}
             return {**admins.names(caller), **clerks.names(caller), **own}
 
         # It only answers that there are no hosts.

@@ -9,14 +9,12 @@ from __future__ import annotations
 import getopt
 import sys
 from contextlib import suppress
-from functools import partial
 from typing import Any, ClassVar, NoReturn
 
 from twisted.logger import ILogObserver
 from twisted.python import usage
 
 from twisted_kv._version import __version__, program_name
-from twisted_kv.hosts.host_options import host_settings
 from twisted_kv.server_process.json_log import JsonLogUnsupported, json_observer
 from twisted_kv.settings.server_settings import BadSettings, Kind, Settings, options_of, settings_from
 from twisted_kv.storage.text_files import read_toml
@@ -64,8 +62,7 @@ class ServiceOptions(usage.Options):
     def postOptions(self) -> None:
         try:
             config = _read_config(self["config"]) if self["config"] else {}
-            read = host_settings if self.kind == "host" else partial(settings_from, self.kind)
-            self.settings = read(self._given(), config, self["config"] or "")
+            self.settings = self._read(self._given(), config, self["config"] or "")
         except BadSettings as error:
             raise SystemExit(self._error_line(str(error))) from None
 
@@ -81,6 +78,9 @@ class ServiceOptions(usage.Options):
             return json_observer(self.parent)
         except JsonLogUnsupported as error:
             raise SystemExit(self._error_line(str(error))) from None
+
+    def _read(self, given: dict[str, Any], config: dict[str, Any], file: str) -> Settings:
+        return settings_from(self.kind, given, config, file)
 
     def _refuse_two_values(self, words: list[str]) -> None:
         """Twisted would use the last one."""

@@ -36,10 +36,10 @@ from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_changes import ServerChanges
 from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
+from twisted_kv.web.slow_requests import SlowRequests
 
 if TYPE_CHECKING:
     from twisted_kv.web.server import WebServer
-    from twisted_kv.web.slow_requests import SlowRequests
 
 OVERVIEW_SECONDS = 2.0
 HOST_CHANGE_SECONDS = 10.0
@@ -49,7 +49,7 @@ MemberWithSettings = tuple[Settings, Member]
 
 
 class WebSetup:
-    """Access to the web server; without ``--web`` and without a monitor, its methods do nothing.
+    """Access to the web server of ``--web``, or to the monitor of a server that a host runs.
 
     Args:
         endpoint: server endpoint of the web server; None: there is none.
@@ -93,8 +93,6 @@ class WebSetup:
         placement: Callable[[], Overview | None] = lambda: None,
     ) -> None:
         """Connect the web server or the monitor with the members; their directories are open."""
-        if self._web_server is None and self._monitor is None:
-            return
         views = [
             MemberView(
                 "group" if settings.gid else "controller",
@@ -184,11 +182,7 @@ class WebSetup:
         self._web_server.set_view(view, auth, names, readers.names)
 
     def with_timing(self, member: Member) -> IMember:
-        """Return the member of a group with handlers that record slow requests, if a console can show them."""
-        if self._web_server is None and self._monitor is None:
-            return member
-        from twisted_kv.web.slow_requests import SlowRequests
-
+        """Return the member of a group with handlers that record slow requests."""
         machine: Any = member.machine
         self._slow_requests = SlowRequests(self._reactor, time.time, lambda: len(machine.configuration.shards))
         return _TimedMember(member, self._slow_requests.with_timing(member.handlers))
