@@ -13,9 +13,7 @@ from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.hosts.backup_schedule import BackupSchedule
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
-    HOSTS_REQUESTS,
     SILENT_SECONDS,
-    HostsRequest,
     Overview,
     ReportAnswer,
     ServerReport,
@@ -44,7 +42,7 @@ from twisted_kv.state_machine.hosts import (
     HostTable,
     ServerRow,
 )
-from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, Busy
+from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, HOSTS_REQUESTS, Busy, HostsRequest
 
 ADDRESS = HostAddress("tcp", "kv2", 7000)
 OTHER = replace(ADDRESS, host="kv3")

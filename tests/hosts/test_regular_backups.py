@@ -15,13 +15,12 @@ from twisted.internet.defer import Deferred, succeed
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.errors import BadRequest
 from twisted_kv.hosts.backup_schedule import LIMIT_SECONDS_MIN, TRIAL_KEPT_SECONDS, BackupOutcome
-from twisted_kv.hosts.messages import HOSTS_REQUESTS, HostsRequest
 from twisted_kv.hosts.overview import judge
 from twisted_kv.state_machine.commands import RaiseLevel
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
 from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import HostRow, HostsChange
-from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, Busy
+from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOSTS_REQUESTS, Busy, HostsRequest
 from twisted_kv.web.console_state import placement_part
 
 

@@ -17,7 +17,6 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.errors import BadRequest, NotAuthorized
-from twisted_kv.hosts.messages import HOSTS_REQUESTS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
@@ -134,7 +133,7 @@ _COMMANDS_WITH_CALLER: Final[Mapping[str, Codec[Any]]] = {
     protocol.KV_SCAN: SCANS,
     protocol.KV_WATCH: WATCHES,
     protocol.CTL_CHANGE: ADMIN_COMMANDS,
-    protocol.ADM_HOSTS: HOSTS_REQUESTS,
+    protocol.ADM_HOSTS: protocol.HOSTS_REQUESTS,
 }
 """Verbs whose commands contain the caller."""
 

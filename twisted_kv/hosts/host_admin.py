@@ -19,8 +19,6 @@ from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, Overloaded, Unavailable
 from twisted_kv.hosts.load_meter import LoadMeter
 from twisted_kv.hosts.messages import (
-    HOSTS_REQUESTS,
-    HostsRequest,
     HostSummary,
     Overview,
     ServerSummary,
@@ -43,9 +41,11 @@ from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     CHANGE_MEMBERS,
     CUT_REQUEST,
+    HOSTS_REQUESTS,
     ChangeMember,
     CutRequest,
     GroupLoad,
+    HostsRequest,
 )
 
 POLL_SECONDS: Final = 0.3

@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
+from twisted_kv.memory.group_room import GroupRoom
 from twisted_kv.placement.balance import ShardLoad, find_imbalance
 from twisted_kv.placement.layout import KEY_BYTES
-from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -18,6 +18,7 @@ from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings, ServerID
 from twisted_kv.state_machine.users import Users
+from twisted_kv.transport.protocol import HostsRequest
 
 T = TypeVar("T")
 
@@ -150,45 +151,6 @@ class EnrollRequest(Struct, frozen=True, array_like=True):
     names: tuple[str, ...] = ()
 
 
-class HostsRequest(Struct, frozen=True, array_like=True):
-    """A request of an administrator, which can be repeated without further effect. Answer: an Overview.
-
-    Attributes:
-        action: "list" changes nothing; "token" lets hosts join; "remove" lets a host leave, and "keep" cancels that;
-            "set" changes the settings that are not None; "maintain" announces the maintenance of a host if it may stop.
-        host: the addresses or ids of the hosts to change, separated by spaces. All are changed, or none.
-        token_hash, token_seconds: of the secret of the token, and for how long the token is valid. "revoke" ends the
-            tokens whose hashes begin with ``token_hash``.
-        leader_zone: "": none is preferred.
-        no_leaders, allow_leaders: hosts, as in ``host``, for "set".
-        maintenance_seconds: 0 ends the maintenance.
-        backup_target, backup_seconds, backup_keep: of the regular backups, for "set"; the target "" ends them.
-    """
-
-    action: Literal["list", "token", "revoke", "remove", "keep", "set", "maintain"]
-    host: str = ""
-    token_hash: str = ""
-    token_seconds: float = 0.0
-    replicas: int | None = None
-    replace_seconds: int | None = None
-    balance_seconds: int | None = None
-    caller: str = ""
-    cluster: str = ""
-    leader_zone: str | None = None
-    no_leaders: str = ""
-    allow_leaders: str = ""
-    maintenance_seconds: float = 0.0
-    backup_target: str | None = None
-    backup_seconds: int | None = None
-    backup_keep: int | None = None
-
-    @property
-    def backup_fields(self) -> dict[str, Any]:
-        """The given fields of BackupSettings."""
-        fields = {"target": self.backup_target, "interval_seconds": self.backup_seconds, "keep": self.backup_keep}
-        return {name: value for name, value in fields.items() if value is not None}
-
-
 class ServerSummary(Struct, frozen=True):
     """A server, for people. ``role``: leader, voter, learner, new, unneeded, or unknown if its group has no leader."""
 
@@ -305,7 +267,6 @@ class Overview(Struct, frozen=True):
 
 HOST_REPORTS: Final[Codec[SupervisorReport]] = Codec(TimedReport, 1 << 18)
 ENROLL_REQUESTS: Final[Codec[EnrollRequest]] = Codec(EnrollRequest, 1 << 13)
-HOSTS_REQUESTS: Final[Codec[HostsRequest]] = Codec(HostsRequest, 1 << 16)
 
 
 def check_settings(settings: PlacementSettings) -> PlacementSettings:

@@ -21,11 +21,9 @@ from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.hosts.backup_schedule import BackupSchedule
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
-    HOSTS_REQUESTS,
     MAINTENANCE_SECONDS_MAX,
     SILENT_SECONDS,
     Assignment,
-    HostsRequest,
     Overview,
     ReportAnswer,
     StepSummary,
@@ -60,7 +58,7 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, HOSTS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostEvent, HostRow, HostsChange, HostsHeader
 from twisted_kv.state_machine.members import CONTROLLERS
-from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, Busy
+from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, HOSTS_REQUESTS, Busy, HostsRequest
 
 GATEWAYS_MAX: Final = 10
 FURTHER_NEIGHBOURS: Final = 8

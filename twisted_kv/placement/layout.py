@@ -9,8 +9,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
+from twisted_kv.memory.group_room import GroupRoom
 from twisted_kv.placement.balance import ShardLoad
-from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.hosts import HostRow, HostsHeader, ServerID
 from twisted_kv.state_machine.members import PAIR, MembersReport

@@ -22,6 +22,7 @@ from typing import Final
 
 import msgspec
 
+from twisted_kv.memory.group_room import find_overflow
 from twisted_kv.placement.balance import find_imbalance
 from twisted_kv.placement.layout import (
     IDLE_ACTIONS,
@@ -34,7 +35,7 @@ from twisted_kv.placement.layout import (
 )
 from twisted_kv.placement.leaders import move_leaders, spread_leaders
 from twisted_kv.placement.occupancy import Occupancy, Placed, zone_of
-from twisted_kv.placement.room import RECEIVING_SHARE, find_overflow, find_relief
+from twisted_kv.placement.room import RECEIVING_SHARE, find_relief
 from twisted_kv.placement.survival import respect_maintenance
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 from twisted_kv.state_machine.controller.rebalance import rebalance

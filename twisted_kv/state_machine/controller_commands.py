@@ -210,7 +210,7 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
             answered when there is another one. None: it is not.
         identity, epoch: only from servers: of their group (state_machine/members). A held request is answered when the
             controllers lack its voters of this epoch.
-        capacity_bytes, needs: only from servers: the memory of their group (placement/room), as pairs of a shard and
+        capacity_bytes, needs: only from servers: the memory of their group (memory/group_room), as pairs of a shard and
             its size in KiB.
     """
 

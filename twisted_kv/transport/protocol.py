@@ -286,6 +286,45 @@ Phase = Literal["waiting", "member", "removed"]
 """A directory has never been a member of a group, is one, or was one."""
 
 
+class HostsRequest(msgspec.Struct, frozen=True, array_like=True):
+    """An administrator's request about hosts, which can be repeated without further effect. Answer: an Overview.
+
+    Attributes:
+        action: "list" changes nothing; "token" lets hosts join; "remove" lets a host leave, and "keep" cancels that;
+            "set" changes the settings that are not None; "maintain" announces the maintenance of a host if it may stop.
+        host: the addresses or ids of the hosts to change, separated by spaces. All are changed, or none.
+        token_hash, token_seconds: of the secret of the token, and for how long the token is valid. "revoke" ends the
+            tokens whose hashes begin with ``token_hash``.
+        leader_zone: "": none is preferred.
+        no_leaders, allow_leaders: hosts, as in ``host``, for "set".
+        maintenance_seconds: 0 ends the maintenance.
+        backup_target, backup_seconds, backup_keep: of the regular backups, for "set"; the target "" ends them.
+    """
+
+    action: Literal["list", "token", "revoke", "remove", "keep", "set", "maintain"]
+    host: str = ""
+    token_hash: str = ""
+    token_seconds: float = 0.0
+    replicas: int | None = None
+    replace_seconds: int | None = None
+    balance_seconds: int | None = None
+    caller: str = ""
+    cluster: str = ""
+    leader_zone: str | None = None
+    no_leaders: str = ""
+    allow_leaders: str = ""
+    maintenance_seconds: float = 0.0
+    backup_target: str | None = None
+    backup_seconds: int | None = None
+    backup_keep: int | None = None
+
+    @property
+    def backup_fields(self) -> dict[str, Any]:
+        """The given fields of BackupSettings."""
+        fields = {"target": self.backup_target, "interval_seconds": self.backup_seconds, "keep": self.backup_keep}
+        return {name: value for name, value in fields.items() if value is not None}
+
+
 class Hello(msgspec.Struct, frozen=True, array_like=True):
     """What a server tells the others of its group about itself, as request and as answer (membership/greetings).
 
@@ -585,6 +624,7 @@ class Waits(msgspec.Struct, frozen=True, array_like=True):
 
 HELLO: Codec[Hello] = Codec(Hello, 1 << 16)
 CHANGE_MEMBERS: Codec[ChangeMember] = Codec(ChangeMember, 1 << 13)
+HOSTS_REQUESTS: Codec[HostsRequest] = Codec(HostsRequest, 1 << 16)
 STEP: Codec[PeerStep] = Codec(PeerStep, WIRE_BODY_BYTES_MAX)
 ROWS_REQUEST: Codec[RowsRequest] = Codec(RowsRequest, 1 << 20)
 ROWS_ANSWER: Codec[RowsAnswer] = Codec(RowsAnswer, WIRE_BODY_BYTES_MAX)

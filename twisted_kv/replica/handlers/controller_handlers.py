@@ -19,7 +19,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
-from twisted_kv.placement.room import find_overflow
+from twisted_kv.memory.group_room import find_overflow
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
     HandlerContext,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, KIB
-from twisted_kv.placement.room import GroupRoom
+from twisted_kv.memory.group_room import GroupRoom
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 NO_CONFIGURATION: Final = 1 << 53

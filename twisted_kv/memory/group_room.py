@@ -1,0 +1,49 @@
+"""Checks beforehand that a change of the configuration keeps the shards of each group within its memory.
+
+A group never receives a shard that does not fit (replica/tasks/memory_watch). But the move then waits, and no later
+configuration can take it back. So such a change must not be made in the first place.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from twisted_kv.constants import MIB
+
+
+class GroupRoom(NamedTuple):
+    """The memory of a group.
+
+    Attributes:
+        capacity_bytes: the size of the data that it can hold; 0: it has no known limit.
+        needs: shard → the size of its data.
+    """
+
+    capacity_bytes: int = 0
+    needs: Mapping[int, int] = {}
+
+    def fill(self, added_bytes: int = 0) -> float:
+        """Return which share of the capacity the data need, with so much more."""
+        return (sum(self.needs.values()) + added_bytes) / self.capacity_bytes if self.capacity_bytes else 0.0
+
+
+def find_overflow(before: Sequence[int], after: Sequence[int], rooms: Mapping[int, GroupRoom]) -> str:
+    """Return in words which group lacks the memory for new owners of the shards; "" if none is known to.
+
+    >>> rooms = {1: GroupRoom(100 * MIB, {0: 60 * MIB}), 2: GroupRoom(100 * MIB, {1: 50 * MIB})}
+    >>> find_overflow([1, 2], [1, 1], rooms)
+    'group 1 would have 110 MiB of data, and its memory can hold 100 MiB'
+    """
+    # A shard that is still moving is in two groups, and the receiver has only a part of it.
+    sizes = dict(sorted([need for room in rooms.values() for need in room.needs.items()]))
+    totals_before, totals = Counter[int](), Counter[int]()
+    for shard, (giver, taker) in enumerate(zip(before, after, strict=True)):
+        totals_before[giver] += sizes.get(shard, 0)
+        totals[taker] += sizes.get(shard, 0)
+    for gid, (capacity, _) in sorted(rooms.items()):
+        if capacity and totals[gid] > max(capacity, totals_before[gid]):
+            has, holds = totals[gid] / MIB, capacity / MIB
+            return f"group {gid} would have {has:,.0f} MiB of data, and its memory can hold {holds:,.0f} MiB"
+    return ""
