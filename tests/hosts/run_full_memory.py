@@ -34,6 +34,8 @@ WRITERS = 4
 FLOODERS = 32
 """So many clients write the largest values at once to the full group."""
 SECONDS = 120
+FILL_SECONDS = 600
+"""The trial fails if a filling or a flood has not ended after this time."""
 TTL_SECONDS = 3600
 BATCHES = {"small": (1000, 100), "large": (1, 400_000), "expiring": (100, 4096), "flood": (1, 1_000_000)}
 """Kind → number of keys in a batch, and bytes of a value. The batches of the first three need about the same memory."""
@@ -112,7 +114,9 @@ class EtcdClient:
         trust = ssl.create_default_context(cafile=hosts.data(1) / "tls" / "ca.pem")
         self._connection = HTTPSConnection(hosts.address(1), 2379, timeout=SECONDS, context=trust)
         self.close, self._headers = self._connection.close, {}
+        end = time.monotonic() + FILL_SECONDS
         while not self._headers:
+            assert time.monotonic() < end, f"no login has succeeded in {FILL_SECONDS} s"
             with suppress(Busy):
                 self._headers["Authorization"] = self._ask("auth/authenticate", name="trial", password=password)[
                     "token"
@@ -213,11 +217,13 @@ class Trial:
 
     def _fill(self, listener, kinds, writers=WRITERS, refusals=1):
         """Write until each writer has been refused so often."""
+        end = time.monotonic() + FILL_SECONDS
 
         def write(_):
             left = refusals
             with self._client(listener) as client:
                 for kind in cycle(kinds):
+                    assert time.monotonic() < end, f"a writer is not refused after {FILL_SECONDS} s"
                     number = next(self._numbers)
                     with suppress(Busy):
                         if client.write(batch_of(kind, number), TTL_SECONDS if kind == "expiring" else None):
