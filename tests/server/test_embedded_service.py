@@ -1,5 +1,6 @@
-"""The .tac file of the manual."""
+"""Servers in the process of another program, such as the .tac file of the manual."""
 
+import json
 import re
 import subprocess
 import sys
@@ -11,6 +12,21 @@ from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
 
 PAGE = Path(__file__).parents[2] / "docs" / "other-clients" / "perspective-broker.md"
+PROGRAM = Path(__file__).with_name("embedding_program.py")
+WITH_PLUGIN = """
+import json, pathlib, pkgutil
+from twisted.internet import default
+
+def install(install=default.install):
+    install()
+    from twisted.internet import reactor
+    loop = lambda: type(reactor.callLater.__self__).__name__
+    reactor.callWhenRunning(lambda: pathlib.Path("result").write_text(json.dumps(loop())))
+    reactor.callWhenRunning(reactor.stop)
+
+default.install = install
+pkgutil.resolve_name("{runner}")()
+"""
 EARLIER_TIMER = """
 import time
 from twisted.internet import reactor
@@ -41,3 +57,26 @@ def test_a_program_that_embeds_a_server_keeps_its_timers_and_its_clock(tmp_path)
             process.terminate()
             process.communicate()
     assert process.returncode in (0, -15)
+
+
+def output_of(directory, *arguments):
+    ended = subprocess.run([sys.executable, *arguments], cwd=directory, capture_output=True, text=True, timeout=180)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return json.loads((directory / "result").read_text())
+
+
+@pytest.mark.process
+@pytest.mark.long
+@pytest.mark.pure
+@pytest.mark.parametrize("step_seconds", [-3600, 3600])
+def test_embedded_servers_change_no_reactor_and_elect_in_time_after_a_step_of_the_clock(tmp_path, step_seconds):
+    result = output_of(tmp_path, PROGRAM, str(step_seconds), *map(str, free_ports(3)))
+    assert result == {"replaced": [], "seconds_passed_in_step": 0, "has_new_leader": True}
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("runner", ["twisted.scripts.twistd:run", "twisted.application.twist._twist:Twist.main"])
+def test_the_plugin_installs_the_faster_loop(tmp_path, runner):
+    options = ["-n"] if "twistd" in runner else []
+    node = ["kv-node", "--data", "kv", "--listen", "tcp:0:interface=127.0.0.1"]
+    assert output_of(tmp_path, "-c", WITH_PLUGIN.format(runner=runner), *options, *node) == "ServerLoop"

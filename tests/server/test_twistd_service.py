@@ -320,6 +320,7 @@ def test_monotonic_time_is_what_services_run_on(monkeypatch: pytest.MonkeyPatch)
     """It is set before the first callLater, but not when the module is imported."""
     from twisted.internet import reactor
 
+    from twisted.plugins import twisted_kv_plugin
     from twisted_kv.server import controller, group, node
 
     before, attributes = reactor.seconds, {*vars(reactor)}  # type: ignore[attr-defined]
@@ -339,7 +340,7 @@ def test_monotonic_time_is_what_services_run_on(monkeypatch: pytest.MonkeyPatch)
             with monkeypatch.context() as patch:
                 steady = [5.0]
                 patch.setattr(time, "monotonic", lambda steady=steady: steady[0])
-                module.makeService(options)  # type: ignore[attr-defined]
+                getattr(twisted_kv_plugin, f"kv_{options.kind}").makeService(options)
             steady[0] += 10_000
             assert reactor.seconds() == pytest.approx(before() + 10_000, abs=600)  # type: ignore[attr-defined]
             reactor.seconds = before  # type: ignore[attr-defined]

@@ -5,25 +5,38 @@ Every start of twistd imports this file, so it names the services and loads noth
 
 from twisted.application.service import ServiceMaker
 
-kv_controller = ServiceMaker(
+
+class _ServerCommand(ServiceMaker):
+    """A command of twistd or twist. Its server has the process to itself, and so may make the reactor faster."""
+
+    def makeService(self, options):
+        from twisted.internet import reactor
+
+        from twisted_kv.server_process.reactor_setup import prepare_reactor
+
+        prepare_reactor(reactor)
+        return super().makeService(options)
+
+
+kv_controller = _ServerCommand(
     "twisted-kv shard controller",
     "twisted_kv.server.controller",
     "One replica of the shard controller: which group serves which shard.",
     "kv-controller",
 )
-kv_group = ServiceMaker(
+kv_group = _ServerCommand(
     "twisted-kv replica group",
     "twisted_kv.server.group",
     "One replica of a group: serves the shards that the controller gives it.",
     "kv-group",
 )
-kv_host = ServiceMaker(
+kv_host = _ServerCommand(
     "twisted-kv host",
     "twisted_kv.server.host",
     "One machine of a cluster: runs the servers that the cluster places on it.",
     "kv-host",
 )
-kv_node = ServiceMaker(
+kv_node = _ServerCommand(
     "twisted-kv node",
     "twisted_kv.server.node",
     "A whole store in one process: a controller and a group of one replica each.",

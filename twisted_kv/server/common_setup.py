@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.access.control import AccessControl
+from twisted_kv.adapters.steady_clock import with_steady_timers
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.member import Member
@@ -21,7 +22,6 @@ from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.directories import Directories
 from twisted_kv.server_process.garbage import freeze_gc
 from twisted_kv.server_process.reactor_lag import ReactorLag
-from twisted_kv.server_process.reactor_setup import prepare_reactor
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
 
@@ -31,10 +31,13 @@ if TYPE_CHECKING:
 
 
 def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, Failed], IRunnable]) -> ServerService:
-    """Return the service for twistd, which makes its server when it starts."""
-    from twisted.internet import reactor
+    """Return the service for twistd, which makes its server when it starts.
 
-    prepare_reactor(reactor)
+    The reactor may belong to a program that embeds the server, so it is not changed.
+    """
+    from twisted.internet import reactor as installed
+
+    reactor = with_steady_timers(installed)
     make = partial(make_server, options.settings, reactor)
     request_memory.memory = ProcessMemory(
         options.settings.memory_max, now=time.monotonic, processor_seconds=time.thread_time

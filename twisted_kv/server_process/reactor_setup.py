@@ -19,7 +19,7 @@ CHAINED_SECONDS_MAX: Final = 0.002
 
 
 def prepare_reactor(reactor: Any) -> None:
-    """Prepare a reactor, which a program that embeds the service may be using already."""
+    """Replace methods of the reactor. This is only for a process that runs nothing but our server."""
     use_steady_clock(reactor, time.monotonic)
     # Other reactors, such as that for asyncio, have their own loop.
     if type(reactor).callLater is ReactorBase.callLater and "callLater" not in vars(reactor):
