@@ -44,7 +44,7 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.scheduling.tasks import Occurrence
-from twisted_kv.state_machine.operations import check_key
+from twisted_kv.state_machine.operations import DELETE, PUT, check_key
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     READ_STEP,
@@ -286,14 +286,14 @@ class Clerk(KeyCalls):
         if self._overrides_keep_arguments or not self._overrides("put"):
             if ttl is not None and values:
                 to_ms(ttl)
-            values = await checked_changes(self._router, values, "p", timeout)
+            values = await checked_changes(self._router, values, PUT, timeout)
         single = put if lease is not None or self._overrides("put") else None
         await BulkWriter(self._router, timeout, single).write_all(values, ttl)
 
     async def _delete_many(self, given: Iterable[str], timeout: float | None) -> int:
         keys: dict[str, Any] = dict.fromkeys(listed_keys(given))
         if self._overrides_keep_arguments or not self._overrides("delete"):
-            keys = await checked_changes(self._router, keys, "d", timeout)
+            keys = await checked_changes(self._router, keys, DELETE, timeout)
         single = partial(self.delete, timeout=timeout) if self._overrides("delete") else None
         return await BulkWriter(self._router, timeout, single).write_all(keys)
 

@@ -15,10 +15,11 @@ from msgspec.structs import astuple, replace
 
 from twisted_kv.errors import KVError, Reason, ValueTooLarge, reason_of
 from twisted_kv.etcd.errors import UNKNOWN, EtcdError
-from twisted_kv.etcd.operations import ALL_KEYS, DELETE, PUT, EtcdOperation
+from twisted_kv.etcd.operations import ALL_KEYS, EtcdOperation
 from twisted_kv.etcd.ranges import read_pages
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt
+from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction, TransactionResult
 
 _KEY: Final = attrgetter("key")

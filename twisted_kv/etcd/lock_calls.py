@@ -28,11 +28,12 @@ from twisted_kv.etcd.errors import (
     translated,
 )
 from twisted_kv.etcd.messages import Fields, Send, key_value, message
-from twisted_kv.etcd.operations import DELETE, PUT, EtcdOperation, text_or_data
+from twisted_kv.etcd.operations import EtcdOperation, text_or_data
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import LeaseChange
+from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.slices import returning
 from twisted_kv.state_machine.transactions import (
     READ_STEP,

@@ -21,6 +21,7 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.messages import Fields, key_value, many, message, to_octets
 from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import KeyRange
+from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.slices import KEY_WORK, Work, in_order, returning
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
@@ -39,7 +40,6 @@ Present = Mapping[str, Entry | None]
 """Key → its entry; None: it is absent."""
 NOTHING_KEPT: Final[Present] = {}
 
-PUT, DELETE = "p", "d"
 ALL_KEYS: Final = 2**63 - 1
 
 _SORT_ORDERS: Final = ("NONE", "ASCEND", "DESCEND")

@@ -123,10 +123,12 @@ class Rules(NamedTuple):
     in_slices: Callable[[Value | None, Value | None], Work[Result]] | None = None
 
 
+PUT: Final = "p"
+DELETE: Final = "d"
 OPERATIONS: Final[Mapping[str, Rules]] = {
-    "p": Rules(put, argument="value", reveals="nothing", ends_ttl=True, level=0),
+    PUT: Rules(put, argument="value", reveals="nothing", ends_ttl=True, level=0),
     "a": Rules(append, argument="value", reveals="nothing", ends_ttl=False, level=0),
-    "d": Rules(delete, argument="nothing", reveals="existence", ends_ttl=True, level=0),
+    DELETE: Rules(delete, argument="nothing", reveals="existence", ends_ttl=True, level=0),
     "h": Rules(put_hash, argument="value", reveals="value", ends_ttl=False, level=0, in_slices=_put_hash_in_slices),
     "i": Rules(increment, argument="number", reveals="computed", ends_ttl=False, level=0),
 }

@@ -23,6 +23,7 @@ from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
+    DELETE,
     LEVELS,
     RULES,
     WRITE_BULK,
@@ -139,12 +140,12 @@ def deletion_in_shard(start: str, end: str) -> Step:
 
     The mark is the field ``lacks_values``. Older leaders refuse the step, but all members execute it alike.
     """
-    return Step("d", start, end=end, lacks_values=True)
+    return Step(DELETE, start, end=end, lacks_values=True)
 
 
 def is_in_any_shard(part: Condition | Step) -> bool:
     """Return whether this is a ``deletion_in_shard``."""
-    return part.end is not None and isinstance(part, Step) and part.verb == "d" and part.lacks_values
+    return part.end is not None and isinstance(part, Step) and part.verb == DELETE and part.lacks_values
 
 
 _Conditions = Annotated[tuple[Condition, ...], msgspec.Meta(max_length=STEPS_MAX)]

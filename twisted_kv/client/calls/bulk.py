@@ -41,7 +41,7 @@ from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.operations import check_key, check_write
+from twisted_kv.state_machine.operations import DELETE, PUT, check_key, check_write
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.transport.protocol import KV_READ, Outcomes
@@ -179,7 +179,7 @@ class BulkWriter:
     def _begin(self, key: str, value: Value | None) -> Deferred[Any]:
         if value is not None and key in self._ttls:
             return self._router.transact((), (Put(key, value, self._ttls[key]),), (), self._timeout)
-        return self._router.begin("d" if value is None else "p", key, value, None, self._timeout)
+        return self._router.begin(DELETE if value is None else PUT, key, value, None, self._timeout)
 
     def _fail(self, keys: Iterable[str], error: KVError) -> None:
         self.failed.update(dict.fromkeys(keys, error))
@@ -197,7 +197,7 @@ class BulkWriter:
 
 
 async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str, timeout: float | None) -> Changes:
-    """Return puts (verb "p") or deletions ("d") with plain keys and values, if all of them are valid.
+    """Return puts or deletions, by ``verb``, with plain keys and values, if all of them are valid.
 
     Raises:
         BadRequest, NotAuthorized: one of them is not, or the user may not make it.

@@ -32,6 +32,7 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import Conflict, KVError, WrongType
 from twisted_kv.state_machine.commands import Scan, Scanned
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.rows import Value
 
 T = TypeVar("T")
@@ -107,7 +108,7 @@ class KeyCalls(ABC):
         if if_revision is not None:
             return self._change_if(if_revision, Put(key, value, ttl, lease, keep_ttl), timeout)
         if ttl is None and lease is None and not keep_ttl:
-            return self._router.begin("p", key, value, None, timeout)
+            return self._router.begin(PUT, key, value, None, timeout)
         return self._router.transact((), (Put(key, value, ttl, lease, keep_ttl),), (), timeout).addCallback(
             _first_result
         )
@@ -134,7 +135,7 @@ class KeyCalls(ABC):
         Fires with True if it existed, also if the call had to be sent several times.
         """
         if if_revision is None:
-            return self._router.begin("d", key, None, None, timeout)
+            return self._router.begin(DELETE, key, None, None, timeout)
         return self._change_if(if_revision, Delete(key), timeout)
 
     def increment(

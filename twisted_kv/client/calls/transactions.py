@@ -20,7 +20,7 @@ from twisted_kv.errors import (
     by_name,
 )
 from twisted_kv.state_machine.keys.transaction_checks import check_part
-from twisted_kv.state_machine.operations import check_key
+from twisted_kv.state_machine.operations import DELETE, PUT, check_key
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     STEPS_MAX,
@@ -122,7 +122,7 @@ class Transacted(msgspec.Struct, frozen=True):
 AnyStep = Put | Append | Delete | Increment | Get
 """A step on one key."""
 
-_VERBS: Final[dict[type, str]] = {Put: "p", Append: "a", Delete: "d", Increment: "i", Get: "g"}
+_VERBS: Final[dict[type, str]] = {Put: PUT, Append: "a", Delete: DELETE, Increment: "i", Get: "g"}
 TOO_MANY_PARTS: Final = (
     f"a transaction can have at most {STEPS_MAX:,} conditions and as many steps. "
     f"So it can read {STEPS_MAX:,} keys and write {STEPS_MAX:,}; a job counts as two steps"

@@ -30,7 +30,7 @@ from twisted_kv.state_machine.keys.job_names import (
     time_part,
 )
 from twisted_kv.state_machine.keys.jobs import job_keys, queue_of, range_of_kind
-from twisted_kv.state_machine.operations import check_key, to_number
+from twisted_kv.state_machine.operations import DELETE, check_key, to_number
 from twisted_kv.state_machine.transactions import READ_STEP, TRANSACT, Condition, Step, Transaction
 
 JobState = Literal["waiting", "running", "delayed", "failed"]
@@ -232,7 +232,7 @@ class StoredJobs:
     async def clear(self) -> int:
         """Remove all jobs and ids; return the number of jobs. The keys of idle workers stay."""
         kinds = ("value", "failed-value", "id", *COUNTED_KINDS)
-        steps = tuple(Step("d", start, end=end) for start, end in (range_of_kind(self._prefix, k) for k in kinds))
+        steps = tuple(Step(DELETE, start, end=end) for start, end in (range_of_kind(self._prefix, k) for k in kinds))
         return sum((await delete_ranges(self._clerk._router, self._prefix, steps, self._timeout))[:2])
 
     async def _look_up(self, id: str) -> tuple[Entry | None, str | None]:
@@ -251,11 +251,11 @@ class StoredJobs:
         value, waiting, running, worker = job_keys(self._prefix, name)
         failed, failed_value = failed_keys(self._prefix, name)
         keys = (value, failed_value, failed, waiting, running, worker, f"{self._prefix}delayed/{name}")
-        steps = [Step("d", key) for key in keys]
+        steps = [Step(DELETE, key) for key in keys]
         if known is not None and known.value == name:  # the id of a job that is done stays in use
             for key in (value, failed_value):
                 is_present = (Condition(key, "revision", ">", 0), Condition(known.key, "revision", "=", known.revision))
-                steps.append(Step(TRANSACT, key, steps=Transaction(is_present, (Step("d", known.key),))))
+                steps.append(Step(TRANSACT, key, steps=Transaction(is_present, (Step(DELETE, known.key),))))
         removal = Transaction((Condition(worker, "lease", "=", 0),), tuple(steps))
         done = await self._clerk._router.execute(self._prefix, removal, self._timeout)
         return done.succeeded and (any(done.results[:2]) or None)

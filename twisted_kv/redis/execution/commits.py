@@ -23,7 +23,7 @@ from twisted_kv.state_machine.edits import EDITED_BYTES_MAX, make_edit
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
-from twisted_kv.state_machine.operations import EDIT
+from twisted_kv.state_machine.operations import DELETE, EDIT, PUT
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
@@ -79,7 +79,7 @@ class Commit:
         self.is_spanning, self.is_large = len(self.shards) > 1, False
         if uses_reserve:
             steps = [from_reserve(step) for step in steps]
-        elif not (versions or turn) and len(steps) == 1 and steps[0].verb in ("p", EDIT) and not steps[0].ttl_ms:
+        elif not (versions or turn) and len(steps) == 1 and steps[0].verb in (PUT, EDIT) and not steps[0].ttl_ms:
             self._verb, self._argument = steps[0].verb, steps[0].argument  # faster
             return
         if len(steps) > STEPS_MAX:
@@ -209,18 +209,18 @@ class ViewChanges:
                     self._put(key, make_edit(before, stored), 0, EDIT)
                     return
             if item.kind == "stream" and len(item.roots) == 1 and (key not in view.used or _has_groups(old)):
-                self.steps.append(Step("d", key))  # state_machine/keys/older_listeners
+                self.steps.append(Step(DELETE, key))  # state_machine/keys/older_listeners
             ttl_ms = item.deadline and item.deadline - view.now + 1
             self._put(key, stored, ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
         elif old is not None or key not in view.used:
-            self.steps.append(Step("d", key))
+            self.steps.append(Step(DELETE, key))
 
     def _add_pages(self, key: str, pages: PageChanges) -> Item:
         for page, node in pages.written.items():
             data = msgspec.msgpack.encode(node)
             self._put(page, data, 0)
             self._written.append((page, node, len(data)))
-        self.steps += [Step("d", page) for page in pages.deleted]
+        self.steps += [Step(DELETE, page) for page in pages.deleted]
         self._deleted += pages.deleted
         if pages.is_copy and pages.written:
             self.paged.append(key)
@@ -228,7 +228,7 @@ class ViewChanges:
             self.abandoned.append(key)
         return pages.item
 
-    def _put(self, key: str, value: str | bytes, ttl_ms: int, verb: str = "p") -> None:
+    def _put(self, key: str, value: str | bytes, ttl_ms: int, verb: str = PUT) -> None:
         self.size += len(key) + len(value)
         if isinstance(value, str):
             self.steps.append(Step(verb, key, value, None, ttl_ms))

@@ -27,6 +27,7 @@ from twisted_kv.redis_values.tree import TreeNode
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.operations import DELETE
 from twisted_kv.state_machine.transactions import Step
 
 PAGES_PER_READ: Final = 128
@@ -153,7 +154,7 @@ class KeyReader:
         by_shard: dict[int, dict[str, int]] = {}
         for key, shard in zip(expired, shards_of([*expired], shard_count), strict=True):
             by_shard.setdefault(shard, {})[key] = expired[key]
-        commits = [Commit(some, [Step("d", key) for key in some], shard_count) for some in by_shard.values()]
+        commits = [Commit(some, [Step(DELETE, key) for key in some], shard_count) for some in by_shard.values()]
         try:
             await wait_for_all([commit.send(self._background.clerk()) for commit in commits])
         except OutcomeUnknown as error:

@@ -30,6 +30,7 @@ from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.scheduling.waiting import wait_for_all
+from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.transactions import Step
 
 PREFIX: Final = REDIS_LISTENERS
@@ -158,7 +159,7 @@ class Listeners:
             try:
                 await lease.include(self._key, clock.seconds() + CALL_TIMEOUT_SECONDS)
                 # Also in a full group, whose clients must connect to make room.
-                step = Step("p", self._key, msgspec.json.encode(address).decode(), lease=lease.number)
+                step = Step(PUT, self._key, msgspec.json.encode(address).decode(), lease=lease.number)
                 await Commit({}, [step], shard_count=1, uses_reserve=True).send(clerk)
                 await self._check_age()
                 await lease.lost

@@ -22,6 +22,7 @@ from twisted_kv.redis_values.paged_values import decode_page
 from twisted_kv.redis_values.stored_keys import GENERATION_LENGTH, from_stored, garbage_mark, prefix_of_pages
 from twisted_kv.redis_values.tree import NUMBER_BYTES, TreeNode
 from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.transactions import Step
 
 REGISTER: Final = REDIS_REGISTER
@@ -70,7 +71,7 @@ class Sweeper:
     async def _write_register(self) -> None:
         while keys := [*islice(self._unregistered, PAGES_PER_STEP)]:
             now = self._background.now()
-            steps = [Step("p", REGISTER + key, str(now)) for key in keys]
+            steps = [Step(PUT, REGISTER + key, str(now)) for key in keys]
             # Also in a full group, since the removal of many members can begin a generation.
             await Commit({}, steps, shard_count=1, uses_reserve=True).send(self._background.clerk())
             self._registered.update(dict.fromkeys(keys, now))

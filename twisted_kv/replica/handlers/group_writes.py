@@ -56,7 +56,7 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
-from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, size_of
+from twisted_kv.state_machine.operations import CHANGE_JOB, PUT, WRITE_BULK, size_of
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
 from twisted_kv.transport.protocol import (
@@ -173,7 +173,7 @@ class GroupWrites(Handlers):
             refused = check_request(operation, value_bytes_max, shards, level)
             if refused is not None:
                 return self.refuse(refused)
-            if operation.verb != "p" and operation.verb in _COMPOSITE_VERBS:
+            if operation.verb != PUT and operation.verb in _COMPOSITE_VERBS:
                 is_composite = True
         write = CheckedWrite(command, body, {}, CALLER.get())
         if not is_composite and len(body) <= proposals.LARGE_BYTES:

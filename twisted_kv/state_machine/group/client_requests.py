@@ -49,7 +49,7 @@ from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.keys.records import entry_of
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
-from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, WRITE_BULK
+from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, PUT, WRITE_BULK
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
@@ -127,7 +127,7 @@ class ClientRequests:
                 # Not recorded in the session: the group that serves the shard must execute the retry.
                 outcomes.append(self._wrong_group(shard))
                 continue
-            if operation.verb == "p" and not caller and full is None and copy.contents.put_new(operation):
+            if operation.verb == PUT and not caller and full is None and copy.contents.put_new(operation):
                 outcomes.append(_DONE)
                 puts += 1
                 if puts == _PUTS_AT_ONCE:

@@ -18,7 +18,7 @@ import msgspec
 from twisted_kv.errors import FULL_TEXT
 from twisted_kv.state_machine.commands import Refused, SetFull
 from twisted_kv.state_machine.keys.records import value_size
-from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.operations import PUT, size_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import Step, Transaction
 
@@ -34,7 +34,7 @@ def from_reserve(step: Step) -> Step:
     The mark is the field ``lacks_values``, which older servers ignore in a put. A new field would change the stored
     locks of transactions, which must be the same on older and newer members of a group.
     """
-    return msgspec.structs.replace(step, lacks_values=True) if step.verb == "p" else step
+    return msgspec.structs.replace(step, lacks_values=True) if step.verb == PUT else step
 
 
 class FullGroup:
@@ -68,7 +68,7 @@ class FullGroup:
         return sum([_size(key, changed[key]) - _size(key, record_of(key)) for key in counted]) > 0
 
     def _uses_reserve(self, step: Step) -> bool:
-        is_marked = step.verb == "p" and step.lacks_values
+        is_marked = step.verb == PUT and step.lacks_values
         return self.state.has_reserve and (is_marked or _COORDINATION_KEY.match(step.key) is not None)
 
 

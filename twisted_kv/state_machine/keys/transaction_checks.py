@@ -21,7 +21,9 @@ from twisted_kv.state_machine.keys.jobs import check_job_change
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS_MAX, check_lease_change
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
+    DELETE,
     LEVELS,
+    PUT,
     WRITE_BULK,
     check_key,
     check_numbers,
@@ -226,13 +228,13 @@ def _check_condition(condition: Condition) -> Refused | None:
 
 
 def _check_step(step: Step, value_bytes_max: int) -> Refused | None:
-    if not 0 <= step.ttl_ms <= TTL_MS_MAX or (step.ttl_ms and step.verb != "p"):
+    if not 0 <= step.ttl_ms <= TTL_MS_MAX or (step.ttl_ms and step.verb != PUT):
         return Refused("BadRequest", "only a put can have a time to live, and of at most 100 years")
-    if not 0 <= step.lease <= LEASE_MAX or (step.lease and (step.ttl_ms or step.verb not in ("p", READ_LEASE))):
+    if not 0 <= step.lease <= LEASE_MAX or (step.lease and (step.ttl_ms or step.verb not in (PUT, READ_LEASE))):
         return Refused("BadRequest", "only a put can have a lease, and then no time to live")
-    if step.keeps_end and (step.verb != "p" or step.ttl_ms or step.lease):
+    if step.keeps_end and (step.verb != PUT or step.ttl_ms or step.lease):
         return Refused("BadRequest", "only a put can keep the end of its key, and then has no other one")
-    if step.tells_old and step.verb not in ("p", "d"):
+    if step.tells_old and step.verb not in (PUT, DELETE):
         return Refused("BadRequest", "only a put or a deletion tells the old entry")
     if step.keys_max is not None and (step.verb != READ_STEP or step.end is None or step.keys_max < 0):
         return Refused("BadRequest", "only reading a range can be limited")
@@ -248,7 +250,7 @@ def _check_step(step: Step, value_bytes_max: int) -> Refused | None:
 def _check_end(part: Condition | Step) -> Refused | None:
     if part.end is None:
         return None
-    if isinstance(part, Step) and part.verb not in (READ_STEP, "d"):
+    if isinstance(part, Step) and part.verb not in (READ_STEP, DELETE):
         return Refused("BadRequest", "only reading and deleting are possible for a range of keys")
     return check_key(part.end)
 

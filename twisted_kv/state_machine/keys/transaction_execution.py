@@ -21,7 +21,7 @@ from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
 from twisted_kv.state_machine.keys.records import entry_of, make_record, next_record, numbers_of, value_in
 from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.operations import RULES, size_of, total_size
+from twisted_kv.state_machine.operations import PUT, RULES, size_of, total_size
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
@@ -292,7 +292,7 @@ class _Execution:
 
     def _change(self, step: Step) -> Work[Any]:
         record = self._record(step.key)
-        old = None if record is None or step.verb == "p" else value_in(record)  # a put would not use this copy
+        old = None if record is None or step.verb == PUT else value_in(record)  # a put would not use this copy
         rules = RULES[step.verb]
         argument = step.data if step.text is None else step.text
         if rules.in_slices is None:
@@ -304,7 +304,7 @@ class _Execution:
         if not isinstance(outcome, Done):
             assert isinstance(outcome, Refused)
             raise _StepRefused(outcome.error, f"{quote(step.key)}: {outcome.text}")
-        is_checked = step.verb == "p" and self._level >= older_listeners.LEVEL
+        is_checked = step.verb == PUT and self._level >= older_listeners.LEVEL
         if is_checked and record and step.data and older_listeners.erases_consumer_groups(step.key, record, step.data):
             raise _StepRefused("BadRequest", f"{quote(step.key)}: {older_listeners.REFUSAL}")
         if step.lease:
