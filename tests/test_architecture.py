@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
@@ -26,6 +28,13 @@ ROWS = [
 ]
 LAYERS = {name: layer for layer, names in ROWS for name in names} | {"": TOP}
 ORDER = [name for _, names in ROWS for name in names]
+PARTS = {
+    part: (int(lines.replace(",", "")), set(re.findall(r"`(\w+)`", packages)))
+    for part, lines, packages in re.findall(r"^\| (\w+).* \| ([\d,]+) \| (.+) \|$", _MAP, re.MULTILINE)
+}
+"""Part → its number of lines, and its packages."""
+CORE = PARTS["core"][1]
+CORE.update(name for name, layer in LAYERS.items() if layer == SHARED)
 MESSAGES = "twisted_kv.transport.protocol"
 """All that replicas and clients import of storage and transport; the rest is given to them by interface."""
 
@@ -194,6 +203,61 @@ def test_imports_go_down() -> None:
             assert own == package_of(imported) or ORDER.index(other) <= ORDER.index(own), f"{module} imports {imported}"
             if LAYERS[own] == REPLICAS and LAYERS[other] == IO and other != "interfaces":
                 assert imported in {MESSAGES, f"twisted_kv.{other}"}, f"{module} imports {imported}"
+
+
+def test_each_package_is_in_one_part_whose_size_is_roughly_right() -> None:
+    listed = [package for _, packages in PARTS.values() for package in packages]
+    assert sorted(listed) == sorted({package_of(module) for module in MODULES} - {""})
+    for part, (lines, packages) in PARTS.items():
+        counted = sum(path.read_text().count("\n") for name, path in MODULES.items() if package_of(name) in packages)
+        assert counted == pytest.approx(lines, rel=0.1), part
+
+
+def test_the_core_imports_only_the_core() -> None:
+    for module in (module for module in MODULES if package_of(module) in CORE):
+        assert {package_of(name) for name in package_imports_of(module)} - {""} <= CORE, module
+
+
+PLAIN_GROUP = """
+import sys
+from twisted.internet import reactor
+from twisted.logger import globalLogPublisher
+from twisted.plugins.twisted_kv_plugin import kv_group
+
+def stop_when_listening(event):
+    if event.get("event") == "listening":
+        print("listening")
+        reactor.callLater(0.5, reactor.stop)
+
+globalLogPublisher.addObserver(stop_when_listening)
+options = kv_group.options()
+options.parseOptions(sys.argv[1:])
+service = kv_group.makeService(options)
+service.startService()
+reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+reactor.run()
+print(*sys.modules)
+"""
+
+
+@pytest.mark.process
+def test_a_plain_group_loads_no_optional_part(tmp_path: Path) -> None:
+    options = "--gid 1 --node 1 --data d --listen unix:group --peer 1=unix:group --controller unix:absent"
+    command = [sys.executable, "-c", PLAIN_GROUP, *options.split()]
+    first, *loaded = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120).split()
+    assert first == "listening" and "twisted_kv.replica.member" in loaded
+    unneeded = PARTS["optional"][1] | {"admin", "placement", "hosts", "cli"}
+    assert [name for name in loaded if name in MODULES and package_of(name) in unneeded] == []
+
+
+def test_the_code_and_the_tests_of_the_courses_exist() -> None:
+    rows = re.findall(
+        r"^\| .+ \| (`.+`) \| (`.+`) \|$", _MAP.partition("## The systems of the courses")[2], re.MULTILINE
+    )
+    assert len(rows) == 7
+    for row in rows:
+        for folder, cell in zip((PACKAGE, ROOT / "tests"), row, strict=True):
+            assert all(any(folder.glob(name)) for name in re.findall(r"`(.+?)`", cell)), cell
 
 
 def test_no_imports_form_a_circle() -> None:
