@@ -20,6 +20,7 @@ from twisted_kv.errors import BadRequest, KVError, Reason, reason_of
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
+from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
@@ -38,7 +39,7 @@ async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequen
     text = msgspec.json.encode(prefixes)
     value = text.decode() if len(text) <= configuration.value_bytes_max else ""
     # The mistake that is undone may have filled a group.
-    transaction = Transaction(then=tuple([from_reserve(Step("p", each, value)) for each in keys.values()]))
+    transaction = Transaction(then=tuple([from_reserve(Step(PUT, each, value)) for each in keys.values()]))
     try:
         await clerk.router.send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
     except KVError as error:

@@ -231,7 +231,7 @@ async def _check_rights(router: Router, keys: Sequence[str], verb: str, timeout:
 
     async def probe(key: str) -> None:
         try:
-            await router.transact((), (), (Delete(key) if verb == "d" else Put(key, ""),), timeout)
+            await router.transact((), (), (Delete(key) if verb == DELETE else Put(key, ""),), timeout)
         except GroupFull:
             pass
         except OutcomeUnknown as error:

@@ -16,6 +16,7 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
+from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Transaction, TransactionResult
 
 CHECK_SECONDS: Final = 1.0
@@ -82,7 +83,7 @@ class DueJobs:
                 if name not in workers:
                     _, waiting, _, worker = job_keys(prefix, name)
                     when += [Condition(job.key, "revision", "=", job.revision), Condition(worker, "revision", "=", 0)]
-                    steps += [Step("d", job.key), Step("p", waiting, job.value)]
+                    steps += [Step(DELETE, job.key), Step(PUT, waiting, job.value)]
             if (steps and not (await request(self._execute, when, steps)).succeeded) or len(jobs) < PAGE_JOBS:
                 return
             after = max(jobs) + "\0"
