@@ -10,6 +10,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
@@ -122,21 +123,18 @@ def command(
 ) -> int:
     """Measure the finished work and the delay of a group's duties, with few and with many callers.
 
-    Each version gets a new cluster for each row. Results go to a directory: overload.txt, overload.md, overload.json,
-    and the logs of all processes.
+    Each sample gets a new cluster, since a shard becomes slower as it grows. Results go to a directory: overload.txt,
+    overload.md, overload.json, and the logs of all processes.
     """
     samples: dict[str, dict[str, dict[int, list[Sample]]]] = defaultdict(lambda: defaultdict(lambda: defaultdict(list)))
 
     def measure(workspace: Workspace) -> None:
         trees = trees_of(against, workspace.servers)
-        for row in rows:
-            for tree in trees:
-                start(workspace, tree, workspace.servers / f"{tree.prefix}{row}")
-            for number in [number for _ in range(rounds) for number in callers]:
-                for tree in trees:
-                    sample = take_sample(workspace.children, tree, f"{row} {number} {1 if shared else number}", seconds)
-                    samples[row][tree.name or OURS][number].append(sample)
-                    workspace.log(f"{tree.name or OURS}, {row}, {number} callers: {sample}")
+        for turn, (row, _, number, tree) in enumerate(product(rows, range(rounds), callers, trees)):
+            start(workspace, tree, workspace.servers / f"cluster-{turn}")
+            sample = take_sample(workspace.children, tree, f"{row} {number} {1 if shared else number}", seconds)
+            samples[row][tree.name or OURS][number].append(sample)
+            workspace.log(f"{tree.name or OURS}, {row}, {number} callers: {sample}")
             workspace.children.stop()
 
     clerks = "all callers share one Clerk" if shared else "each caller has its own Clerk"

@@ -76,6 +76,8 @@ RETRY_DELAY_SECONDS_MAX: Final = 0.1
 """On average, clients notice a new leader after half of this."""
 LOCK_SEARCH_SECONDS: Final = 0.5
 """A request that may wait for a lock would notice a broken link only after its transaction is aborted."""
+SEARCHING_BYTES_MAX: Final = 8192
+"""A larger call probably waits for a permit. The searches of many such callers would slow down a busy group."""
 BUSY_DOUBLINGS_MAX: Final = 2
 NO_INDEX: Final = -1
 RELAYED: Final = 1 << 16
@@ -213,7 +215,7 @@ class LeaderClient:
         number = self._track(request)
         if verb in HELD_SECONDS:
             self._held[number] = index
-            if verb in (SHARD_LOCK, KV_WAIT):
+            if verb == SHARD_LOCK or (verb == KV_WAIT and len(body) < SEARCHING_BYTES_MAX):
                 request.addBoth(_cancel_timer, self._clock.callLater(LOCK_SEARCH_SECONDS, self._start_search))
         return request.addBoth(self._on_answer, number, verb, index, self._clock.seconds(), timeout)
 
