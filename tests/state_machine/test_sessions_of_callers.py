@@ -1,8 +1,10 @@
 """Only the user who opened a session can use it, since session numbers can be guessed."""
 
+import pytest
 from scripted_groups import CLUSTER, Group, History
 
 from twisted_kv.state_machine.commands import AdoptUsers, Done, Expired, Open, Operation, Write
+from twisted_kv.state_machine.shards import shard
 from twisted_kv.state_machine.users import User, Users
 
 BOB, EVE, SERVER = "user:bob", "user:eve", ""
@@ -37,6 +39,26 @@ def test_other_users_cannot_move_the_floor_or_use_a_sequence():
     assert write(group_of_bob, EVE, session, 1) == Expired()
     assert write(group_of_bob, EVE, session, 10**9, floor=10**9) == Expired()
     assert write(group_of_bob, BOB, session, 1, "p") == Done(None)
+
+
+def test_a_put_with_the_right_needs_a_session_of_its_own():
+    group_of_bob = group()
+    session = group_of_bob.apply(Open((0,), bytes(16), EVE))[0].value
+    assert [write(group_of_bob, caller, session, 1, "p") for caller in (BOB, "admin:alice", SERVER)] == [Expired()] * 3
+    assert write(group_of_bob, EVE, session, 1, "p").error == "NotAuthorized"
+
+
+@pytest.mark.pure
+def test_a_put_of_a_user_leaves_the_same_state_on_the_short_path(monkeypatch):
+    """Members of older versions take the long one."""
+    digests = []
+    for value_max in (shard.PUT_VALUE_MAX, -1):
+        monkeypatch.setattr(shard, "PUT_VALUE_MAX", value_max)
+        group_of_bob = group()
+        session = group_of_bob.apply(Open((0,), bytes(16), BOB))[0].value
+        assert [write(group_of_bob, BOB, session, sequence, "p") for sequence in (1, 2, 2)] == [Done(None)] * 3
+        digests.append(group_of_bob.machine.digest())
+    assert digests[0] == digests[1]
 
 
 def test_users_with_the_same_nonce_get_different_sessions():

@@ -108,15 +108,23 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         user = self.find_user(caller)
         return user is not None and user.admin
 
+    def prefixes_to_read(self, caller: str) -> tuple[str, ...]:
+        """Return the prefixes of the keys that this caller may read."""
+        user = self.find_user(caller)
+        return ("",) if self.has_all_rights(caller) else () if user is None else user.reads
+
+    def prefixes_to_write(self, caller: str) -> tuple[str, ...]:
+        """Return the prefixes of the keys that this caller may write."""
+        user = self.find_user(caller)
+        return ("",) if self.has_all_rights(caller) else () if user is None else user.writes
+
     def may_read(self, caller: str, key: str) -> bool:
         """Return whether this caller may read the key."""
-        user = self.find_user(caller)
-        return self.has_all_rights(caller) or (user is not None and key.startswith(user.reads))
+        return key.startswith(self.prefixes_to_read(caller))
 
     def may_write(self, caller: str, key: str) -> bool:
         """Return whether this caller may write the key."""
-        user = self.find_user(caller)
-        return self.has_all_rights(caller) or (user is not None and key.startswith(user.writes))
+        return key.startswith(self.prefixes_to_write(caller))
 
     def with_user(self, user: User) -> Users:
         """Return the next version of the table, with this user added or replaced."""
@@ -141,8 +149,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
 
     def readable(self, caller: str) -> Iterable[str]:
         """Return the prefixes of the keys that this caller may read, in ascending order; none covers another one."""
-        user = self.find_user(caller)
-        return [""] if self.has_all_rights(caller) else prefixes(() if user is None else user.reads)
+        return prefixes(self.prefixes_to_read(caller))
 
     def without_secrets(self) -> Users:
         """Return the table without verifiers and pepper, for clients."""

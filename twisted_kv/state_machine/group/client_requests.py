@@ -116,7 +116,8 @@ class ClientRequests:
         configuration = self.group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
         serving, caller, full = self.shard_table.serving, command.caller, self.group_state.full
-        level = self.group_state.levels.level
+        level, owner = self.group_state.levels.level, caller.encode()
+        writable = self.group_state.users.prefixes_to_write(caller)
         self.writes += len(command.operations)
         outcomes: list[Outcome] = []
         denied = puts = 0
@@ -127,7 +128,8 @@ class ClientRequests:
                 # Not recorded in the session: the group that serves the shard must execute the retry.
                 outcomes.append(self._wrong_group(shard))
                 continue
-            if operation.verb == PUT and not caller and full is None and copy.contents.put_new(operation):
+            is_plain = operation.verb == PUT and full is None and (not caller or operation.key.startswith(writable))
+            if is_plain and copy.contents.put_new(operation, owner):
                 outcomes.append(_DONE)
                 puts += 1
                 if puts == _PUTS_AT_ONCE:
@@ -192,7 +194,7 @@ class ClientRequests:
     def read(self, query: Read) -> Work[tuple[Outcome, ...]]:
         """Return the value of each key, or of the first ones if no answer can contain more."""
         shards, serving = len(self.group_state.applied.configuration.shards), self.shard_table.serving
-        caller, users = query.caller, self.group_state.users
+        caller, readable = query.caller, self.group_state.users.prefixes_to_read(query.caller)
         self.reads += len(query.keys)
         outcomes: list[Outcome] = []
         denied = size = 0
@@ -200,7 +202,7 @@ class ClientRequests:
             copy = serving.get(shard)
             if copy is None:
                 outcomes.append(self._wrong_group(shard))
-            elif caller and not users.may_read(caller, key):
+            elif caller and not key.startswith(readable):
                 denied += 1
                 outcomes.append(Refused("NotAuthorized", missing_right_text(caller, "read this key")))
             elif copy.contents.keys.locks.rows and key in copy.contents.keys.locks.written:
