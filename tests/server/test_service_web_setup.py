@@ -121,7 +121,7 @@ def test_who_may_log_in_to_the_console(
     setup.set_members(None, (settings, Member(machine)))  # type: ignore[arg-type]
     assert (web.keys.is_open, web.keys.allows_changes, web.keys.shows_keys) == (is_open, allows_changes, shows_keys)
     assert web.names("user:root").keys() == {"query", "move", "leave", "servers", "change_servers"}
-    assert web.readers("user:root").keys() == {"page", "queues", "entry"}
+    assert web.readers("user:root").keys() == {"page", "queues", "entry", "failed", "retry", "cancel"}
     assert setup.close().called
 
 
