@@ -184,14 +184,14 @@ class Sessions:
             return Refused("Overloaded", f"session {number} has {len(results)} answers waiting")
         return None
 
-    def record_put(self, operation: Operation, owner: bytes) -> bool:
-        """Record a put in a session of this owner if it is certainly new, without computing its digest.
+    def record_put(self, operation: Operation, caller: str) -> bool:
+        """Record a put in a session of this caller if it is certainly new, without computing its digest.
 
         Returns False if nothing was recorded: then ``recall`` decides.
         """
         number, sequence, floor = operation.session, operation.sequence, operation.floor
         session = self._sessions.get(number)
-        if session is None or session.owner != owner or self._is_full(session):
+        if session is None or session.owner != caller.encode() or self._is_full(session):
             return False
         if sequence < floor or sequence < session.floor or sequence in session.results:
             return False

@@ -116,8 +116,7 @@ class ClientRequests:
         configuration = self.group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
         serving, caller, full = self.shard_table.serving, command.caller, self.group_state.full
-        level, owner = self.group_state.levels.level, caller.encode()
-        writable = self.group_state.users.prefixes_to_write(caller)
+        level, writable = self.group_state.levels.level, self.group_state.users.prefixes_to_write(caller)
         self.writes += len(command.operations)
         outcomes: list[Outcome] = []
         denied = puts = 0
@@ -129,7 +128,7 @@ class ClientRequests:
                 outcomes.append(self._wrong_group(shard))
                 continue
             is_plain = operation.verb == PUT and full is None and (not caller or operation.key.startswith(writable))
-            if is_plain and copy.contents.put_new(operation, owner):
+            if is_plain and copy.contents.put_new(operation, caller):
                 outcomes.append(_DONE)
                 puts += 1
                 if puts == _PUTS_AT_ONCE:

@@ -143,19 +143,19 @@ class Shard:
             if self._change_log is not None:
                 self._change_log.record(REVISION_SPACE, REVISION_ROW)
 
-    def put_new(self, operation: Operation, owner: bytes = b"") -> bool:
+    def put_new(self, operation: Operation, caller: str = "") -> bool:
         """Execute a put that is certainly no retry, in the shortest way; return False if ``execute`` must decide.
 
         The value's size is limited, since the session refers to it until the client has the result.
 
         Args:
-            owner: the encoded caller, who has the right to write the key.
+            caller: must have the right to write the key.
         """
         value = operation.value
         if self._change_log is not None or self._hash_job is not None or len(value) > PUT_VALUE_MAX:  # type: ignore[arg-type]
             return False
         locks = self.keys.locks
-        if (locks.rows and operation.key in locks.locked) or not self.sessions.record_put(operation, owner):
+        if (locks.rows and operation.key in locks.locked) or not self.sessions.record_put(operation, caller):
             return False
         self.writes += 1
         self.keys.change(operation.key, value)
