@@ -277,6 +277,9 @@ def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid
         cluster.run(admin.leave([101]))
         cluster.pass_time(5)
         shards = cluster.run(admin.join({101: inner.endpoints(101)}, identities={101: "empty directories"})).shards
+        cluster.pass_time(15)
+        assert inner.machine("g100-3").serving == {0, 1, 2, 3}
+        cluster.run(admin.move(shards.index(100), 101))  # a later configuration freezes them
         cluster.pass_time(30)
         kept = [shard for shard in range(4) if inner.machine("g100-3").older_copy(shard, 99)]
         assert kept == [shard for shard in range(4) if shards[shard] == 101] != []
