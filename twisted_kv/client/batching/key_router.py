@@ -1,13 +1,15 @@
 """Sends each call of a Clerk to the group that serves its key, until the call is settled.
 
 The shard table comes from a cached configuration, which is fetched again when a group answers that it does not serve a
-shard. If no group serves a shard at the moment, its calls wait until their timeouts. Sessions and timeouts are in
-pending_calls, batches in batcher.
+shard. While the owner of a shard does not answer, the router asks whether the shard is still with its source. If no
+group serves a shard at the moment, its calls wait until their timeouts. Sessions and timeouts are in pending_calls,
+batches in batcher.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Any, Final
 
@@ -33,18 +35,21 @@ from twisted_kv.client.routing.controller_list import ControllerList
 from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, controller_failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
-from twisted_kv.errors import Unavailable, by_name
+from twisted_kv.errors import KVError, Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.state_machine.commands import Refused, WrongGroup
+from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange, Refused, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key, check_write
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.transport.protocol import Rejected
+from twisted_kv.transport.protocol import KV_SCAN, Rejected
 
 RETRY_SECONDS: Final = 0.1
 REFRESH_SECONDS_MIN: Final = 1.0
+SOURCE_PAUSE_SECONDS: Final = 0.5
+"""The sources of a group's shards are asked so long after it has failed to answer. Most elections end earlier."""
+SOURCE_ANSWER_SECONDS: Final = 4.0
 SESSION_IDLE_SECONDS: Final = 20 * 60.0
 """A session is not used again after so long. The servers soon evict it, and a write in it whose answer is lost would
 have an unknown outcome."""
@@ -103,7 +108,7 @@ class KeyRouter:
         self._newest_num_seen = 0
         self._queried_num = 0
         self._refresh_requested = False
-        self._refreshing = False
+        self._refreshing = self._is_asking_sources = False
         self.is_closed = False
 
     def end_calls(self) -> None:
@@ -220,11 +225,9 @@ class KeyRouter:
             raise closed_error()
         await self._controllers.sleep(RETRY_SECONDS)
         cluster = self.cluster
-        newest = await self.fetch_configuration(deadline)
-        if cluster not in ("", self.cluster):
-            return  # It can have fewer shards.
-        for shard in shards:
-            self._group_of_shard[shard] = self._client_of(newest.shards[shard])
+        await self.fetch_configuration(deadline)
+        if cluster in ("", self.cluster):  # another one can have fewer shards
+            self._reset_routes(shards)
 
     async def pause(self, seconds: float) -> None:
         """Wait for some seconds. Raises Closed when the Clerk is closed."""
@@ -411,8 +414,9 @@ class KeyRouter:
             if isinstance(answer, ConfigurationAnswer):
                 self._queried_num = newest_seen
                 self._apply_configuration(answer)
-                if refresh:
-                    self._reset_routes()
+                if refresh:  # a group that another group had named may be gone
+                    self._reset_routes(range(self.known_shards))
+                    self._route_queued()
             elif not self._follow_cluster():
                 await self._controllers.sleep(self._controllers.retry_delay())
             self._retry_waiting(answer)
@@ -496,12 +500,55 @@ class KeyRouter:
         for call in unsettled(queued):
             self.route(call)
 
-    def _reset_routes(self) -> None:
-        """Route all queued calls by the configuration again: a group that another group had named may be gone."""
-        assert self._configuration is not None
-        self._group_of_shard = [self._client_of(gid) for gid in self._configuration.shards]
+    def _reset_routes(self, shards: Iterable[int]) -> None:
+        """Route shards to their owners again. A shard stays with a source that answers while its owner does not."""
+        for shard in shards:
+            assert self._configuration is not None
+            owner, present = self._client_of(self._configuration.shards[shard]), self._group_of_shard[shard]
+            source = self._configuration.sources[shard]
+            if _is_failing(owner) and present and source and present.gid == source.gid and not _is_failing(present):
+                self._ask_sources_soon()
+            else:
+                self._group_of_shard[shard] = owner
+
+    def _route_queued(self) -> None:
         for call in unsettled([call for group in self._groups.values() for call in group.take_queued()]):
             self.route(call)
+
+    def _ask_sources_soon(self) -> None:
+        if not self._is_asking_sources and not self.is_closed:
+            self._is_asking_sources = True
+            ensureDeferred(self._ask_sources())
+
+    async def _ask_sources(self) -> None:
+        """Find the shards whose owners do not answer and have not taken them over yet.
+
+        Calls are not simply tried at the source, since it has usually given the shard away, and may be shut down.
+        """
+        try:
+            await self._controllers.sleep(SOURCE_PAUSE_SECONDS)
+            if self._configuration is not None and not self.is_closed:
+                failing = {gid for gid in self._configuration.groups if _is_failing(self._client_of(gid))}
+                sources = self._configuration.sources_of(failing)
+                await DeferredList([ensureDeferred(self._ask_source(*each)) for each in sources.items()])
+        finally:
+            self._is_asking_sources = False
+
+    async def _ask_source(self, gid: int, shards: Sequence[int]) -> None:
+        """Route those of the shards to a source that it serves, and the others to their owners."""
+        configuration, source, served = self._configuration, self._client_of(gid), set()
+        no_keys = SCANS.encode(ReadRange(tuple(shards), "", "", False, 1, 1, "keys", self.caller, self.cluster))
+        with suppress(KVError):
+            if source is not None:
+                page, _ = await source.leader.call(
+                    KV_SCAN, no_keys, self.clock.seconds() + SOURCE_ANSWER_SECONDS, False
+                )
+                served = {*shards} - {*page.missing} if isinstance(page, RangePage) else set()
+        if configuration is not None and configuration is self._configuration and not self.is_closed:
+            for shard in shards:
+                self._group_of_shard[shard] = self._client_of(gid if shard in served else configuration.shards[shard])
+            if served:
+                self._route_queued()
 
     def _client_of(self, gid: int) -> GroupClient | None:
         """Return the client of a group in the configuration, or of one that left; None if the group is unknown."""
@@ -510,7 +557,13 @@ class KeyRouter:
             if member.gid == gid and member.endpoints:
                 address = (gid, member.endpoints)
                 if address not in self._groups:
-                    seeker = LeaderClient(member.endpoints, self.clock, self.random, self.network, gid=gid)
+                    seeker = LeaderClient(
+                        member.endpoints, self.clock, self.random, self.network, self._ask_sources_soon, gid
+                    )
                     self._groups[address] = GroupClient(self, gid, seeker, self.clock)
                 return self._groups[address]
         return None
+
+
+def _is_failing(group: GroupClient | None) -> bool:
+    return group is not None and group.leader.is_failing

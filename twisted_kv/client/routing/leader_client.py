@@ -155,6 +155,11 @@ class LeaderClient:
         return not self._in_flight
 
     @property
+    def is_failing(self) -> bool:
+        """Whether all servers have been tried in vain since one last executed a request."""
+        return self._failed_rounds > 0
+
+    @property
     def gid(self) -> int:
         """As given."""
         return self._gid

@@ -5,7 +5,7 @@ The steps of one kind for one group that are sent in one reactor turn share a re
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -20,8 +20,16 @@ from twisted_kv.replica.tasks.old_owners import newest_member
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.twisted_internals import FastDeferred
-from twisted_kv.state_machine.commands import Outcome, Refused, WrongGroup
-from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, CommitStep, CommitSteps, Decide, Forget, LockPart
+from twisted_kv.state_machine.commands import Done, Outcome, Refused, WrongGroup
+from twisted_kv.state_machine.commit_commands import (
+    COMMIT_STEPS,
+    AskHome,
+    CommitStep,
+    CommitSteps,
+    Decide,
+    Forget,
+    LockPart,
+)
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import Outcomes, Rejected
@@ -74,6 +82,7 @@ class StepSender:
         self._hints: dict[int, tuple[int, int]] = {}
         self._batches: dict[tuple[int, type, bool], tuple[_Batch, IDelayedCall]] = {}
         self._requests = RunningTasks()
+        self._asked_sources: set[int] = set()
         self.silent: set[int] = set()
 
     def seconds_for(self, size: int) -> float:
@@ -177,3 +186,18 @@ class StepSender:
                 self._fetched = await self._newest()
         finally:
             self._fetched_at = self._clock.seconds()
+        for gid, shards in self._configuration.sources_of(self.silent).items():
+            if gid not in self._asked_sources:
+                self._requests.start(self._ask_source(gid, shards))
+
+    async def _ask_source(self, gid: int, shards: Sequence[int]) -> None:
+        """Find the shards that a silent group has not taken over yet, by a question about no transaction."""
+        steps, num = tuple([AskHome((shard, 0, 0), shard, 0) for shard in shards]), self._configuration.num
+        self._asked_sources.add(gid)
+        try:
+            answer = await self._call(gid, CommitSteps(steps, self._machine.cluster))
+        finally:
+            self._asked_sources.remove(gid)
+        for shard, outcome in zip(shards, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False):
+            if type(outcome) is Done:
+                self._hints[shard] = (gid, num)

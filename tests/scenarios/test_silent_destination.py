@@ -1,0 +1,72 @@
+"""A shard that moves to a group that is down is served by its source, to every kind of call."""
+
+import pytest
+from bank_cluster import SHARDS, opened_bank
+
+from twisted_kv import Increment, Unavailable
+from twisted_kv.state_machine.key_shards import shard_of
+
+
+@pytest.fixture(params=["kill", "pause"])
+def bank(request):
+    """The shard of ``ann`` has been moving for 15 seconds to the group of ``eve``, which does not answer."""
+    with opened_bank(members=3) as bank:
+        cluster = bank.cluster
+        bank.tagged = f"{{{bank.ann}}}"
+        getattr(cluster, request.param)(*cluster.groups[102])
+        cluster.run(cluster.controller_clerk().move(shard_of(bank.ann, SHARDS), 102))
+        cluster.pass_time(15)
+        yield bank
+
+
+def test_a_new_clerk_writes_and_reads(bank):
+    cluster, clerk = bank.cluster, bank.cluster.clerk()
+    assert cluster.run(clerk.increment(bank.ann)) == 11
+    began = cluster.now
+    for expected in range(12, 40):
+        others = cluster.start(clerk.get(bank.eve, timeout=0.3)).addErrback(lambda failure: failure.trap(Unavailable))
+        assert cluster.run(clerk.increment(bank.ann)) == expected
+        cluster.run(others)
+    assert cluster.now - began < 28 * 0.4, "the failures of other calls do not send these to the destination again"
+
+
+def test_a_new_clerk_scans_and_watches(bank):
+    cluster, key = bank.cluster, bank.tagged + "k"
+    cluster.run(cluster.clerk().put(key, "old"))
+    assert cluster.run(cluster.clerk().count(prefix=bank.tagged)) == 1
+    watch = cluster.clerk().watch(key)
+    cluster.run(watch.started)
+    cluster.run(cluster.clerk().put(key, "new"))
+    assert cluster.run(watch.next()).value == "new"
+
+
+def test_a_third_group_coordinates_a_transaction_on_the_shard(bank):
+    cluster, clerk = bank.cluster, bank.cluster.clerk()
+    for _ in range(3):
+        cluster.run(clerk.transact((), [Increment(bank.bob, -1), Increment(bank.ann, 1)], timeout=20))
+    assert [cluster.run(clerk.get(key)) for key in (bank.ann, bank.bob)] == ["13", "7"]
+
+
+def test_clerks_follow_the_shard_when_the_destination_returns(bank):
+    cluster, writer, scanner = bank.cluster, bank.cluster.clerk(), bank.cluster.clerk()
+    cluster.run(writer.put(bank.tagged + "a", "v"))
+    assert cluster.run(scanner.count(prefix=bank.tagged)) == 1
+    cluster.heal()
+    cluster.settle()
+    cluster.run(writer.put(bank.tagged + "b", "v", timeout=1))
+    assert cluster.run(scanner.count(prefix=bank.tagged, timeout=2)) == 2
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_a_source_that_has_been_shut_down_gets_no_call_and_delays_none(fault):
+    with opened_bank(members=3) as bank:
+        cluster = bank.cluster
+        cluster.run(cluster.controller_clerk().move(shard_of(bank.ann, SHARDS), 102))
+        cluster.settle()
+        assert cluster.run(bank.clerk.increment(bank.ann)) == 11
+        getattr(cluster, fault)(*cluster.groups[100])
+        cluster.kill(*cluster.groups[102])
+        with pytest.raises(Unavailable, match="g102"):
+            cluster.run(bank.clerk.get(bank.ann, timeout=3))
+        cluster.restart(*cluster.groups[102])
+        assert cluster.run(bank.clerk.increment(bank.ann, timeout=3)) == 12
