@@ -48,6 +48,7 @@ from twisted_kv.state_machine.controller_commands import (
     OpenAdminSession,
 )
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
+from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     CTL_CHANGE,
@@ -214,6 +215,7 @@ class ReplayedCommands:
             yield _alter_configuration(self._applied_configurations[gid], self._random)
         for value in [value for value in past.get(Write, {}).values() if value.caller][-1:]:
             yield msgspec.structs.replace(value, caller=_OTHER_CALLER)
+            yield _new_puts_of_other_caller(value)
 
 
 def _codec(gid: int) -> Any:
@@ -250,6 +252,15 @@ def _alter_write(value: Write, random: Random) -> Write | None:
         if isinstance(operation.value, str)
     ]
     return Write(tuple(operations), value.caller) if len(operations) == len(value.operations) else None
+
+
+def _new_puts_of_other_caller(value: Write) -> Write:
+    """Return puts in the same sessions with unused sequence numbers, which take the short path of the state machine."""
+    puts = [
+        msgspec.structs.replace(operation, verb=PUT, value="stolen", sequence=operation.sequence + 10_000)
+        for operation in value.operations
+    ]
+    return Write(tuple(puts), _OTHER_CALLER)
 
 
 def _alter_change(value: AdminCommand, random: Random) -> AdminCommand | None:
