@@ -6,9 +6,11 @@ import pytest
 from twisted.internet.defer import DeferredList
 
 from twisted_kv import Increment, Put
+from twisted_kv.client.batching import batcher
 from twisted_kv.errors import KVError, Overloaded, WrongType
 from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
+from twisted_kv.state_machine.commit_commands import HeldRequest
 from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
@@ -134,6 +136,51 @@ def test_a_large_value_that_waits_for_a_lock_keeps_no_permit(store):
     store.repeat(lambda clerk: clerk.put(locked.key, large))
     store.cluster.pass_time(0.1)
     store.run(store.clerk.put(free.key, large, timeout=0.3))
+
+
+def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(store):
+    steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
+    store.run(store.clerk.transact((), [*steps, Put(TAG, "")]))
+    store.run(store.clerk.put(TAG, ""))
+    store.wait_until(lambda: not store.machine().spanning.has_locks, 5)
+    store.slow_down_disk(0.1)
+    large = store.cluster.start(store.clerk.put(TAG, "x" * 2_000_000))
+    store.cluster.pass_time(0.1)
+    call = store.cluster.start(store.clerk.transact((), steps))
+    store.wait_until(lambda: store.machine().spanning.has_locks, 0.5)
+    store.run(DeferredList([large, call], fireOnOneErrback=True))
+
+
+@pytest.mark.pure
+def test_a_transaction_that_locks_in_several_requests_votes_on_a_shard_at_most_twice(store, monkeypatch):
+    spanning, votes = store.machine().spanning, []
+    vote = type(spanning).vote
+    monkeypatch.setattr(type(spanning), "vote", lambda *arguments: votes.append(arguments[3]) or vote(*arguments))
+    store.slow_down_disk(0.4)
+    store.run(store.clerk.transact((), store.puts("key", store.gid, number=60), timeout=30))
+    assert max(map(votes.count, votes)) == 2
+
+
+@pytest.mark.pure
+def test_an_older_clerk_that_waits_in_short_requests_is_not_refused(store, monkeypatch):
+    """It does not say how much time its call has left."""
+    monkeypatch.setattr(batcher, "HeldRequest", lambda kind, body, *_: HeldRequest(kind, body, 0.1))
+    calls = [store.clerk.transact((), store.puts(f"{number}/", store.gid), timeout=60) for number in range(12)]
+    assert all(succeeded for succeeded, _ in store.run(DeferredList(calls, consumeErrors=True)))
+
+
+@pytest.mark.pure
+def test_a_group_that_slows_down_writes_begins_no_long_part_of_another_home(store, monkeypatch):
+    def refuse(size):
+        raise Overloaded("a member catches up", 0.1)
+
+    replica = store.cluster._open_cluster.replica(store.cluster.leader(store.gid))
+    steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
+    with monkeypatch.context() as patch:
+        patch.setattr(replica, "check_write", refuse)
+        call = store.cluster.start(store.clerk.transact((), steps))
+        assert not store.cluster._pass_until(lambda: store.machine().spanning.has_locks, 1)
+    store.run(call)
 
 
 @pytest.mark.parametrize("groups", [1, 2])
