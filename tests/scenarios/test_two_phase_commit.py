@@ -445,3 +445,43 @@ def test_no_shard_arrives_between_the_snapshots_of_a_backup(bank, tmp_path):
     bank.cluster.pass_time(0.5)
     bank.deliver()
     assert bank.cluster.run(backup) == [10, 10, 10] and bank.cluster.run(transfer)
+
+
+def lock_ann(bank):
+    """Begin a transfer, which keeps its lock on ``ann`` until the withheld requests are delivered."""
+    bank.withheld.add(SHARD_LOCK)
+    bank.cluster.start(bank.transfer(bank.ann, bank.bob)).addErrback(lambda failure: failure.trap(KVError))
+    bank.wait_until(lambda: bank.is_locked(100))
+
+
+def test_large_values_that_have_waited_for_a_lock_need_a_permit_again():
+    """Otherwise all would enter the log at once, and most would end with an unknown outcome."""
+    with opened_bank() as bank:
+        cluster = bank.cluster
+        cluster.pass_time(10)  # the groups reach their feature level
+        clerks = [cluster.clerk() for _ in range(20)]
+        for clerk in clerks:
+            cluster.run(clerk.put(bank.ann, "10"))
+        cluster._open_cluster.disks(cluster.leader(100))[0].seconds = (0.05, 0.05)
+        lock_ann(bank)
+        puts = [clerk.put(bank.ann, "x" * 700_000, timeout=4) for clerk in clerks]
+        cluster.pass_time(0.8)
+        bank.deliver()
+        results = cluster.run(DeferredList(puts, consumeErrors=True))
+        assert {is_done or result.type.__name__ for is_done, result in results} == {True, "Overloaded"}
+
+
+@pytest.mark.parametrize("size", [100, 10_000])
+def test_a_put_that_waits_for_a_lock_soon_notices_a_broken_link(size):
+    with opened_bank(members=3) as bank:
+        cluster, clerk = bank.cluster, bank.cluster.clerk("cut-off")
+        cluster.pass_time(5)
+        cluster.run(clerk.put(bank.ann, "10"))
+        lock_ann(bank)
+        began, put = cluster.now, clerk.put(bank.ann, "1" * size, timeout=2.5)
+        cluster.pass_time(0.1)
+        cluster._open_cluster.hub.partition(["cut-off"], [cluster.leader(100)])
+        cluster.pass_time(0.05)
+        bank.deliver()
+        cluster.run(put)
+        assert cluster.now - began < 1

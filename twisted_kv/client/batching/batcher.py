@@ -23,13 +23,14 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
-from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.client.routing.leader_client import SEARCHING_BYTES_MAX, LeaderClient
 from twisted_kv.constants import KIB
 from twisted_kv.errors import Reason, by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
+from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
 
 BATCH_CALLS_MAX: Final = 128
@@ -307,6 +308,9 @@ class Batcher(ABC):
             body = HELD_REQUESTS.encode(HeldRequest(kind, encode(calls), seconds, self._router.caller, left))
             request = self._make_request(KV_WAIT, body, calls)
             attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)
+            is_plain = all(call.verb not in TRANSACTION_VERBS and call.size <= BATCH_BYTES for call in calls)
+            if is_plain and len(body) >= SEARCHING_BYTES_MAX:  # it needs no permit, although it is large
+                self._leader.search_unless_answered(attempt)
             attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)
 
     def _timeout_seconds(self, calls: Sequence[Call]) -> float:

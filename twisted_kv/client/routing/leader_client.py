@@ -77,7 +77,7 @@ RETRY_DELAY_SECONDS_MAX: Final = 0.1
 LOCK_SEARCH_SECONDS: Final = 0.5
 """A request that may wait for a lock would notice a broken link only after its transaction is aborted."""
 SEARCHING_BYTES_MAX: Final = 8192
-"""A larger call probably waits for a permit. The searches of many such callers would slow down a busy group."""
+"""A larger transaction probably waits for a permit. The searches of many such callers would slow down a busy group."""
 BUSY_DOUBLINGS_MAX: Final = 2
 NO_INDEX: Final = -1
 RELAYED: Final = 1 << 16
@@ -221,8 +221,12 @@ class LeaderClient:
         if verb in HELD_SECONDS:
             self._held[number] = index
             if verb == SHARD_LOCK or (verb == KV_WAIT and len(body) < SEARCHING_BYTES_MAX):
-                request.addBoth(_cancel_timer, self._clock.callLater(LOCK_SEARCH_SECONDS, self._start_search))
+                self.search_unless_answered(request)
         return request.addBoth(self._on_answer, number, verb, index, self._clock.seconds(), timeout)
+
+    def search_unless_answered(self, request: Deferred[Any]) -> None:
+        """Search for a relay if a request that may wait for a lock is not answered soon."""
+        request.addBoth(_cancel_timer, self._clock.callLater(LOCK_SEARCH_SECONDS, self._start_search))
 
     def send(self, verb: str, body: bytes) -> None:
         """Send a message to the server that probably leads, without an answer. It may be lost."""

@@ -139,11 +139,19 @@ class TransactionHandlers(Handlers):
     def _queue_write(self, patience: Patience, write: CheckedWrite) -> Deferred[Any]:
         calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.command.operations]
         seconds, seconds_left = [each - self._clock.seconds() for each in patience]
-        done = self._turns.hold(calls, seconds, seconds_left, partial(self._keys.submit_write, write, calls))
-        # A write that waits keeps no permit from others, unless it is a transaction behind one that makes progress.
+        has_given_up, submit = False, partial(self._keys.submit_write, calls=calls)
+
+        def execute() -> Deferred[Any]:
+            return (
+                self._keys.check_write(write.command, write.body, submit, patience) if has_given_up else submit(write)
+            )
+
+        done = self._turns.hold(calls, seconds, seconds_left, execute)
+        # A write that waits gives up its permit and asks again later, unless it is a transaction behind one that makes
+        # progress.
         if write.end_permit and not calls[0].is_admitted:
             is_stuck = self._ages.has_silent_home() and self._ages.is_behind_old_lock(calls[0].access)
-            if is_stuck or not write.extents:
+            if has_given_up := is_stuck or not write.extents:
                 write.end_permit()
         return done
 
