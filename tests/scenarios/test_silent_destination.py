@@ -3,7 +3,10 @@
 import pytest
 from bank_cluster import SHARDS, opened_bank
 
-from twisted_kv import Increment, Unavailable
+from twisted_kv import Increment, Put, Unavailable
+from twisted_kv.replica.log import work_queue
+from twisted_kv.state_machine import slices
+from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
 
 
@@ -70,3 +73,25 @@ def test_a_source_that_has_been_shut_down_gets_no_call_and_delays_none(fault):
             cluster.run(bank.clerk.get(bank.ann, timeout=3))
         cluster.restart(*cluster.groups[102])
         assert cluster.run(bank.clerk.increment(bank.ann, timeout=3)) == 12
+
+
+def test_a_shard_that_is_held_for_long_work_is_found_at_its_source(monkeypatch):
+    monkeypatch.setattr(extents, "LONG_KEYS", 8)
+    monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * slices.KEY_WORK)
+    monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.02)
+    with opened_bank() as bank:
+        cluster, is_running = bank.cluster, True
+        cluster.pass_time(10)  # the groups reach their feature level
+        cluster.kill(*cluster.groups[102])
+        cluster.run(cluster.controller_clerk().move(shard_of(bank.ann, SHARDS), 102))
+
+        async def write(clerk, number):
+            while is_running:
+                await clerk.transact((), [Put(f"{{{bank.ann}}}{number}/{each}", "x") for each in range(12)])
+
+        writers = [cluster.start(write(cluster.clerk(), number)) for number in range(4)]
+        cluster.pass_time(2)
+        assert cluster.run(cluster.clerk().get(bank.ann, timeout=3)) == "10"
+        is_running = False
+        for writer in writers:
+            cluster.run(writer)

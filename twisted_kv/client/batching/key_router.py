@@ -50,6 +50,8 @@ REFRESH_SECONDS_MIN: Final = 1.0
 SOURCE_PAUSE_SECONDS: Final = 0.5
 """The sources of a group's shards are asked so long after it has failed to answer. Most elections end earlier."""
 SOURCE_ANSWER_SECONDS: Final = 4.0
+SOURCE_IN_VAIN_SECONDS: Final = 5.0
+"""A source that serves none of the shards is not asked again for so long, unless the configuration changes."""
 SESSION_IDLE_SECONDS: Final = 20 * 60.0
 """A session is not used again after so long. The servers soon evict it, and a write in it whose answer is lost would
 have an unknown outcome."""
@@ -108,7 +110,9 @@ class KeyRouter:
         self._newest_num_seen = 0
         self._queried_num = 0
         self._refresh_requested = False
-        self._refreshing = self._is_asking_sources = False
+        self._refreshing = False
+        # (Number of the configuration, gid) of the sources that are being asked.
+        self._asked_sources: set[tuple[int, int]] = set()
         self.is_closed = False
 
     def end_calls(self) -> None:
@@ -499,6 +503,7 @@ class KeyRouter:
         self._group_of_shard = [self._client_of(gid) for gid in configuration.shards]
         for call in unsettled(queued):
             self.route(call)
+        self._ask_sources()
 
     def _reset_routes(self, shards: Iterable[int]) -> None:
         """Route shards to their owners again. A shard stays with a source that answers while its owner does not."""
@@ -507,7 +512,7 @@ class KeyRouter:
             owner, present = self._client_of(self._configuration.shards[shard]), self._group_of_shard[shard]
             source = self._configuration.sources[shard]
             if _is_failing(owner) and present and source and present.gid == source.gid and not _is_failing(present):
-                self._ask_sources_soon()
+                self._ask_sources()
             else:
                 self._group_of_shard[shard] = owner
 
@@ -515,40 +520,51 @@ class KeyRouter:
         for call in unsettled([call for group in self._groups.values() for call in group.take_queued()]):
             self.route(call)
 
-    def _ask_sources_soon(self) -> None:
-        if not self._is_asking_sources and not self.is_closed:
-            self._is_asking_sources = True
-            ensureDeferred(self._ask_sources())
-
-    async def _ask_sources(self) -> None:
+    def _ask_sources(self) -> None:
         """Find the shards whose owners do not answer and have not taken them over yet.
 
         Calls are not simply tried at the source, since it has usually given the shard away, and may be shut down.
         """
+        if self._configuration is not None and not self.is_closed:
+            for gid in self._sources_of_failing(self._configuration):
+                if (self._configuration.num, gid) not in self._asked_sources:
+                    ensureDeferred(self._ask_source(self._configuration, gid))
+
+    def _sources_of_failing(self, configuration: Configuration) -> dict[int, list[int]]:
+        failing = {group.gid for group in self._groups.values() if _is_failing(group)}
+        return configuration.sources_of(failing) if failing else {}
+
+    async def _ask_source(self, configuration: Configuration, gid: int) -> None:
+        """Route those shards to a source that it serves, and the others to their owners."""
+        self._asked_sources.add((configuration.num, gid))
         try:
             await self._controllers.sleep(SOURCE_PAUSE_SECONDS)
-            if self._configuration is not None and not self.is_closed:
-                failing = {gid for gid in self._configuration.groups if _is_failing(self._client_of(gid))}
-                sources = self._configuration.sources_of(failing)
-                await DeferredList([ensureDeferred(self._ask_source(*each)) for each in sources.items()])
+            if configuration is not self._configuration or not (
+                shards := self._sources_of_failing(configuration).get(gid)
+            ):
+                return
+            served = await self._served_by(gid, shards)
+            if configuration is self._configuration and not self.is_closed:
+                for shard in shards:
+                    self._group_of_shard[shard] = self._client_of(
+                        gid if shard in served else configuration.shards[shard]
+                    )
+                if served:
+                    self._route_queued()
+                else:
+                    await self._controllers.sleep(SOURCE_IN_VAIN_SECONDS)
         finally:
-            self._is_asking_sources = False
+            self._asked_sources.remove((configuration.num, gid))
 
-    async def _ask_source(self, gid: int, shards: Sequence[int]) -> None:
-        """Route those of the shards to a source that it serves, and the others to their owners."""
-        configuration, source, served = self._configuration, self._client_of(gid), set()
+    async def _served_by(self, gid: int, shards: Sequence[int]) -> set[int]:
+        """Return those of the shards that a group serves. All count while it holds one for long work."""
         no_keys = SCANS.encode(ReadRange(tuple(shards), "", "", False, 1, 1, "keys", self.caller, self.cluster))
         with suppress(KVError):
-            if source is not None:
-                page, _ = await source.leader.call(
-                    KV_SCAN, no_keys, self.clock.seconds() + SOURCE_ANSWER_SECONDS, False
-                )
-                served = {*shards} - {*page.missing} if isinstance(page, RangePage) else set()
-        if configuration is not None and configuration is self._configuration and not self.is_closed:
-            for shard in shards:
-                self._group_of_shard[shard] = self._client_of(gid if shard in served else configuration.shards[shard])
-            if served:
-                self._route_queued()
+            if not self.is_closed and (group := self._client_of(gid)) is not None:
+                page, _ = await group.leader.call(KV_SCAN, no_keys, self.clock.seconds() + SOURCE_ANSWER_SECONDS, False)
+                if isinstance(page, RangePage):
+                    return {*shards}.difference(() if page.is_locked else page.missing)
+        return set()
 
     def _client_of(self, gid: int) -> GroupClient | None:
         """Return the client of a group in the configuration, or of one that left; None if the group is unknown."""
@@ -558,7 +574,7 @@ class KeyRouter:
                 address = (gid, member.endpoints)
                 if address not in self._groups:
                     seeker = LeaderClient(
-                        member.endpoints, self.clock, self.random, self.network, self._ask_sources_soon, gid
+                        member.endpoints, self.clock, self.random, self.network, self._ask_sources, gid
                     )
                     self._groups[address] = GroupClient(self, gid, seeker, self.clock)
                 return self._groups[address]
