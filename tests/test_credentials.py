@@ -269,13 +269,13 @@ def test_an_excessive_hash_cost_is_refused() -> None:
     assert isinstance(log_in(Server(cost=1 << 30)), NotAuthorized)
 
 
-def test_the_hash_is_computed_once_per_salt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_hash_is_computed_once_for_all_clerks(monkeypatch: pytest.MonkeyPatch) -> None:
     server, hashed = Server(), scram.hash_secret
     costs: list[int] = []
     monkeypatch.setattr(scram, "hash_secret", lambda *args: (costs.append(args[2]), hashed(*args))[1])
-    login = make_login(Credentials("ca.pem", user="bob", secret="open sesame"))
+    credentials._hash_once.cache_clear()
     for _ in range(3):
-        log_in(server, login=login)
+        assert log_in(server) is None
     assert costs == [COST]
     assert len({nonce for name, _, nonce, _ in server.calls[::2]}) == 3, "each login has its own nonce"
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -96,13 +97,12 @@ def make_login(credentials: Credentials | None) -> Login | None:
 
 
 class _Login:
-    """Logs in with SCRAM; computes the expensive hash once per salt."""
+    """Logs in with SCRAM."""
 
     def __init__(self, user: str, secret: str, bound: bool) -> None:
         self._user = user
         self._secret = secret
         self._bound = bound
-        self._hashed: dict[tuple[bytes, int], bytes] = {}
 
     def log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> Deferred[None]:
         """Log in over ``transport``. Fires when the server has proved that it knows the user, too."""
@@ -132,17 +132,20 @@ class _Login:
         return scram.BOUND, binding
 
     def _salted(self, challenge: scram.Challenge) -> bytes:
-        key = (challenge.salt, challenge.cost)
         if challenge.cost < scram.COST_MIN:
             raise NotAuthorized(
                 f"the server asks for a cost of {challenge.cost}, which is too low to protect the password"
             )
-        if key not in self._hashed:
-            try:
-                self._hashed = {key: scram.hash_secret(self._secret, *key)}
-            except ValueError as error:
-                raise NotAuthorized(f"the server asks for {error}") from None
-        return self._hashed[key]
+        try:
+            return _hash_once(self._secret, challenge.salt, challenge.cost)
+        except ValueError as error:
+            raise NotAuthorized(f"the server asks for {error}") from None
+
+
+@lru_cache(maxsize=16)
+def _hash_once(secret: str, salt: bytes, cost: int) -> bytes:
+    """All Clerks of a process share the hash, since it blocks their reactor for tens of milliseconds."""
+    return scram.hash_secret(secret, salt, cost)
 
 
 def _challenge_in(answer: Any) -> scram.Challenge:
