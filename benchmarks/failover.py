@@ -1,8 +1,9 @@
-"""Kills leaders under load, and measures the time without answers; compares twisted-kv with etcd.
+"""Kills or freezes leaders under load, and measures the time without answers; compares twisted-kv with etcd.
 
 The systems alternate. A few clients put all the time. In each period, the present leader, or a follower, gets a
-signal, and is started again one second later. An outage is measured from the signal to the end of the gap that begins
-with it. The longest gap until the next signal is reported too, because a later second election counts as well.
+signal, and comes back a little later. SIGKILL closes its connections. SIGSTOP closes none, like the failure of a whole
+machine. An outage is measured from the signal to the end of the gap that begins with it. The longest gap until the next
+signal is reported too, because a later second election counts as well.
 """
 
 from __future__ import annotations
@@ -16,26 +17,30 @@ from typing import Final
 
 import click
 
-from benchmarks.peers.etcd import Etcd
+from benchmarks.peers.etcd import Etcd, SecuredEtcd
 from benchmarks.peers.measured_system import Missing, Replicated
 from benchmarks.peers.ours import Ours, OursWithPaxos, Pair, PairWithPaxos
+from benchmarks.peers.ours_on_hosts import OursOnHosts
 from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.command_line import list_of
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.report import Table
 from benchmarks.shared.sample_statistics import Spread, percentile
+from twisted_kv.client.routing.leader_client import ATTEMPT_SECONDS
 
 DOWN_SECONDS: Final = 1.0
 """Time until a killed server is started again."""
+FROZEN_SECONDS: Final = 5.0
+"""Time until a frozen server goes on. It must be longer than any outage."""
 QUIET_TIME_SECONDS: Final = 3.0
 """Time before the first signal of a turn."""
 BEGINS_WITHIN_SECONDS: Final = 0.2
 """After a signal, answers may still arrive for this time."""
 KEYS: Final = 10_000
-SIGNALS: Final = {"KILL": signal.SIGKILL, "TERM": signal.SIGTERM}
+SIGNALS: Final = {"KILL": signal.SIGKILL, "TERM": signal.SIGTERM, "STOP": signal.SIGSTOP}
 PEERS: Final[dict[str, type[Replicated]]] = {
-    peer.name: peer for peer in (Ours, OursWithPaxos, Etcd, Pair, PairWithPaxos)
+    peer.name: peer for peer in (OursOnHosts, SecuredEtcd, Ours, OursWithPaxos, Etcd, Pair, PairWithPaxos)
 }
 
 
@@ -57,6 +62,11 @@ class Plan:
     clients: int
     value_bytes: int
     role: str = "leader"
+
+    @property
+    def down_seconds(self) -> float:
+        """Time until the server comes back."""
+        return FROZEN_SECONDS if self.signum == signal.SIGSTOP else DOWN_SECONDS
 
     @property
     def load_seconds(self) -> float:
@@ -210,6 +220,7 @@ class Run:
             "put",
             clients=plan.clients,
             seconds=plan.load_seconds,
+            attempt_seconds=ATTEMPT_SECONDS,
             keys=KEYS,
             value_bytes=plan.value_bytes,
             seed=number,
@@ -223,13 +234,17 @@ class Run:
             time.sleep(max(0.0, due - time.monotonic()))
             due += plan.period_seconds
             server = peer.leader() if plan.role == "leader" else peer.follower()
-            if time.monotonic() > ends - DOWN_SECONDS:  # a signal after the load would count as no outage
+            if time.monotonic() > ends - plan.down_seconds:  # a signal after the load would count as no outage
                 raise Failed("the servers need longer than a period to come back: use a longer --period")
             children.signal(server, plan.signum)
             signals.append(time.time())
-            children.wait(server, TIMEOUT_SECONDS)
-            time.sleep(DOWN_SECONDS)
-            children.start(server, peer.commands(directory)[server])
+            if plan.signum == signal.SIGSTOP:
+                time.sleep(plan.down_seconds)
+                children.signal(server, signal.SIGCONT)
+            else:
+                children.wait(server, TIMEOUT_SECONDS)
+                time.sleep(plan.down_seconds)
+                children.start(server, peer.commands(directory)[server])
         return signals
 
     def _outcome(self, peer: Replicated, task: Task) -> Outcome:
@@ -266,12 +281,15 @@ def table(peers: Sequence[Replicated], record: Record) -> Table:
     return Table(head, lines)
 
 
-def description(plan: Plan) -> str:
-    """Return a sentence that describes the run."""
-    return (
+def description(plan: Plan, peers: Sequence[Replicated]) -> list[str]:
+    """Return sentences that describe the run."""
+    elections = " and ".join(f"{peer.elections} in {peer.title}" for peer in peers if peer.elections)
+    return [
         f"the {plan.role} gets {signal.Signals(plan.signum).name} every {plan.period_seconds:g} s while {plan.clients} "
-        f"clients put, and is started again {DOWN_SECONDS:g} s later"
-    )
+        f"clients put, and comes back {plan.down_seconds:g} s later",
+        f"the election timeout is {elections}",
+        f"the clients repeat a put that has had no answer for {ATTEMPT_SECONDS:g} s",
+    ]
 
 
 @click.command()
@@ -295,11 +313,13 @@ def command(
     value: int,
     out: Path | None,
 ) -> int:
-    """Kill leaders under load, and measure the time without answers.
+    """Kill or freeze leaders under load, and measure the time without answers.
 
     Results go to a directory: failover.txt, failover.md, failover.json, and the logs of all processes.
     """
     plan = Plan(rounds, times, SIGNALS[signal_name], period, clients, value, role)
+    if period <= plan.down_seconds:
+        raise click.UsageError(f"with SIG{signal_name}, --period must be above {plan.down_seconds:g}")
     chosen, record = [PEERS[name]() for name in peers], Record()
 
     def measure(workspace: Workspace) -> None:
@@ -308,5 +328,5 @@ def command(
             raise Failed("; ".join(f"{system}: {reason}" for system, reason in record.reasons.items()))
 
     return run_measurement(
-        "failover", out, measure, lambda: Results([description(plan)], [table(chosen, record)], asdict(record))
+        "failover", out, measure, lambda: Results(description(plan, chosen), [table(chosen, record)], asdict(record))
     )

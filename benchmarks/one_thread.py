@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from functools import partial
 from importlib.metadata import version
@@ -10,11 +9,10 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.peers.etcd import Etcd, find_server
+from benchmarks.peers.etcd import SecuredEtcd, find_server
 from benchmarks.peers.measured_system import Missing, first_line, python
 from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.command_line import require
-from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.measurement import Workspace
 from benchmarks.shared.our_hosts import Hosts
 from benchmarks.shared.trees import Tree
@@ -27,25 +25,16 @@ LOADS: Final = {"put": "put", "get": "get", "lock and release": "lock"}
 def start_etcd(workspace: Workspace, about: list[str]) -> Iterator[Turn]:
     """Start three members, which make their own certificates, and their client. Raises Failed."""
     try:
-        etcd, directory = Etcd(find_server(), scheme="https"), workspace.servers / "etcd"
+        etcd, directory = SecuredEtcd(find_server()), workspace.servers / "etcd"
     except Missing as missing:
         raise Failed(str(missing)) from None
     server = first_line([find_server(), "--version"]).rpartition(" ")[2]
     about.append(f"the client of etcd {server} is etcd-sdk-python {version('etcd-sdk-python')}")
     etcd.start(workspace.children, directory)
-    names, deadline = tuple(etcd.commands(directory)), time.monotonic() + TIMEOUT_SECONDS
-    # A member writes the key after the certificate.
-    while len([*directory.glob("*/fixtures/client/key.pem")]) < len(names):
-        workspace.children.check()
-        if time.monotonic() > deadline:
-            raise Failed("etcd has made no certificates")
-        time.sleep(0.1)
-    certificates = directory / "members.pem"
-    certificates.write_text("".join(file.read_text() for file in directory.glob("*/fixtures/client/cert.pem")))
     port = etcd.endpoints()[0].rpartition(":")[2]
-    client = Clients(workspace, "etcd-client", python("benchmarks.loads.blocking_etcd", str(certificates), port))
+    client = Clients(workspace, "etcd-client", python("benchmarks.loads.blocking_etcd", str(etcd.certificates), port))
     for title, load in LOADS.items():
-        yield Turn(System("etcd", names), title, partial(client.run, load))
+        yield Turn(System("etcd", tuple(etcd.commands(directory))), title, partial(client.run, load))
 
 
 def start_hosts(workspace: Workspace, tree: Tree) -> Iterator[Turn]:

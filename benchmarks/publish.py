@@ -26,7 +26,7 @@ from benchmarks.shared import published_text
 from benchmarks.shared.child_processes import ROOT, Failed
 from benchmarks.shared.command_line import Interrupted
 from benchmarks.shared.machine import describe_machine
-from benchmarks.shared.published_text import Turn
+from benchmarks.shared.published_text import NO_TLS, PLAIN, SECURED, Turn
 
 PACKAGE_SOURCES: Final = ("twisted_kv", "twisted", "setup.py", "pyproject.toml")
 PAGES: Final = ("README.md", "docs/internals/benchmarks.md")
@@ -44,28 +44,39 @@ class Program:
         command: the name of a benchmark and its options.
         tiny: options that ``--tiny`` appends.
         tables: how many of its tables are published.
+        security: as in ``Turn``.
     """
 
     name: str
     command: str
     tiny: str
     tables: int = 1
+    security: str = NO_TLS
 
 
 COMPARISON: Final = "throughput --rounds 3 --seconds 1.5 --warmup 0.5 --keys 10000"
 SHORT: Final = "--rounds 1 --seconds 0.7 --warmup 0.3"
 TINY_TURNS: Final = "--rounds 1 --seconds 0"
+FAILOVER: Final = "failover --peers hosts,secured-etcd --rounds 1 --times 9"
+WITH_USERS: Final = "the clients log in as a user"
+ETCD_IS_PLAIN: Final = "the members of etcd run without TLS"
 PROGRAMS: Final = (
-    Program("throughput", f"{COMPARISON} --clients 1,64 --peers ours,paxos,grpc,etcd", f"{SHORT} --keys 100"),
-    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS),
-    Program("new-client", "new-client --rounds 5", TINY_TURNS),
+    Program("throughput", f"{COMPARISON} --clients 1,64 --peers {','.join(SECURED | PLAIN)}", f"{SHORT} --keys 100"),
+    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS, security=""),
+    Program("new-client", "new-client --rounds 5", TINY_TURNS, security=""),
     Program("data-calls", f"{COMPARISON} --data-calls --peers ours,etcd", SHORT),
     Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2"),
-    Program("job-queue", "job-queue --rounds 3 --seconds 1.5", f"{TINY_TURNS} --workers 2"),
-    Program("neighbours", "neighbours", "--keys 1000 --values 1 --transactions 1 --quiet 0.2", tables=2),
-    Program("overload", "overload", "--rows puts --callers 1 --seconds 0.1"),
-    Program("bulk", "bulk", "--keys 1000 --pause 0", tables=2),
-    Program("failover", "failover --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1"),
+    Program(
+        "job-queue",
+        "job-queue --rounds 3 --seconds 1.5",
+        f"{TINY_TURNS} --workers 2",
+        security="only the hosts use TLS",
+    ),
+    Program("neighbours", "neighbours", "--keys 1000 --values 1 --transactions 1 --quiet 0.2", 2, ETCD_IS_PLAIN),
+    Program("overload", "overload", "--rows puts --callers 1 --seconds 0.1", security=""),
+    Program("bulk", "bulk", "--keys 1000 --pause 0", 2, ETCD_IS_PLAIN),
+    Program("failover", f"{FAILOVER} --period 10", "--times 1", security=WITH_USERS),
+    Program("silence", f"{FAILOVER} --period 12 --signal STOP", "--times 1", security=WITH_USERS),
     Program(
         "groups",
         "groups --groups 1,2,4 --rounds 2 --warmup 2 --seconds 5",
@@ -89,7 +100,8 @@ PROGRAMS: Final = (
 def turn_of(program: Program, results: Path, is_tiny: bool) -> Turn:
     """Return the run of a program. A run with other options has another directory."""
     words = f"{program.command} {program.tiny if is_tiny else ''}".split()
-    return Turn(program.name, tuple(words), results / f"{program.name}-{_digest(' '.join(words))}", program.tables)
+    directory = results / f"{program.name}-{_digest(' '.join(words))}"
+    return Turn(program.name, tuple(words), directory, program.tables, program.security)
 
 
 def run_turn(turn: Turn, installation: Path) -> bool:

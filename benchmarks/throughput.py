@@ -15,10 +15,11 @@ from typing import Final
 import click
 
 from benchmarks.peers.baselines import Echo, Fsync, Overwrite
-from benchmarks.peers.etcd import Etcd
+from benchmarks.peers.etcd import Etcd, SecuredEtcd
 from benchmarks.peers.measured_system import Missing, Peer
 from benchmarks.peers.ours import Ours, OursWithPaxos
 from benchmarks.peers.ours_by_grpc import OursByGrpc
+from benchmarks.peers.ours_on_hosts import OursOnHosts, OursOnHostsByGrpc
 from benchmarks.peers.pysyncobj import PySyncObj
 from benchmarks.peers.redis import Redis
 from benchmarks.shared import plot
@@ -31,7 +32,11 @@ from benchmarks.shared.rounds import Plan, Record, Run
 from benchmarks.shared.sample_statistics import summarize_cells
 
 PEERS: Final[dict[str, type[Peer]]] = {
-    peer.name: peer for peer in (Ours, OursWithPaxos, OursByGrpc, Etcd, PySyncObj, Redis, Fsync, Overwrite, Echo)
+    peer.name: peer
+    for peer in (
+        *(OursOnHosts, OursOnHostsByGrpc, SecuredEtcd, Ours, OursWithPaxos, OursByGrpc, Etcd),
+        *(PySyncObj, Redis, Fsync, Overwrite, Echo),
+    )
 }
 
 
@@ -66,15 +71,18 @@ def command(
     """Compare twisted-kv with other stores, in one run on this machine. These systems can take part:
 
     \b
-    ours       three kv-group servers and a controller; a put is on a majority's disks
-    paxos      the same with --consensus paxos
-    grpc       the same as ours, with --etcd and the load of etcd
-    etcd       three members; a put is on a majority's disks
-    pysyncobj  three replicas with a journal file; a put is in a majority's memory
-    redis      one server with appendfsync always
-    fsync      a process that appends and syncs, which is an upper bound
-    fdatasync  the same, overwriting a file
-    echo       one call of Perspective Broker that stores nothing, which is a bound for one put per call
+    hosts         three hosts with TLS and a user; a put is on a majority's disks
+    hosts-grpc    the same, with --etcd and the load of etcd
+    secured-etcd  three members of etcd with TLS and a user; a put is on a majority's disks
+    ours          three kv-group servers and a controller, without TLS like all of the following
+    paxos         the same with --consensus paxos
+    grpc          the same as ours, with --etcd and the load of etcd
+    etcd          three members; a put is on a majority's disks
+    pysyncobj     three replicas with a journal file; a put is in a majority's memory
+    redis         one server with appendfsync always
+    fsync         a process that appends and syncs, which is an upper bound
+    fdatasync     the same, overwriting a file
+    echo          one call of Perspective Broker that stores nothing, which is a bound for one put per call
 
     Results go to a directory: table.txt, table.md, results.json, plot.svg, plot.png, and the logs of all processes.
     """

@@ -11,8 +11,11 @@ from twisted_kv import Clerk
 
 
 async def connect(reactor: Any, task: Task) -> Client:
-    """Return a new Clerk, which connects with the first call."""
-    return Clerk(list(task.endpoints), reactor)
+    """Return a new Clerk that has logged in. Without endpoints, the environment names the cluster."""
+    clerk = Clerk(list(task.endpoints) or None, reactor)
+    if task.kind != "ready":
+        await clerk.get("bench/ready")
+    return clerk
 
 
 if __name__ == "__main__":

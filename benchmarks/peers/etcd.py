@@ -9,16 +9,20 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import ssl
 import subprocess
 import sys
+import time
+from base64 import b64encode
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 from urllib.request import Request, urlopen
 
 from benchmarks.peers.measured_system import Missing, Replicated, first_line
-from benchmarks.shared.child_processes import Failed
-from benchmarks.shared.load_task_and_outcome import Task
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Task
 from twisted_kv.admin.local_cluster import free_ports
 
 REPLICAS: Final = 3
@@ -28,25 +32,25 @@ CLIENTS: Final = {"src/go.etcd.io/etcd/client/v3": [], "src/go.etcd.io/etcd/clie
 """Client libraries, newest first → build options for the load."""
 BUILD_SECONDS: Final = 600.0
 POLL_SECONDS: Final = 2.0
+USER: Final = "application"
+PASSWORD: Final = "only-for-the-benchmark"
 SOURCES: Final = Path(__file__).resolve().parent.parent / "loads" / "etcd"
 
 
 class Etcd(Replicated):
-    """Three members of etcd.
-
-    Args:
-        server: the program; otherwise ``prepare`` finds it.
-        scheme: with "https" the members make certificates for themselves, in the folder "fixtures" of their data.
-    """
+    """Three members of etcd. ``server`` is the program; otherwise ``prepare`` finds it."""
 
     name: ClassVar[str] = "etcd"
     title: ClassVar[str] = "etcd"
     guarantee: ClassVar[str] = "3 replicas, fsynced by a majority"
+    elections: ClassVar[str] = "1 to 2 s"
+    scheme: ClassVar[str] = "http"
 
-    def __init__(self, server: str = "", scheme: str = "http") -> None:
+    def __init__(self, server: str = "") -> None:
         ports = free_ports(2 * REPLICAS)
         self._clients, self._peers = ports[:REPLICAS], ports[REPLICAS:]
-        self._server, self._scheme, self._load = server, scheme, ""
+        self._server, self._load = server, ""
+        self._trusted: dict[str, ssl.SSLContext] = {}
 
     def prepare(self, directory: Path) -> str:
         self._server = find_server()
@@ -55,33 +59,94 @@ class Etcd(Replicated):
 
     def commands(self, directory: Path) -> dict[str, list[str]]:
         commands = {}
-        members = [f"n{node}={self._scheme}://127.0.0.1:{port}" for node, port in enumerate(self._peers, 1)]
+        members = [f"n{node}={self.scheme}://127.0.0.1:{port}" for node, port in enumerate(self._peers, 1)]
         for node, (client, peer) in enumerate(zip(self._clients, self._peers, strict=True), 1):
             command = [self._server, f"--name=n{node}", f"--data-dir={directory / f'n{node}'}"]
             for name, port in (("client", client), ("peer", peer)):
-                command += [f"--listen-{name}-urls={self._scheme}://127.0.0.1:{port}"]
-            command += [f"--advertise-client-urls={self._scheme}://127.0.0.1:{client}"]
-            command += [f"--initial-advertise-peer-urls={self._scheme}://127.0.0.1:{peer}"]
+                command += [f"--listen-{name}-urls={self.scheme}://127.0.0.1:{port}"]
+            command += [f"--advertise-client-urls={self.scheme}://127.0.0.1:{client}"]
+            command += [f"--initial-advertise-peer-urls={self.scheme}://127.0.0.1:{peer}"]
             command += [f"--initial-cluster={','.join(members)}", "--log-level=error"]
-            command += ["--auto-tls", "--peer-auto-tls"] if self._scheme == "https" else []
+            command += ["--auto-tls", "--peer-auto-tls"] if self.scheme == "https" else []
             commands[f"etcd-{node}"] = command
         return commands
 
     def leader(self) -> str:
         for node, endpoint in enumerate(self.endpoints(), 1):
             with suppress(OSError):
-                request = Request(f"{endpoint}/v3/maintenance/status", b"{}", {"Content-Type": "application/json"})
-                with urlopen(request, timeout=POLL_SECONDS) as answer:
-                    status = json.load(answer)
+                status = self._post(endpoint, "maintenance/status")
                 if status["header"]["member_id"] == status.get("leader"):
                     return f"etcd-{node}"
         raise Failed("no member leads")
 
     def endpoints(self) -> tuple[str, ...]:
-        return tuple(f"{self._scheme}://127.0.0.1:{port}" for port in self._clients)
+        return tuple(f"{self.scheme}://127.0.0.1:{port}" for port in self._clients)
 
     def load(self, task: Task) -> list[str]:
         return [self._load, task.as_argument()]
+
+    def _post(self, endpoint: str, path: str, **fields: Any) -> Any:
+        request = Request(f"{endpoint}/v3/{path}", json.dumps(fields).encode(), {"Content-Type": "application/json"})
+        with urlopen(request, timeout=POLL_SECONDS, context=self._trusted.get(endpoint)) as answer:
+            return json.load(answer)
+
+
+class SecuredEtcd(Etcd):
+    """The members use TLS, with certificates that they make themselves. ``initialize`` makes a user necessary.
+
+    Attributes:
+        certificates: the file with those of all members, after the start.
+    """
+
+    name: ClassVar[str] = "secured-etcd"
+    title: ClassVar[str] = "etcd with TLS"
+    scheme: ClassVar[str] = "https"
+    certificates = Path()
+
+    def start(self, children: Children, directory: Path) -> None:
+        super().start(children, directory)
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while len([*directory.glob("*/fixtures/client/key.pem")]) < REPLICAS:  # it is written after the certificate
+            _wait(children, deadline, "etcd has made no certificates")
+        files = sorted(directory.glob("*/fixtures/client/cert.pem"))
+        self.certificates = directory / "members.pem"
+        self.certificates.write_text("".join(file.read_text() for file in files))
+        for endpoint, file in zip(self.endpoints(), files, strict=True):  # OpenSSL would confuse their equal names
+            self._trusted[endpoint] = ssl.create_default_context(cafile=file)
+            self._trusted[endpoint].verify_flags &= ~ssl.VERIFY_X509_STRICT
+
+    def initialize(self, children: Children) -> None:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not self._has_leader():
+            _wait(children, deadline, "etcd has elected no leader")
+        post = partial(self._post, self.endpoints()[0])
+        keys = {"key": b64encode(b"bench/").decode(), "range_end": b64encode(b"bench0").decode()}
+        for name in ("root", USER):
+            post("auth/user/add", name=name, password=PASSWORD)
+            post("auth/role/add", name=name)
+            post("auth/user/grant", user=name, role=name)
+        post("auth/role/grant", name=USER, perm={"permType": "READWRITE", **keys})
+        post("auth/enable")
+
+    def load(self, task: Task) -> list[str]:
+        return with_login(super().load(task), self.certificates, USER, PASSWORD)
+
+    def _has_leader(self) -> bool:
+        with suppress(Failed):
+            return bool(self.leader())
+        return False
+
+
+def with_login(load: list[str], certificates: Path, user: str, password: str) -> list[str]:
+    """Return the command of the load in Go for servers that require TLS and a user."""
+    return ["env", f"ETCDCTL_CACERT={certificates}", f"ETCDCTL_USER={user}:{password}", *load]
+
+
+def _wait(children: Children, deadline: float, problem: str) -> None:
+    children.check()
+    if time.monotonic() > deadline:
+        raise Failed(problem)
+    time.sleep(0.1)
 
 
 def find_server() -> str:

@@ -72,7 +72,13 @@ class Peer(ABC):
 
 
 class Replicated(Peer):
-    """A system of several servers with one leader."""
+    """A system of several servers with one leader.
+
+    Attributes:
+        elections: after how long a member begins an election if it does not hear its leader.
+    """
+
+    elections: ClassVar[str] = ""
 
     @abstractmethod
     def commands(self, directory: Path) -> dict[str, list[str]]:

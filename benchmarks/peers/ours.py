@@ -9,8 +9,10 @@ from benchmarks.peers.measured_system import Replicated, python
 from benchmarks.shared.child_processes import Children
 from benchmarks.shared.load_task_and_outcome import Task
 from benchmarks.shared.our_cluster import REPLICAS, Cluster, version
+from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
 
 GID: Final = 100
+ELECTIONS: Final = f"{ELECTION_TICKS * TICK_SECONDS:g} to {2 * ELECTION_TICKS * TICK_SECONDS:g} s"
 
 
 class Ours(Replicated):
@@ -19,6 +21,7 @@ class Ours(Replicated):
     name: ClassVar[str] = "ours"
     title: ClassVar[str] = "twisted-kv"
     guarantee: ClassVar[str] = "3 replicas, fsynced by a majority"
+    elections: ClassVar[str] = ELECTIONS
     consensus: ClassVar[str] = "raft"
     replicas: ClassVar[int] = REPLICAS
 

@@ -111,8 +111,8 @@ class Children:
         return status
 
     def signal(self, name: str, signum: int) -> None:
-        """Send a signal to a process."""
-        self._running[name].send_signal(signum)
+        """Send a signal to a process and to those that it has started, such as the servers of a host."""
+        os.killpg(self._running[name].pid, signum)
 
     def kill(self, name: str) -> None:
         """Kill a process; ``wait`` still returns its status."""
@@ -170,7 +170,8 @@ def _stop_processes(processes: Sequence[subprocess.Popen[bytes]]) -> None:
     """Send SIGTERM, also to frozen processes, and after STOP_SECONDS send SIGKILL."""
     for process in processes:
         process.send_signal(signal.SIGTERM)
-        process.send_signal(signal.SIGCONT)
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGCONT)
         if process.stdin is not None:
             process.stdin.close()
     deadline = time.monotonic() + STOP_SECONDS

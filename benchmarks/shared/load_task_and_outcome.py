@@ -41,6 +41,7 @@ class Task(Argument):
             The others are in loads/data_calls.py.
         warmup_seconds: duration of the same load before the measurement.
         timeout_seconds: for "ready", and for operations in flight at the end.
+        attempt_seconds: the load of etcd gives up a put after so long, as a Clerk does by itself; 0: never.
     """
 
     endpoints: tuple[str, ...]
@@ -50,6 +51,7 @@ class Task(Argument):
     seconds: float = 0.0
     warmup_seconds: float = 0.0
     timeout_seconds: float = TIMEOUT_SECONDS
+    attempt_seconds: float = 0.0
     keys: int = 1
     value_bytes: int = 256
     seed: int = 0

@@ -24,9 +24,10 @@ class Hosts:
         places: of each host.
         settings: options of ``host init``.
         redis_port: of the first host; 0: it has none.
+        etcd_port: of all hosts; 0: they have none.
 
     Attributes:
-        names: of the processes.
+        commands: the name of each process → its command.
         data, address: of the first host.
 
     Raises:
@@ -41,10 +42,11 @@ class Hosts:
         settings: Sequence[str] = (),
         tree: Tree = OWN,
         redis_port: int = 0,
+        etcd_port: int = 0,
     ) -> None:
-        self.names: tuple[str, ...] = ()
+        self.commands: dict[str, list[str]] = {}
         self.data = str(workspace.servers / f"{tree.prefix}host-1")
-        self._workspace, self._places, self._tree = workspace, places, tree
+        self._workspace, self._places, self._tree, self._etcd_port = workspace, places, tree, etcd_port
         # Hosts use their default ports, so each cluster needs other addresses. A reserved port makes them unique.
         self._network = "127.{}.{}".format(*divmod(free_ports(1)[0], 256))
         self.address = f"{self._network}.1"
@@ -54,14 +56,25 @@ class Hosts:
         self.add(count - 1)
         self.wait()
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Of the processes."""
+        return tuple(self.commands)
+
+    @property
+    def addresses(self) -> dict[str, str]:
+        """The address of each host → the name of its process."""
+        return {f"{self._network}.{number}": name for number, name in enumerate(self.commands, 1)}
+
     def add(self, count: int) -> None:
         """Start further hosts."""
         for number in range(len(self.names) + 1, len(self.names) + count + 1):
-            name = f"{self._tree.prefix}host-{number}"
-            own = [f"--data={self._workspace.servers / name}", f"--address={self._network}.{number}"]
+            name, address = f"{self._tree.prefix}host-{number}", f"{self._network}.{number}"
+            own = [f"--data={self._workspace.servers / name}", f"--address={address}"]
+            own += [f"--etcd=tcp:{self._etcd_port}:interface={address}"] if self._etcd_port else []
             words = [*twistd(), "-n", "--pidfile=", "kv-host", *own, f"--servers={self._places}", *self._options]
-            self._workspace.children.start(name, self._tree.command(*words))
-            self.names += (name,)
+            self.commands[name] = self._tree.command(*words)
+            self._workspace.children.start(name, self.commands[name])
 
     def wait(self) -> None:
         """Wait until the servers and shards of all hosts are in place."""

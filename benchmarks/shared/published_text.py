@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -14,8 +14,10 @@ from benchmarks.shared.comparison_rows import DATA_ROWS, Row, rows_of
 from benchmarks.shared.report import Table
 from benchmarks.shared.sample_statistics import Cell, Sample, summarize_cells
 
-SYSTEMS: Final = {"ours": "twisted-kv", "paxos": "with Paxos", "grpc": "with etcd's client", "etcd": "etcd"}
+SECURED: Final = {"hosts": "twisted-kv", "hosts-grpc": "with etcd's client", "secured-etcd": "etcd"}
+PLAIN: Final = {"ours": "twisted-kv", "paxos": "with Paxos", "etcd": "etcd"}
 """System of ``throughput`` → heading of its column."""
+NO_TLS: Final = "no connection uses TLS"
 ROWS: Final = rows_of([1, 64])
 SECTION: Final = re.compile(r"(<!-- measured: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
@@ -30,12 +32,14 @@ class Turn:
         words: its name and its options.
         directory: has its results.
         table_count: how many of its tables are published.
+        security: says which connections use TLS; "": the program says so itself.
     """
 
     name: str
     words: tuple[str, ...]
     directory: Path
     table_count: int = 1
+    security: str = ""
 
     def read(self, file: str) -> Any:
         """Return the contents of a JSON file that the program has written."""
@@ -64,18 +68,21 @@ def sections(turns: Sequence[Turn], description: Sequence[str]) -> dict[str, str
     throughput, data_calls = runs.pop("throughput"), runs.pop("data-calls")
     versions = {system["name"]: system["version"] for system in throughput.read("results.json")["systems"]}
     machine = [*description, f"twisted-kv {versions['ours']}", versions["etcd"]]
+    secured, plain = _rates(throughput, ROWS, SECURED), _rates(throughput, ROWS, PLAIN)
+    calls = _rates(data_calls, DATA_ROWS, {system: PLAIN[system] for system in ("ours", "etcd")})
     return {name: _command(turn) + _own_tables(turn) for name, turn in runs.items()} | {
         "machine": "".join(f"- {line}\n" for line in machine),
-        "throughput": _command(throughput) + _rates(throughput, ROWS, SYSTEMS),
-        "data-calls": _command(data_calls) + _rates(data_calls, DATA_ROWS, ("ours", "etcd")),
-        "figures": _readme(throughput, runs["failover"], description),
+        "throughput": f"{_command(throughput)}With TLS and a user:\n\n{secured}\nWithout TLS and users:\n\n{plain}",
+        "data-calls": f"{_command(data_calls)}{_sentence(NO_TLS)}\n{calls}",
+        "figures": _readme(description, secured, runs["failover"], runs["silence"]),
     }
 
 
 def draw(throughput: Turn, path: Path) -> None:
     """Plot the throughput."""
-    titles = {system: f"twisted-kv {title}" if " " in title else title for system, title in SYSTEMS.items()}
-    plot.draw(_cells(throughput), ROWS, titles, [path])
+    titles = {system: f"twisted-kv {title}" if " " in title else title for system, title in SECURED.items()}
+    cells = {place: cell for place, cell in _cells(throughput).items() if place[0] in SECURED}
+    plot.draw(cells, ROWS, titles, [path])
 
 
 def _cells(turn: Turn) -> Cells:
@@ -86,12 +93,16 @@ def _command(turn: Turn) -> str:
     return f"```text\npython -m benchmarks {' '.join(turn.words)}\n```\n\n"
 
 
+def _sentence(line: str) -> str:
+    return f"{line[0].upper()}{line[1:]}.\n"
+
+
 def _own_tables(turn: Turn) -> str:
-    about = [line[0].upper() + line[1:] + ".\n" for line in turn.read("tables.json")["about"]]
+    about = [_sentence(line) for line in (*turn.read("tables.json")["about"], turn.security) if line]
     return "\n".join(["".join(about), *[table.markdown() for table in turn.tables()]])
 
 
-def _rates(turn: Turn, rows: Sequence[Row], systems: Collection[str]) -> str:
+def _rates(turn: Turn, rows: Sequence[Row], systems: Mapping[str, str]) -> str:
     """Return the table of a run of ``throughput``."""
 
     def rate(cell: Cell) -> str:
@@ -99,15 +110,16 @@ def _rates(turn: Turn, rows: Sequence[Row], systems: Collection[str]) -> str:
 
     cells = _cells(turn)
     lines = [(row.title, *(rate(cells[system, row.name]) for system in systems)) for row in rows]
-    return Table(("operations per second", *[SYSTEMS[system] for system in systems]), lines).markdown()
+    return Table(("operations per second", *systems.values()), lines).markdown()
 
 
-def _readme(throughput: Turn, failover: Turn, description: Sequence[str]) -> str:
-    [times] = failover.tables()
-    median = {line[0]: line[times.head.index("median")] for line in times.lines}
+def _readme(description: Sequence[str], rates: str, killed: Turn, silent: Turn) -> str:
+    def medians(turn: Turn) -> list[str]:
+        [times] = turn.tables()
+        return [line[times.head.index("median")] for line in times.lines]
+
+    lines = [("the leader is killed", *medians(killed)), ("its machine falls silent", *medians(silent))]
     return (
-        f"The machine had {description[1].partition(',')[0]}, and each store had three replicas.\n\n"
-        f"{_rates(throughput, ROWS, ('ours', 'grpc', 'etcd'))}\n"
-        f"After a leader was killed, the next put took {median['twisted-kv']} ms in the median "
-        f"(etcd: {median['etcd']} ms).\n"
+        f"The machine had {description[1].partition(',')[0]}. Each store had three replicas, with TLS and a user.\n\n"
+        f"{rates}\n{Table(('median wait of a put in ms, when', 'twisted-kv', 'etcd'), lines).markdown()}"
     )

@@ -32,7 +32,10 @@ func newMutex(client *etcd, name string, ttl int) (*mutex, error) {
 }
 
 func connect(endpoints []string) (*etcd, error) {
-	return clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 5 * time.Second})
+	secured, user, password := login()
+	return clientv3.New(clientv3.Config{
+		Endpoints: endpoints, DialTimeout: 30 * time.Second, TLS: secured, Username: user, Password: password,
+	})
 }
 
 func putTogether(client *etcd, first, last int, value string) error {

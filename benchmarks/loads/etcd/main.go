@@ -1,11 +1,13 @@
 // Closed-loop load on etcd: every client sends its next operation when it has the answer to the last.
 //
 // It prints the same lines as the loads in Python, described in benchmarks/loads/closed_loop.py. The task is the only
-// argument, as JSON.
+// argument, as JSON. With ETCDCTL_CACERT and ETCDCTL_USER in the environment it uses TLS and logs in, as etcdctl does.
 package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"fmt"
 	"math/rand"
@@ -24,6 +26,7 @@ type task struct {
 	Seconds     float64  `json:"seconds"`
 	Warmup      float64  `json:"warmup_seconds"`
 	Timeout     float64  `json:"timeout_seconds"`
+	Attempt     float64  `json:"attempt_seconds"`
 	Keys        int      `json:"keys"`
 	ValueBytes  int      `json:"value_bytes"`
 	Seed        int64    `json:"seed"`
@@ -196,6 +199,10 @@ func loop(
 			if err == nil && (len(answer.Kvs) != 1 || len(answer.Kvs[0].Value) != job.ValueBytes) {
 				err = fmt.Errorf("a key that was filled has no value")
 			}
+		} else if job.Attempt > 0 {
+			limited, done := context.WithTimeout(limit, seconds(job.Attempt))
+			_, err = client.Put(limited, key(chance.Intn(job.Keys)), value)
+			done()
 		} else {
 			_, err = client.Put(limit, key(chance.Intn(job.Keys)), value)
 		}
@@ -212,6 +219,22 @@ func loop(
 			recorder.answered(now)
 		}
 	}
+}
+
+// login returns the settings of TLS, or nil, and the name and the password of the user.
+func login() (*tls.Config, string, string) {
+	file := os.Getenv("ETCDCTL_CACERT")
+	if file == "" {
+		return nil, "", ""
+	}
+	certificates, err := os.ReadFile(file)
+	if err != nil {
+		fail(err.Error())
+	}
+	trusted := x509.NewCertPool()
+	trusted.AppendCertsFromPEM(certificates)
+	user, password, _ := strings.Cut(os.Getenv("ETCDCTL_USER"), ":")
+	return &tls.Config{RootCAs: trusted}, user, password
 }
 
 func connected(endpoints []string) *etcd {
