@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import threading
 import time
+from collections import deque
 from collections.abc import Iterable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
@@ -184,8 +183,8 @@ class Broker(dramatiq.Broker):
 class _Consumer(dramatiq.Consumer):
     """Takes the jobs of a queue, up to ``prefetch`` at a time.
 
-    One take waits without a limit. Each job that arrives allows two further takes that do not wait. So a full queue is
-    emptied with many takes in each request, and an empty one costs no requests but those of one idle worker.
+    One request finishes the jobs that were acknowledged since the last one, and takes new ones. Their number doubles as
+    long as the queue has enough. Otherwise one take waits, so an empty queue costs only the requests of an idle worker.
     """
 
     def __init__(self, clerk: Clerk, name: str, queue: JobQueue, prefetch: int, seconds: float) -> None:
@@ -193,49 +192,38 @@ class _Consumer(dramatiq.Consumer):
         self._name = name
         self._queue = queue
         self._seconds = seconds
-        self._places = threading.Semaphore(prefetch)
-        self._takes: set[Future[Job | None]] = set()
-        self._finishes: set[Future[None]] = set()
+        self._prefetch = self._free_places = prefetch
         self._wanted = 0
-        self._prefetch = prefetch
-        # A take that has ended, or None when a place has become free.
-        self._events: SimpleQueue[Future[Job | None] | None] = SimpleQueue()
+        self._waiting_take: Future[Job | None] | None = None
+        self._taken: deque[Job] = deque()
+        self._is_closed = False
+        # A message to finish, None for one that has ended otherwise, or the waiting take when it has ended.
+        self._events: SimpleQueue[_Delivery | Future[Job | None] | None] = SimpleQueue()
 
     def __next__(self) -> dramatiq.MessageProxy | None:
-        while (self._wanted or not self._takes) and self._places.acquire(blocking=False):
-            take = self._queue.next_future(wait=0 if self._wanted else None)
-            self._wanted = max(0, self._wanted - 1)
-            self._takes.add(take)
-            take.add_done_callback(self._events.put)
-        try:
-            ended = self._events.get(timeout=self._seconds)
-        except Empty:
-            return None
-        if ended is None:
-            return None
-        self._takes.remove(ended)
-        delivery = self._receive(ended)
-        if delivery is None:
-            self._places.release()
-        self._wanted = 0 if delivery is None else min(self._wanted + 2, self._prefetch)
-        return delivery
+        if self._waiting_take is not None and self._waiting_take.done():
+            self._end_wait(self._waiting_take)
+        elif not self._taken:
+            if self._free_places and not self._wanted and self._waiting_take is None:
+                self._waiting_take = self._queue.next_future()
+                self._waiting_take.add_done_callback(self._events.put)
+            self._exchange(0 if self._free_places and self._wanted else self._seconds)
+        return self._receive(self._taken.popleft()) if self._taken else None
 
     def ack(self, message: Any) -> None:
         self._send_followers(message)
+        if message.retry is None:
+            message.consumer._on_ended(message)
+            return
         try:
-            if message.retry is None:
-                # The thread does not wait, so that the next request can finish more jobs.
-                self._finishes.add(finish := message.job.finish_future())
-                finish.add_done_callback(partial(self._on_finished, message.message_id))
-            else:
-                self._clerk.transaction(lambda tx: _replace(tx, message.job, message.retry))
+            self._clerk.transaction(lambda tx: _replace(tx, message.job, message.retry))
         except BadRequest as error:
             message.job.fail(error)
         except KVError as error:
             _log.warning("The retry of message %r was not stored: %s", message.message_id, error)
             message.job.give_back()
         finally:
-            message.consumer._free_place()
+            message.consumer._on_ended(None)
 
     def nack(self, message: Any) -> None:
         self._send_followers(message)
@@ -243,45 +231,65 @@ class _Consumer(dramatiq.Consumer):
             options = {name: value for name, value in message.options.items() if name not in ("retries", "traceback")}
             message.job.fail(message.error, value=_encode(message, options))
         finally:
-            message.consumer._free_place()
+            message.consumer._on_ended(None)
 
     def requeue(self, messages: Iterable[Any]) -> None:
         for message in messages:
             message.job.give_back()
 
     def close(self) -> None:
-        takes, self._takes = self._takes, set()
-        for take in takes:
-            if not take.cancel() and take.exception() is None and (job := take.result()) is not None:
-                job.give_back()
-        wait(self._finishes.copy())
+        take, self._waiting_take, self._is_closed = self._waiting_take, None, True
+        if take is not None and not take.cancel() and take.exception() is None and (job := take.result()) is not None:
+            self._taken.append(job)
+        while self._taken:
+            self._taken.popleft().give_back()
+        self._exchange(0)
 
-    def _on_finished(self, message_id: str, finish: Future[None]) -> None:
-        self._finishes.discard(finish)
-        if (error := finish.exception()) is not None:
-            _log.warning("Message %r may run again: %s", message_id, error)
+    def _on_ended(self, to_finish: _Delivery | None) -> None:
+        self._events.put(to_finish)
+        if self._is_closed:  # a worker that pauses closes its consumers while tasks run
+            self._exchange(0)
 
-    def _free_place(self) -> None:
-        self._places.release()
-        if not self._takes:  # else the end of a take lets the consumer use this place
-            self._events.put(None)
-
-    def _receive(self, take: Future[Job | None]) -> _Delivery | None:
-        """Return the message of a take that has ended, if it has one."""
+    def _exchange(self, seconds: float) -> None:
+        """Wait so long for an event. Then finish the acknowledged messages, and fill the free places."""
+        events: list[Any] = []
+        with suppress(Empty):
+            while True:
+                events.append(self._events.get(timeout=0 if events else seconds))
+        self._free_places += sum(not isinstance(event, Future) for event in events)
+        done = {event.job: event.message_id for event in events if isinstance(event, _Delivery)}
+        count = 0 if self._is_closed else min(self._free_places, self._wanted)
+        if not done and not count:
+            return
         try:
-            job = take.result()
+            jobs, errors = self._queue.exchange(done, count)
+        except KVError as closed:
+            jobs, errors = [], dict.fromkeys(done, closed)
+        for job, error in errors.items():
+            _log.warning("Message %r may run again: %s", done[job], error)
+        self._taken += jobs
+        self._free_places -= len(jobs)
+        self._wanted = 0 if len(jobs) < count else min(self._wanted + count, self._prefetch)
+
+    def _end_wait(self, take: Future[Job | None]) -> None:
+        self._waiting_take = None
+        try:
+            if (job := take.result()) is not None:
+                self._taken.append(job)
+                self._free_places, self._wanted = self._free_places - 1, 2
         except KVError as error:
             if not error.retryable:
                 _log.error("The messages of the queue %r cannot be taken: %s", self._name, error)
                 time.sleep(REFUSAL_SECONDS)
-            return None
-        if job is None:
-            return None
+
+    def _receive(self, job: Job) -> _Delivery | None:
+        """Return the message of a job, if it has one."""
         try:
             message = dramatiq.Message.decode(job.value.encode() if isinstance(job.value, str) else job.value)
         except dramatiq.DecodeError as error:
             _log.error("The job %r of the queue %r is no message of Dramatiq.", job.id, self._name)
             job.fail(error)
+            self._on_ended(None)
             return None
         if message.queue_name != self._name:  # the worker finds the consumer of a message by this name
             message = dataclasses.replace(message, queue_name=self._name)

@@ -103,5 +103,20 @@ def test_jobs_are_taken_and_finished_with_futures(node: str) -> None:
         ids = {queue.put("job") for _ in takes}
         jobs = [take.result(120) for take in takes]
         assert {job.id for job in jobs} == ids
-        assert [finish.result(120) for finish in [job.finish_future() for job in jobs]] == [None] * 3
-        assert queue.jobs() == []
+        assert queue.exchange(jobs, 2) == ([], {}) and queue.jobs() == []
+
+
+def test_an_exchange_names_the_jobs_that_it_cannot_finish(node: str) -> None:
+    with Clerk(node) as clerk:
+        queue = clerk.queue("exchange")
+        queue.put("removed")
+        removed = queue.next()
+        queue.clear()
+        for value in "abcd":
+            queue.put(value)
+        (first, second), errors = queue.exchange([removed], 2)
+        assert (first.value, second.value, [*errors]) == ("a", "b", [removed]) and type(errors[removed]) is LeaseLost
+        second.give_back(delay=1000)
+        jobs, errors = queue.exchange([first, second], 5)
+        assert ([job.value for job in jobs], errors) == (["c", "d"], {})
+        assert [job.value for job in queue.jobs()] == ["c", "d", "b"]

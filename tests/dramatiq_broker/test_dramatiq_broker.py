@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from itertools import islice
 from typing import Any
 
 import dramatiq
@@ -14,7 +15,9 @@ import pytest
 
 from twisted_kv import Unavailable
 from twisted_kv.blocking import Clerk
+from twisted_kv.client.batching.write_batcher import WriteBatcher
 from twisted_kv.dramatiq import Broker
+from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.testing import RealStore
 
 LIMIT_SECONDS = 120
@@ -158,6 +161,38 @@ def test_a_worker_holds_few_messages_and_gives_them_back_when_it_stops(broker: B
     may_end.set()
     worker.stop()
     wait_until(lambda: queue.counts().waiting == 9)
+
+
+def test_a_message_is_finished_whether_its_consumer_is_closed_before_or_after(broker: Broker) -> None:
+    task = dramatiq.actor(lambda: None, actor_name="task", broker=broker)
+    for _ in range(10):
+        task.send()
+    consumer, queue = broker.consume("default", prefetch=8, timeout=10), broker.clerk.queue("default")
+    first, second = islice(filter(None, consumer), 2)
+    assert queue.counts().running == 3
+    consumer.ack(first)
+    consumer.close()
+    assert (queue.counts().running, queue.count()) == (1, 9)
+    consumer.ack(second)
+    assert (queue.counts().running, queue.count()) == (0, 8)
+
+
+def test_a_full_queue_takes_one_request_for_all_free_places(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    task, sizes = dramatiq.actor(lambda: None, actor_name="task", broker=broker), []
+    broker.clerk.transaction(lambda tx: [broker.send_in(tx, task.message()) for _ in range(24)])
+    consumer = broker.consume("default", prefetch=8, timeout=10)
+    messages = [*islice(filter(None, consumer), 8)]
+    encode = WriteBatcher._encode
+
+    def count_changes_of_jobs(batcher: WriteBatcher, calls: list[Any]) -> bytes:
+        sizes.append(sum(call.verb == CHANGE_JOB for call in calls))
+        return encode(batcher, calls)
+
+    monkeypatch.setattr(WriteBatcher, "_encode", count_changes_of_jobs)
+    for message in messages:
+        consumer.ack(message)
+    assert next(consumer) is not None and next(filter(None, sizes)) == 16
+    consumer.close()
 
 
 @pytest.mark.long

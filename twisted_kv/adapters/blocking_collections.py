@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, DeferredList, maybeDeferred, succeed
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
 from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_when
@@ -18,6 +18,7 @@ from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.stored_jobs import describe_error
+from twisted_kv.errors import KVError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -99,10 +100,6 @@ class Job(OfClient):
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
         self._ask(self.wrapped.finish)
 
-    def finish_future(self) -> Future[None]:
-        """End the job as its block does without an error, and return a Future at once. Several share requests."""
-        return self._background._start(partial(self._in_own_process, lambda: self.wrapped.leave_block(None, None)))
-
     # Errors are described in the thread of the caller, since the text of an exception can run any code.
 
     @copied_from(job_queue.Job.give_back)
@@ -176,6 +173,30 @@ class JobQueue(Iterator[Job]):
         future = self._background._start(partial(self._take, wait, found))
         future.add_done_callback(lambda done: self._return_unused(found) if done.cancelled() else None)
         return future
+
+    def exchange(self, done: Iterable[Job], count: int) -> tuple[list[Job], dict[Job, KVError]]:
+        """Finish some jobs, and take up to ``count`` of those that wait now, usually in one request.
+
+        Returns the new jobs, and the error of each old one that could not be finished. If the servers do not answer or
+        refuse, there are no new jobs, and ``next`` raises the reason.
+        """
+        old, takes, found = [*done], range(count), list[job_queue.Job]()
+
+        def begin(client: Any) -> Deferred[Any]:
+            finishes = [partial(job._in_own_process, partial(job.wrapped.leave_block, None, None)) for job in old]
+            calls = [maybeDeferred(finish, client) for finish in finishes]
+            return DeferredList(calls + [self._take(0, found, client) for _ in takes], consumeErrors=True)
+
+        try:
+            ended = [result if succeeded else result.value for succeeded, result in self._background._call(begin)]
+            for result in ended:
+                if isinstance(result, BaseException) and not isinstance(result, KVError):
+                    raise result
+        except BaseException:
+            self._return_unused(found)
+            raise
+        errors = {job: error for job, error in zip(old, ended, strict=False) if error is not None}
+        return [job for job in ended if isinstance(job, Job)], errors
 
     def _take(self, wait: Seconds | None, found: list[job_queue.Job], client: Any) -> Deferred[Job | None]:
         taken: Deferred[Any] = self._make(client).next(wait=wait).addCallback(keep_in, found)
