@@ -1,7 +1,7 @@
 """A broker for Dramatiq on the queues of the store. It needs the extra ``dramatiq``, and uses only public calls.
 
-Each message is a job of the queue with the same name. A retry is a new job with a delay, which is added in the
-transaction that finishes the old one. A message that Dramatiq gives up is a failed job.
+Each message is a job of the queue with the same name. For a retry, the job is given back with a delay and with the new
+message. A message that Dramatiq gives up is a failed job.
 """
 
 from __future__ import annotations
@@ -114,7 +114,9 @@ class Broker(dramatiq.Broker):
         job, current = _job_of(message, delay), _current.get()
         if current is None or not current.has_run:
             self.clerk.transact(then=[job])
-        elif message.message_id == current.message_id and not (current.retry or current.failed):
+        elif (message.message_id, message.queue_name) == (current.message_id, current.queue_name) and not (
+            current.retry or current.failed
+        ):
             current.retry = job
         else:
             current.followers.append(job)
@@ -216,12 +218,9 @@ class _Consumer(dramatiq.Consumer):
             message.consumer._on_ended(message)
             return
         try:
-            self._clerk.transaction(lambda tx: _replace(tx, message.job, message.retry))
+            message.job.give_back(delay=message.retry.delay, value=message.retry.value)
         except BadRequest as error:
             message.job.fail(error)
-        except KVError as error:
-            _log.warning("The retry of message %r was not stored: %s", message.message_id, error)
-            message.job.give_back()
         finally:
             message.consumer._on_ended(None)
 
@@ -309,11 +308,6 @@ class _Consumer(dramatiq.Consumer):
                 _log.error("A message that follows %r cannot be sent: %s", message.message_id, error)
                 message.job.fail(error)
             del message.followers[0]
-
-
-def _replace(tx: Tx, job: Job, retry: Enqueue) -> None:
-    tx.finish(job)
-    tx.enqueue(retry.queue, retry.value, delay=retry.delay)
 
 
 def _job_of(message: dramatiq.Message[Any], delay: int | timedelta | None) -> Enqueue:

@@ -306,6 +306,24 @@ def test_a_loop_leaves_the_result_of_locals_to_the_program(cluster: SimulatedClu
     assert lines[:2] == [("mail", 1), ("mail", 2)]
 
 
+@pytest.mark.parametrize("delay", [0, 2])
+def test_a_job_is_given_back_with_another_value(cluster: SimulatedCluster, clerk: Any, delay: float) -> None:
+    async def work() -> None:
+        queue = clerk.queue("q", attempts_max=2)
+        await queue.put("first", id="own")
+        job = await queue.next()
+        with pytest.raises(BadRequest):
+            await job.give_back(value=17)
+        await job.give_back(delay=delay, value="second")
+        await job.give_back(value="too late")
+        again = await queue.next()
+        assert (again.id, again.value, again.attempt) == ("own", "second", 2)
+        await again.give_back(value="third")
+        assert [(each.state, each.value) for each in await queue.jobs()] == [("failed", "third")]
+
+    cluster.run(work())
+
+
 @pytest.mark.parametrize("way", ["block", "give_back", "argument", "fail"])
 def test_a_failed_job_tells_when_where_and_why(cluster: SimulatedCluster, clerk: Any, way: str) -> None:
     clerk.router.process_name = "web-1:77"

@@ -16,6 +16,7 @@ import pytest
 from twisted_kv import Unavailable
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.batching.write_batcher import WriteBatcher
+from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
 from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.testing import RealStore
@@ -95,14 +96,24 @@ def test_a_message_that_is_given_up_is_a_failed_job_and_gets_all_its_retries_aga
         runs.append(None)
         raise dramatiq.Retry("no mail server", delay=0)
 
-    send_mail.send()
+    send_mail.send_with_options(job_id="mail")
     start()
     queue = broker.clerk.queue("default")
     for count in (3, 6):
         join(broker)
         [job] = queue.jobs()
         assert len(runs) == count and job.state == "failed" and "no mail server" in job.error
+        assert (job.id, job.attempts) == ("mail", 3)
         assert "in send_mail" in job.traceback and queue.retry(job.id)
+
+
+def test_a_retry_that_is_too_large_is_a_failed_job(broker: Broker, start: Any) -> None:
+    task = dramatiq.actor(lambda _: 1 / 0, actor_name="task", broker=broker, **AT_ONCE)
+    task.send("x" * (VALUE_BYTES_DEFAULT - len(task.message("").encode())))
+    start()
+    join(broker)
+    [job] = broker.clerk.queue("default").jobs()
+    assert (job.state, job.attempts) == ("failed", 1) and "ValueTooLarge" in job.error
 
 
 def test_what_no_actor_can_do_is_a_failed_job(broker: Broker, start: Any) -> None:

@@ -93,8 +93,10 @@ class Job:
         await to_future(self.wrapped.finish())
 
     @copied_from(job_queue.Job.give_back)
-    async def give_back(self, *, delay: Seconds = 0.0, error: BaseException | str | None = None) -> None:
-        await to_future(self.wrapped.give_back(delay=delay, error=error))
+    async def give_back(
+        self, *, delay: Seconds = 0.0, error: BaseException | str | None = None, value: str | bytes | None = None
+    ) -> None:
+        await to_future(self.wrapped.give_back(delay=delay, error=error, value=value))
 
     @copied_from(job_queue.Job.fail)
     async def fail(self, error: BaseException | str, *, value: str | bytes | None = None) -> None:

@@ -103,9 +103,11 @@ class Job(OfClient):
     # Errors are described in the thread of the caller, since the text of an exception can run any code.
 
     @copied_from(job_queue.Job.give_back)
-    def give_back(self, *, delay: Seconds = 0.0, error: BaseException | str | None = None) -> None:
+    def give_back(
+        self, *, delay: Seconds = 0.0, error: BaseException | str | None = None, value: str | bytes | None = None
+    ) -> None:
         reason = job_queue.reason_to_give_back(error)
-        self._do(lambda: self.wrapped.give_back(delay=delay, error=reason))
+        self._do(lambda: self.wrapped.give_back(delay=delay, error=reason, value=value))
 
     @copied_from(job_queue.Job.fail)
     def fail(self, error: BaseException | str, *, value: str | bytes | None = None) -> None:

@@ -111,24 +111,35 @@ class Job:
         """
         return ensureDeferred(self._queue._finish(self))
 
-    def give_back(self, *, delay: Seconds = 0.0, error: BaseException | str | JobError | None = None) -> Deferred[None]:
+    def give_back(
+        self,
+        *,
+        delay: Seconds = 0.0,
+        error: BaseException | str | JobError | None = None,
+        value: str | bytes | None = None,
+    ) -> Deferred[None]:
         """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then.
 
         The attempt counts. If it was the last one, the job has failed, and keeps ``error``: an exception or a text, by
-        default the exception that is being handled.
+        default the exception that is being handled. ``value`` replaces that of the job. If the store does not answer,
+        the job waits without a delay, and keeps its value.
         """
+        steps: list[Put | Delete] = [] if value is None else [Put(self.key_of("value"), value)]
         try:
             delay = checked_delay(delay)
         except KVError as refusal:
             return fail(refusal)
+        if steps and (refused := check_write(PUT, steps[0].key, value, self._queue._router.value_bytes_max)):
+            return fail(by_name(refused.error, refused.text))
         self._is_settled = True
         if self.value is not None and self.attempt >= self._queue._attempts_max:
-            return self.fail(reason_to_give_back(error))
-        if not delay:
-            return self.lease.revoke()
-        worker, delayed = (self.key_of(kind) for kind in ("worker", "delayed"))
-        # The key of the worker is created anew, so that the token of this one is no longer valid.
-        return self._give_back_with(Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay))
+            return self.fail(reason_to_give_back(error), value=value)
+        if delay:
+            worker, delayed = (self.key_of(kind) for kind in ("worker", "delayed"))
+            # The key of the worker is created anew, so that the token of this one is no longer valid.
+            steps += [Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay)]
+        timeout = RELEASE_SECONDS if value is None else None
+        return self._give_back_with(*steps, timeout=timeout) if steps else self.lease.revoke()
 
     def fail(self, error: BaseException | str | JobError, *, value: str | bytes | None = None) -> Deferred[None]:
         """Keep the job as failed with this exception or text, although it may have further attempts.
