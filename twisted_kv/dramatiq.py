@@ -15,7 +15,9 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
+from inspect import currentframe
 from queue import Empty, SimpleQueue
+from traceback import walk_stack
 from typing import Any, Final
 
 try:
@@ -139,10 +141,11 @@ class Broker(dramatiq.Broker):
 
         The transaction fails with LeaseLost if another worker may have got the message. After the commit, the task is
         not repeated, even if it raises an exception. Outside a task there is no message, and this does nothing. That is
-        also so in a thread that a task starts without copying its context. An actor that another task calls as a
-        function finishes the message of that task, so send it a message instead.
+        also so in a thread that a task starts without copying its context. An actor that a task calls as a function
+        has no message either: the rest of that task would be lost if its worker died.
         """
-        if (current := _current.get()) is not None:
+        calls = sum(frame.f_code is dramatiq.Actor.__call__.__code__ for frame, _ in walk_stack(currentframe()))
+        if (current := _current.get()) is not None and calls <= 1:
             tx.finish(current.job)
 
     def flush(self, queue_name: str) -> None:

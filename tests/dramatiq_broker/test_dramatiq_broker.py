@@ -160,6 +160,21 @@ def test_a_task_that_has_finished_its_message_is_not_repeated(broker: Broker, st
     assert broker.clerk.get("counted") == "2"
 
 
+def test_an_actor_that_a_task_calls_as_a_function_finishes_no_message(broker: Broker, start: Any) -> None:
+    counts: list[int] = []
+
+    def finish() -> None:
+        broker.clerk.transaction(lambda tx: (tx.increment("counted"), broker.finish_in(tx)))
+        counts.append(broker.clerk.queue("default").count())
+
+    inner = dramatiq.actor(finish, actor_name="inner", broker=broker)
+    dramatiq.actor(lambda: inner() or finish(), actor_name="outer", broker=broker).send()
+    start()
+    join(broker)
+    wait_until(lambda: len(counts) == 2 or counts[:1] == [0])
+    assert counts == [1, 0]
+
+
 def test_a_worker_holds_few_messages_and_gives_them_back_when_it_stops(broker: Broker, start: Any) -> None:
     may_end, queue = threading.Event(), broker.clerk.queue("default")
     task = dramatiq.actor(lambda: None if may_end.wait(LIMIT_SECONDS) else 1 / 0, actor_name="task", broker=broker)
