@@ -212,6 +212,7 @@ class _Consumer(dramatiq.Consumer):
             if self._free_places and not self._wanted and self._waiting_take is None:
                 self._waiting_take = self._queue.next_future()
                 self._waiting_take.add_done_callback(self._events.put)
+            time.sleep(0)  # lets the threads run, so that quick tasks are finished in this request and not the next
             self._exchange(0 if self._free_places and self._wanted else self._seconds)
         return self._receive(self._taken.popleft()) if self._taken else None
 
