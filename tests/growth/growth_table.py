@@ -466,9 +466,10 @@ async def add_and_cancel(c: Cluster) -> None:
 
 
 async def fail_and_retry(c: Cluster) -> None:
-    queue = c.clerk.queue(NAME, attempts_max=1)
+    """Fail exactly one job. With a limit of attempts, the take would also fail the abandoned jobs before it."""
+    queue = c.clerk.queue(NAME)
     job = await queue.next()
-    await job.give_back()
+    await job.fail("an error")
     assert await queue.retry(job.id)
 
 
