@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from itertools import islice
 from typing import Any
 
 import dramatiq
@@ -14,7 +15,10 @@ import pytest
 
 from twisted_kv import Unavailable
 from twisted_kv.blocking import Clerk
+from twisted_kv.client.batching.write_batcher import WriteBatcher
+from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
+from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.testing import RealStore
 
 LIMIT_SECONDS = 120
@@ -92,14 +96,24 @@ def test_a_message_that_is_given_up_is_a_failed_job_and_gets_all_its_retries_aga
         runs.append(None)
         raise dramatiq.Retry("no mail server", delay=0)
 
-    send_mail.send()
+    send_mail.send_with_options(job_id="mail")
     start()
     queue = broker.clerk.queue("default")
     for count in (3, 6):
         join(broker)
         [job] = queue.jobs()
         assert len(runs) == count and job.state == "failed" and "no mail server" in job.error
+        assert (job.id, job.attempts) == ("mail", 3)
         assert "in send_mail" in job.traceback and queue.retry(job.id)
+
+
+def test_a_retry_that_is_too_large_is_a_failed_job(broker: Broker, start: Any) -> None:
+    task = dramatiq.actor(lambda _: 1 / 0, actor_name="task", broker=broker, **AT_ONCE)
+    task.send("x" * (VALUE_BYTES_DEFAULT - len(task.message("").encode())))
+    start()
+    join(broker)
+    [job] = broker.clerk.queue("default").jobs()
+    assert (job.state, job.attempts) == ("failed", 1) and "ValueTooLarge" in job.error
 
 
 def test_what_no_actor_can_do_is_a_failed_job(broker: Broker, start: Any) -> None:
@@ -146,6 +160,21 @@ def test_a_task_that_has_finished_its_message_is_not_repeated(broker: Broker, st
     assert broker.clerk.get("counted") == "2"
 
 
+def test_an_actor_that_a_task_calls_as_a_function_finishes_no_message(broker: Broker, start: Any) -> None:
+    counts: list[int] = []
+
+    def finish() -> None:
+        broker.clerk.transaction(lambda tx: (tx.increment("counted"), broker.finish_in(tx)))
+        counts.append(broker.clerk.queue("default").count())
+
+    inner = dramatiq.actor(finish, actor_name="inner", broker=broker)
+    dramatiq.actor(lambda: inner() or finish(), actor_name="outer", broker=broker).send()
+    start()
+    join(broker)
+    wait_until(lambda: len(counts) == 2 or counts[:1] == [0])
+    assert counts == [1, 0]
+
+
 def test_a_worker_holds_few_messages_and_gives_them_back_when_it_stops(broker: Broker, start: Any) -> None:
     may_end, queue = threading.Event(), broker.clerk.queue("default")
     task = dramatiq.actor(lambda: None if may_end.wait(LIMIT_SECONDS) else 1 / 0, actor_name="task", broker=broker)
@@ -158,6 +187,38 @@ def test_a_worker_holds_few_messages_and_gives_them_back_when_it_stops(broker: B
     may_end.set()
     worker.stop()
     wait_until(lambda: queue.counts().waiting == 9)
+
+
+def test_a_message_is_finished_whether_its_consumer_is_closed_before_or_after(broker: Broker) -> None:
+    task = dramatiq.actor(lambda: None, actor_name="task", broker=broker)
+    for _ in range(10):
+        task.send()
+    consumer, queue = broker.consume("default", prefetch=8, timeout=10), broker.clerk.queue("default")
+    first, second = islice(filter(None, consumer), 2)
+    assert queue.counts().running == 3
+    consumer.ack(first)
+    consumer.close()
+    assert (queue.counts().running, queue.count()) == (1, 9)
+    consumer.ack(second)
+    assert (queue.counts().running, queue.count()) == (0, 8)
+
+
+def test_a_full_queue_takes_one_request_for_all_free_places(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    task, sizes = dramatiq.actor(lambda: None, actor_name="task", broker=broker), []
+    broker.clerk.transaction(lambda tx: [broker.send_in(tx, task.message()) for _ in range(24)])
+    consumer = broker.consume("default", prefetch=8, timeout=10)
+    messages = [*islice(filter(None, consumer), 8)]
+    encode = WriteBatcher._encode
+
+    def count_changes_of_jobs(batcher: WriteBatcher, calls: list[Any]) -> bytes:
+        sizes.append(sum(call.verb == CHANGE_JOB for call in calls))
+        return encode(batcher, calls)
+
+    monkeypatch.setattr(WriteBatcher, "_encode", count_changes_of_jobs)
+    for message in messages:
+        consumer.ack(message)
+    assert next(consumer) is not None and next(filter(None, sizes)) == 16
+    consumer.close()
 
 
 @pytest.mark.long
