@@ -188,6 +188,8 @@ async def measure(reactor: Any, task: Task, clients: list[Client], begin: Begin 
     ending = deferLater(reactor, task.warmup_seconds + task.seconds, mark, "end")
     await gather([one(clients[number % len(clients)], operation) for number, operation in enumerate(operations)])
     await ending
+    if ends - latest > GAP_SECONDS:  # an outage that has not ended
+        gaps.append([epoch + latest, epoch + ends])
     seconds = max(task.seconds, latest - started)
     return Outcome(seconds, cpu[1] - cpu[0], latencies, len(errors), errors[0] if errors else "", gaps)
 

@@ -103,7 +103,14 @@ class SecuredEtcd(Etcd):
     scheme: ClassVar[str] = "https"
     certificates = Path()
 
+    def commands(self, directory: Path) -> dict[str, list[str]]:
+        """The tokens are signed. A member would lose the default kind at a restart, and all clients would log in."""
+        tokens = f"--auth-token=jwt,priv-key={directory / 'token.key'},sign-method=HS256,ttl=1h"
+        return {name: [*command, tokens] for name, command in super().commands(directory).items()}
+
     def start(self, children: Children, directory: Path) -> None:
+        directory.mkdir(exist_ok=True)
+        (directory / "token.key").write_text(PASSWORD)
         super().start(children, directory)
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while len([*directory.glob("*/fixtures/client/key.pem")]) < REPLICAS:  # it is written after the certificate

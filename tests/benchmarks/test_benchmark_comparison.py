@@ -162,4 +162,4 @@ def test_bad_options(arguments: list[str]) -> None:
 def test_the_command_explains_every_option_and_every_system() -> None:
     for parameter in command.params:
         assert isinstance(parameter, click.Option) and parameter.help, parameter.name
-    assert re.findall(r"^ *(\w+)  ", command.help or "", re.M) == list(PEERS)
+    assert re.findall(r"^ *([\w-]+)  ", command.help or "", re.M) == list(PEERS)

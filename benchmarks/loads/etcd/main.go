@@ -168,6 +168,7 @@ func measure(job task, value string) outcome {
 	result.Seconds = time.Since(began).Seconds()
 	fmt.Println("end")
 	clients.Wait()
+	recorder.answered(ends) // for an outage that has not ended
 	result.Gaps = recorder.gaps
 	for _, each := range results {
 		result.Latencies = append(result.Latencies, each.Latencies...)
