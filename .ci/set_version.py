@@ -7,7 +7,7 @@ from pathlib import Path
 
 VERSION = "twisted_kv/_version.py"
 KUBERNETES = "docs/deploy/kubernetes/kustomization.yaml"
-FORMATS = "tests/test_release.py"
+FORMATS = "tests/repository/test_release.py"
 LEVELS = "twisted_kv/state_machine/feature_level.py"
 NEWS = "NEWS.md"
 

@@ -2,7 +2,6 @@
 
 import gc
 import re
-import sys
 from pathlib import Path
 
 project = "twisted-kv"
@@ -10,7 +9,6 @@ project = "twisted-kv"
 _VERSION = (Path(__file__).parent.parent / "twisted_kv" / "_version.py").read_text()
 [release] = [version] = re.findall(r'^__version__ = "(.+)"$', _VERSION, re.MULTILINE)
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
-sys.path.insert(0, str(Path(__file__).parent.parent))
 autodoc_member_order = "bysource"
 autodoc_typehints_format = "short"
 autodoc_preserve_defaults = True

@@ -22,9 +22,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import tiers
 from hypothesis import HealthCheck, given, settings, strategies
 from twisted.logger import globalLogPublisher
+
+from tests.support import tiers
 
 SETTLING_SECONDS = 60.0
 PROCESSES_MAX = 4
@@ -161,7 +162,7 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
 @pytest.fixture
 def real_servers(tmp_path: Path) -> Iterator[Any]:
     """Return RealServers in the test's directory."""
-    from real_processes import RealServers
+    from tests.support.real_processes import RealServers
 
     with RealServers(tmp_path) as servers:
         yield servers

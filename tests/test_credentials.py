@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import Certificates, Chain
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 
+from tests.support.certificates import Certificates, Chain
 from twisted_kv import Clerk, Credentials, credentials
 from twisted_kv.credentials import LOGIN, load_security, make_login
 from twisted_kv.errors import BadRequest, NotAuthorized

@@ -1,7 +1,6 @@
 """Classes that are compiled only sometimes can always be inherited from."""
 
-from handler_context import context_of
-
+from tests.support.handler_context import context_of
 from twisted_kv._version import mypyc_attr
 from twisted_kv.replica.handlers.base import Handlers
 

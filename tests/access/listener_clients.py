@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -21,8 +20,11 @@ from twisted.internet.protocol import Protocol
 from twisted.internet.task import Clock
 from twisted.spread import pb
 
+from tests.etcd.etcd_server import CONTROLLER, OneGroup
+from tests.etcd.grpc_client import PATHS, framed
 from twisted_kv.credentials import LOGIN, PROVE, Credentials, load_security
 from twisted_kv.etcd.grpc_messages import METHODS
+from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.server import ServerParts
 from twisted_kv.server.server_clients import ServerClients
@@ -32,12 +34,6 @@ from twisted_kv.state_machine.users import Users
 from twisted_kv.transport import scram
 from twisted_kv.web.console_auth import ConsoleAuth
 from twisted_kv.web.server_view import ServerView
-
-sys.path.append(str(Path(__file__).resolve().parent.parent / "etcd"))
-from etcd_server import CONTROLLER, OneGroup
-from grpc_client import PATHS, framed
-
-from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS
 
 ANY_PORT = "tcp:0:interface=127.0.0.1"
 Answer = Enum("Answer", "DONE REFUSED TOO_MANY TRY_AGAIN")

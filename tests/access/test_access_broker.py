@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_access import fake_access
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 
+from tests.support.fake_access import fake_access
 from twisted_kv.access import broker
 from twisted_kv.access.broker import LOGIN_FAILED, REFUSALS_AT_ONCE, Authenticator, ConnectionPermissions
 from twisted_kv.access.login_throttle import LOGINS_AT_ONCE

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from fake_access import fake_access
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import capturedLogs
 
+from tests.support.fake_access import fake_access
 from twisted_kv.access import control
 from twisted_kv.access.control import SECRET_CHARACTERS_MAX, Login
 from twisted_kv.errors import NotAuthorized

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 import pytest_twisted
-from certificates import Certificates
-from listener_clients import CLIENTS, Answer, Client, Server
 from twisted.internet import reactor
 from twisted.internet.defer import succeed
 from twisted.logger import formatEvent, globalLogPublisher
 
+from tests.access.listener_clients import CLIENTS, Answer, Client, Server
+from tests.support.certificates import Certificates
 from twisted_kv.access import control
 from twisted_kv.access.control import AccessControl
 from twisted_kv.access.login_throttle import LOGINS_AT_ONCE, LOGINS_PER_SECOND

@@ -301,14 +301,15 @@ def test_any_reactor_can_be_installed(node: str, run: Any) -> None:
     assert run(BESIDE, node, "select") == "ours\n"
 
 
-def test_the_package_directory_in_sys_path_does_not_hide_the_asyncio_of_python(run: Any) -> None:
-    """Python puts the directory of a script first, and this package contains an asyncio.py."""
+def test_the_package_directory_in_sys_path_does_not_hide_the_asyncio_of_python(
+    run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Python puts the working directory first, and this package contains an asyncio.py."""
     import twisted_kv
 
     folder = twisted_kv.__path__[0]
+    monkeypatch.chdir(folder)
     program = f"""
-import sys
-sys.path.insert(0, {folder!r})
 import asyncio, twisted_kv.errors
 print(asyncio.__file__ != {folder!r} + "/asyncio.py", asyncio.run.__module__)
 """

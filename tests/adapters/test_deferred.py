@@ -7,11 +7,11 @@ import sys
 
 import pytest
 import pytest_twisted
-from certificates import Certificates
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 import twisted_kv
+from tests.support.certificates import Certificates
 
 
 @pytest.mark.parametrize("kind", [twisted_kv.Clerk, twisted_kv.ControllerClerk])

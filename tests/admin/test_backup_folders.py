@@ -11,15 +11,15 @@ from random import Random
 
 import pytest
 from click.testing import CliRunner
-from fake_s3 import CLUSTER, FakeS3, key_of, write_backup
 from fsspec.implementations.memory import MemoryFileSystem
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_backup_directory import written
-from test_backup_targets import folder as folder
-from test_backup_targets import s3 as s3
-from test_restore import take_backup
 
+from tests.admin.fake_s3 import CLUSTER, FakeS3, key_of, write_backup
+from tests.admin.test_backup_directory import written
+from tests.admin.test_backup_targets import folder as folder
+from tests.admin.test_backup_targets import s3 as s3
+from tests.admin.test_restore import take_backup
 from twisted_kv.admin import backup_targets
 from twisted_kv.admin.backup_directory import MANIFEST
 from twisted_kv.admin.backup_folders import GIVEN_UP, RegularBackup, find_backups, try_folder

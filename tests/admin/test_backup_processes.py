@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from real_processes import RealServers, run_kv
 
+from tests.support.real_processes import RealServers, run_kv
 from twisted_kv import Unavailable
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from fake_s3 import FOLDER, FakeS3
 from fsspec.implementations.memory import MemoryFileSystem
-from test_backup_directory import DATA, read, written
 from twisted.internet.defer import CancelledError
 
+from tests.admin.fake_s3 import FOLDER, FakeS3
+from tests.admin.test_backup_directory import DATA, read, written
 from twisted_kv.admin import backup_targets
 from twisted_kv.admin.backup_directory import MANIFEST, open_archive
 from twisted_kv.admin.backup_targets import ObjectTarget, Target, parse_target

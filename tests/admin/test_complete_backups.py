@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from test_directory_keys import stopped
-from test_restore import no_preparation, restore_into, take_backup
 
+from tests.admin.test_directory_keys import stopped
+from tests.admin.test_restore import no_preparation, restore_into, take_backup
 from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup import read_users
 from twisted_kv.admin.backup_directory import USERS, ArchiveWriter, DamagedBackup

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from controller_machine import JOIN_1, JOIN_2, Controller
 
+from tests.support.controller_machine import JOIN_1, JOIN_2, Controller
 from twisted_kv.admin.debug_bundle import configuration_fields, make_bundle, summary_lines, versions, write
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.state_machine.controller_commands import Leave

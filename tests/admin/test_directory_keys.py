@@ -5,9 +5,9 @@ import subprocess
 import sys
 from collections import ChainMap
 
-import example_directories
 import pytest
 
+from tests.support import example_directories
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.errors import CommandRefused
 from twisted_kv.storage.directory import open_directory

@@ -4,11 +4,11 @@ import zlib
 from typing import Any
 
 import pytest
-from controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.defer import ensureDeferred
 
+from tests.support.controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
 from twisted_kv.admin.explain_shard import (
     OWNERS_MAX,
     Ownership,

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from single_calls import SingleCalls
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
+from tests.support.single_calls import SingleCalls
 from twisted_kv.admin import key_pages
 from twisted_kv.admin.import_export import dump, load
 from twisted_kv.admin.import_formats import parse_line

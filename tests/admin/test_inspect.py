@@ -13,11 +13,11 @@ from pathlib import Path
 from random import Random
 from typing import Any, get_args, get_type_hints
 
-import example_directories
 import pytest
 from click.testing import CliRunner
-from row_helpers import write_rows
 
+from tests.support import example_directories
+from tests.support.row_helpers import write_rows
 from twisted_kv.admin import inspect
 from twisted_kv.admin.inspect import decode_command, find_replicas, inspect_replica, read_table
 from twisted_kv.cli.all_commands import cli

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import pytest_twisted
-from local_groups import LocalGroups
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from tests.support.local_groups import LocalGroups
 from twisted_kv.admin import local_cluster as cluster
 from twisted_kv.admin.local_cluster import Child, free_ports, twistd
 

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import example_directories
 import pytest
 from click.testing import CliRunner
 
+from tests.support import example_directories
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.commands import recover
 from twisted_kv.consensus.types import Restored

@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 import pytest
 from click.testing import CliRunner
-from single_calls import SingleCalls
-from test_backup_directory import DATA, written
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
+from tests.admin.test_backup_directory import DATA, written
+from tests.support.single_calls import SingleCalls
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, DamagedBackup, ShardEntry, open_archive
 from twisted_kv.admin.import_export import dump

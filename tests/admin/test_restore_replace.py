@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from real_processes import RealServers, run_kv
-from test_complete_backups import NOW, small_cluster
-from test_restore import no_preparation, take_backup
 from twisted.internet.defer import ensureDeferred
 
+from tests.admin.test_complete_backups import NOW, small_cluster
+from tests.admin.test_restore import no_preparation, take_backup
+from tests.support.real_processes import RealServers, run_kv
 from twisted_kv.admin.restore import restore
 from twisted_kv.admin.restore_comparison import KeySelection, check_restore
 from twisted_kv.admin.restore_marks import MARK_PREFIX, delete_marks, put_marks

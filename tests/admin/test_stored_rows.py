@@ -4,9 +4,9 @@ import json
 from contextlib import closing
 
 import pytest
-from example_directories import CLUSTER, SERVERS, SHARDS, make_controller_directory
-from row_helpers import write_rows
 
+from tests.support.example_directories import CLUSTER, SERVERS, SHARDS, make_controller_directory
+from tests.support.row_helpers import write_rows
 from twisted_kv.admin.import_formats import EntryReader
 from twisted_kv.admin.inspect import describe_rows, describe_state, json_safe
 from twisted_kv.state_machine.rows import Row

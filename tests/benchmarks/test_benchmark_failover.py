@@ -12,13 +12,13 @@ from typing import Any, ClassVar
 
 import pytest
 from click.testing import CliRunner
-from fake_processes import FakeChildren
 
 from benchmarks import failover as failovers
 from benchmarks.failover import DOWN_SECONDS, QUIET_TIME_SECONDS, Plan, Record, Run, table
 from benchmarks.peers.measured_system import Missing, Replicated
 from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.load_task_and_outcome import Outcome, Task
+from tests.benchmarks.fake_processes import FakeChildren
 
 PLAN = Plan(rounds=2, times=2, signum=signal.SIGKILL, period_seconds=5.0, clients=4, value_bytes=8)
 

@@ -9,13 +9,13 @@ from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
-from fake_processes import FakeChildren
 
 from benchmarks.peers.measured_system import Missing, Peer
 from benchmarks.shared import rounds
 from benchmarks.shared.comparison_rows import Row
 from benchmarks.shared.load_task_and_outcome import Outcome, Task
 from benchmarks.shared.rounds import Plan, Record, Run
+from tests.benchmarks.fake_processes import FakeChildren
 
 PLAN = Plan((Row("put", 2), Row("get", 2)), 2, 1.0, 0.5, 10, 256)
 GOOD = Outcome(1.0, 0.0, [5, 6]).as_line()

@@ -11,8 +11,7 @@ import signal
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from chaos_servers import Fleet, ProcessRun, Server
-
+from tests.chaos.chaos_servers import Fleet, ProcessRun, Server
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import check_exactly_once
 from twisted_kv.simulation.checkers.linearizability import Verdict, findings

@@ -11,10 +11,10 @@ from itertools import pairwise
 from random import Random
 from typing import Any, Final
 
-from chaos_servers import SHARDS, Fleet
 from twisted.internet.defer import DeferredList
 from twisted.logger import Logger
 
+from tests.chaos.chaos_servers import SHARDS, Fleet
 from twisted_kv import Clerk, ControllerClerk
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.workloads.administrators import Administrator

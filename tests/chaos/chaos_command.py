@@ -9,11 +9,11 @@ from pathlib import Path
 from random import SystemRandom
 
 import click
-from chaos_nemesis import FAULTS, select_faults
-from chaos_rounds import Round, Settings, append_record, read_record, rounds
-from chaos_servers import private_mounts
-from child.seeded_bugs import PLANTS
 
+from tests.chaos.chaos_nemesis import FAULTS, select_faults
+from tests.chaos.chaos_rounds import Round, Settings, append_record, read_record, rounds
+from tests.chaos.chaos_servers import private_mounts
+from tests.chaos.child.seeded_bugs import PLANTS
 from twisted_kv.cli.command_runner import run
 
 VIOLATION, VOID = 1, 2
@@ -142,7 +142,7 @@ def command_of(result: Round) -> str:
             next(words)
         elif not word.startswith(("--seed=", "--cluster=", "--record=")):
             keep.append(word)
-    return " ".join(["python", sys.argv[0], *keep, "--seed", str(result.seed), "--cluster", str(result.cluster)])
+    return " ".join(["python -m tests.chaos.run", *keep, "--seed", str(result.seed), "--cluster", str(result.cluster)])
 
 
 def names() -> list[str]:

@@ -13,10 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, Final
 
-from chaos_proxy import BLACK_HOLE, CUT, FROZEN, LinkConditions
-from chaos_servers import CLIENTS, Fleet, Server
-from chaos_status import StatusPoller
-
+from tests.chaos.chaos_proxy import BLACK_HOLE, CUT, FROZEN, LinkConditions
+from tests.chaos.chaos_servers import CLIENTS, Fleet, Server
+from tests.chaos.chaos_status import StatusPoller
 from twisted_kv.simulation.world.world import between, one_of, shuffled, weighted
 
 INTERVAL_SECONDS: Final = (0.5, 3.5)

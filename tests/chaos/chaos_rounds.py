@@ -16,16 +16,16 @@ from random import Random
 from typing import Any, Final
 
 import msgspec
-from chaos_checks import LogChecker, check_history
-from chaos_clients import ClientPool, Load
-from chaos_nemesis import Nemesis, select_faults
-from chaos_servers import Fleet, compile_shim, new_directory
-from chaos_status import StatusPoller
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.logger import globalLogPublisher
 
+from tests.chaos.chaos_checks import LogChecker, check_history
+from tests.chaos.chaos_clients import ClientPool, Load
+from tests.chaos.chaos_nemesis import Nemesis, select_faults
+from tests.chaos.chaos_servers import Fleet, compile_shim, new_directory
+from tests.chaos.chaos_status import StatusPoller
 from twisted_kv import KVError
 from twisted_kv.simulation.checkers.history import CallHistory
 

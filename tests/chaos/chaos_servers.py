@@ -20,10 +20,10 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from chaos_proxy import Mesh
 from twisted.internet.defer import DeferredList
 from twisted.internet.task import deferLater
 
+from tests.chaos.chaos_proxy import Mesh
 from twisted_kv.admin.local_cluster import Child, twistd
 
 CLIENTS: Final = "clients"

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from chaos_replica_files import digest_at
-from chaos_servers import Fleet, Server
 from twisted.internet.defer import DeferredList
 from twisted.internet.task import LoopingCall
 
+from tests.chaos.chaos_replica_files import digest_at
+from tests.chaos.chaos_servers import Fleet, Server
 from twisted_kv.transport.network import PBNetwork
 
 POLL_SECONDS: Final = 0.7

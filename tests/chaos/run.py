@@ -1,6 +1,6 @@
-"""Injects faults into real server processes: ``python tests/chaos/run.py --minutes 10 --seed 7`` (README.md)."""
+"""Injects faults into real server processes: ``python -m tests.chaos.run --minutes 10 --seed 7`` (README.md)."""
 
-from chaos_command import main
+from tests.chaos.chaos_command import main
 
 if __name__ == "__main__":
     main()

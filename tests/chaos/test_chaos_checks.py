@@ -7,9 +7,9 @@ import signal
 from types import SimpleNamespace
 
 import pytest
-from chaos_checks import LogChecker, check_history
-from chaos_servers import ProcessRun, Server
 
+from tests.chaos.chaos_checks import LogChecker, check_history
+from tests.chaos.chaos_servers import ProcessRun, Server
 from twisted_kv.simulation.checkers.history import CallHistory
 
 STAMP = "2026-11-21T15:00:00+0000 "

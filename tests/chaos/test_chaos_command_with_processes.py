@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import python
+
 pytestmark = pytest.mark.process
 
-COMMAND = Path(__file__).parent / "run.py"
+COMMAND = python("-m", "tests.chaos.run")
 TIMEOUT_SECONDS = 900
 VIOLATION, VOID = 1, 2
 ROUNDS_MAX = 8
@@ -20,7 +22,7 @@ ROUNDS_MAX = 8
 
 def chaos(*arguments):
     """Run the command; return its exit status and output. The output is shown if the test fails."""
-    command = [sys.executable, str(COMMAND), "--minutes", "10", *arguments]
+    command = [*COMMAND, "--minutes", "10", *arguments]
     result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
     sys.stdout.write(result.stdout)
     sys.stderr.write(result.stderr)
@@ -99,7 +101,7 @@ def test_a_seeded_bug_is_found(tmp_path):
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL], ids=["Ctrl-C", "SIGKILL"])
 def test_no_process_is_left_behind(tmp_path, signum):
     """The servers end with the test, however it ends."""
-    command = [sys.executable, str(COMMAND), "--minutes", "10", "--groups", "1", "--verbose"]
+    command = [*COMMAND, "--minutes", "10", "--groups", "1", "--verbose"]
     environment = {**os.environ, "TMPDIR": str(tmp_path), "PYTHONUNBUFFERED": "1"}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as chaos_test:
         assert chaos_test.stdout is not None

@@ -3,9 +3,10 @@
 from pathlib import Path
 
 import pytest
-from chaos_command import Round, command_of, main, table
-from chaos_nemesis import FAULTS, Nemesis, select_faults
-from child.seeded_bugs import PLANTS
+
+from tests.chaos.chaos_command import Round, command_of, main, table
+from tests.chaos.chaos_nemesis import FAULTS, Nemesis, select_faults
+from tests.chaos.child.seeded_bugs import PLANTS
 
 PAGE = Path(__file__).with_name("README.md").read_text()
 ALL = {name for family in FAULTS.values() for name in family}
@@ -47,7 +48,7 @@ def test_the_command_that_repeats_the_faults(monkeypatch):
     monkeypatch.setattr(
         "sys.argv", ["run.py", "--groups", "1", "--seed", "1", "--record", "r", "--cluster=4", "--no-churn"]
     )
-    assert command_of(Round(7, 2, 3)) == "python run.py --groups 1 --no-churn --seed 7 --cluster 2"
+    assert command_of(Round(7, 2, 3)) == "python -m tests.chaos.run --groups 1 --no-churn --seed 7 --cluster 2"
 
 
 def test_rounds_with_seeded_bugs_and_void_rounds_do_not_count():

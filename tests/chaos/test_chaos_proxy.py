@@ -4,12 +4,13 @@ from random import Random
 
 import pytest
 import pytest_twisted
-from chaos_proxy import BLACK_HOLE, CUT, FROZEN, HEALTHY, HELD_BYTES_MAX, LinkConditions, Mesh
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import clientFromString
 from twisted.internet.error import ConnectionRefusedError
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
+
+from tests.chaos.chaos_proxy import BLACK_HOLE, CUT, FROZEN, HEALTHY, HELD_BYTES_MAX, LinkConditions, Mesh
 
 LINK = ("one", "other")
 WAIT_SECONDS = 20.0

@@ -1,9 +1,9 @@
 """The state of a replica can be rebuilt from its files, at any index that they contain."""
 
 import pytest
-from chaos_replica_files import digest_at
-from row_helpers import write_rows
 
+from tests.chaos.chaos_replica_files import digest_at
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, Ready
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster, OpenAdminSession

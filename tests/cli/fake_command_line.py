@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from single_calls import SingleCalls
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
+from tests.support.single_calls import SingleCalls
 from twisted_kv.cli import all_commands, command_clients, command_runner
 from twisted_kv.cli.command_runner import interrupted_status, report_result
 from twisted_kv.cli.options import CONTROLLERS_VARIABLE

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_command_line import CommandLine
 from twisted.internet.defer import succeed
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv import Change, Holders, Unavailable
 from twisted_kv.cli.commands import coordination
 

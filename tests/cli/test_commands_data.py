@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from fake_command_line import CommandLine
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv import Conflict, Entry, Is, Put, Transacted
 from twisted_kv.errors import BadRequest
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from fake_command_line import CommandLine
 from twisted.internet.defer import succeed
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.cluster_status import collector

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from fake_command_line import CommandLine
-from terminal import Terminal
 
+from tests.cli.fake_command_line import CommandLine
+from tests.cli.terminal import Terminal
 from twisted_kv.blocking import Clerk
 from twisted_kv.cli.commands.jobs import EXAMPLES, load_job
 from twisted_kv.testing import RealStore

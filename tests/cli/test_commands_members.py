@@ -4,9 +4,9 @@ import json
 from typing import Any
 
 import pytest
-from fake_command_line import CommandLine
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv.cli.commands import members
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.state_machine.commands import Done, Refused

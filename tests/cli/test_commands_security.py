@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 import pytest
-from certificates import Certificates
-from fake_command_line import CommandLine
 
+from tests.cli.fake_command_line import CommandLine
+from tests.support.certificates import Certificates
 from twisted_kv.state_machine.audit import Record, encode_record, record_hash
 from twisted_kv.state_machine.controller_commands import Audited
 from twisted_kv.state_machine.users import User, Users

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_command_line import CommandLine
-from real_processes import COMMAND, RealServers, run_kv
 
+from tests.cli.fake_command_line import CommandLine
+from tests.support.real_processes import COMMAND, RealServers, run_kv
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import NotAuthorized, Unavailable

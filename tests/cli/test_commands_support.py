@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_command_line import CommandLine
 from twisted.internet.defer import Deferred, succeed
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv.admin.debug_bundle import CONFIGURATIONS_MAX
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain

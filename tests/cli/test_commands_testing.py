@@ -1,7 +1,8 @@
 from __future__ import annotations
 
 import pytest
-from fake_command_line import CommandLine
+
+from tests.cli.fake_command_line import CommandLine
 
 
 @pytest.mark.long

@@ -9,8 +9,8 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner
-from fake_command_line import CommandLine
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv.cli import options
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.options import ConnectionOptions

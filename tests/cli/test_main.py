@@ -7,8 +7,8 @@ import subprocess
 import sys
 
 import pytest
-from terminal import Terminal
 
+from tests.cli.terminal import Terminal
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_groups import COMMANDS
 

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from terminal import CTRL_C, Terminal
 
+from tests.cli.terminal import CTRL_C, Terminal
 from twisted_kv.cli import process_group
 from twisted_kv.cli.process_group import REQUEST
 

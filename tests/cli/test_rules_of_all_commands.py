@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 import pytest
-from fake_command_line import CommandLine
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv._version import __version__
 from twisted_kv.cli import all_commands
 from twisted_kv.cli.command_groups import COMMANDS_OF_OTHER_STORES

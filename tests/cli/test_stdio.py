@@ -7,8 +7,8 @@ import sys
 from typing import Any
 
 import pytest
-from fake_command_line import CommandLine
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv.admin.local_cluster import free_ports
 
 

@@ -12,11 +12,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-import example_directories
 import pytest
 from click.testing import CliRunner
 from sqlite_utils.cli import cli as sqlite_utils_cli
 
+from tests.support import example_directories
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.storage.schema import DATA, LOG
 

@@ -6,11 +6,11 @@ import sys
 from typing import Any
 
 import pytest
-from scripted_network import ScriptedNetwork
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.cli.command_clients import START_ADVICE, run_checked
 from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import NotSent

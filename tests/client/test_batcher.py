@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.batching.batcher import BATCH_BYTES, BATCH_CALLS_MAX, BATCHES_IN_FLIGHT_MAX, REST_CALLS_MAX
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import Overloaded

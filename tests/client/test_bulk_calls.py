@@ -8,8 +8,8 @@ from itertools import chain, islice
 from typing import Any
 
 import pytest
-from limited_cluster import VALUE, limited_cluster
 
+from tests.support.limited_cluster import VALUE, limited_cluster
 from twisted_kv import BadRequest, Clerk, GroupFull, KeyTooLong, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
 from twisted_kv.client.calls import bulk
 from twisted_kv.state_machine import operations

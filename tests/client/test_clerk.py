@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster, warm
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.internet.defer import CancelledError, ensureDeferred, succeed
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster, warm
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT

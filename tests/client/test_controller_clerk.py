@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster
 from twisted.internet.defer import CancelledError
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import (
     BadRequest,

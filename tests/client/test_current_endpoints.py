@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from fake_cluster import FakeCluster
 
+from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sent_requests import requests_of
 
+from tests.client.sent_requests import requests_of
 from twisted_kv import LeaseLost, WrongType
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE

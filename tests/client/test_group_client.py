@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from fake_cluster import FakeCluster
 
+from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.batching.group_client import GroupClient
 from twisted_kv.client.batching.pending_calls import READ, PendingCalls, Session
 from twisted_kv.client.routing.leader_client import LeaderClient

@@ -11,9 +11,9 @@ from math import inf
 from typing import Any
 
 import pytest
-from sent_requests import requests_of
 from twisted.internet.defer import CancelledError, gatherResults
 
+from tests.client.sent_requests import requests_of
 from twisted_kv import Enqueue, Increment, Is, LeaseLost, Put, Unavailable, WrongType
 from twisted_kv.client.calls import due_jobs
 from twisted_kv.state_machine.key_shards import shard_of

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster
 from twisted.internet.defer import CancelledError, ensureDeferred, fail
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, MIB

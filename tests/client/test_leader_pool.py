@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.routing.leader_pool import CLIENTS_MAX, LeaderPool
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import READS, Done, Read

@@ -8,9 +8,9 @@ from math import nan
 from typing import Any
 
 import pytest
-from sent_requests import requests_of
 from twisted.internet.defer import CancelledError, ensureDeferred, fail, gatherResults
 
+from tests.client.sent_requests import requests_of
 from twisted_kv import BadRequest, LeaseLost, OutcomeUnknown, Unavailable, WrongType
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.coordination.locks import Lock

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import pytest_twisted
-from fake_cluster import CONTROLLERS, FakeCluster
 from twisted.internet import reactor
 from twisted.internet.defer import gatherResults, succeed
 
 import twisted_kv
+from tests.client.fake_cluster import CONTROLLERS, FakeCluster
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.protocol import CTL_CHANGE, CTL_ENROLL, CTL_QUERY, KV_OPEN, KV_READ, KV_SCAN, KV_WRITE
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster, warm
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster, warm
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.transport.protocol import KV_READ, Outcomes

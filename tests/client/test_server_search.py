@@ -1,9 +1,9 @@
 """A Clerk finds the present servers after all that it knew were replaced."""
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster, FakeGroup, warm
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster, FakeGroup, warm
 from twisted_kv.client.routing.controller_list import QUERY_SECONDS_MAX
 from twisted_kv.interfaces import NotSent
 from twisted_kv.transport.protocol import CTL_QUERY

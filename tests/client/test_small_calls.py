@@ -8,9 +8,9 @@ from typing import Any
 from weakref import ref
 
 import pytest
-from sent_requests import requests_of
 from twisted.internet.defer import fail
 
+from tests.client.sent_requests import requests_of
 from twisted_kv import BadRequest, KeyTooLong, Unavailable, WrongType
 from twisted_kv.client.calls import prefix_deletion
 from twisted_kv.testing import SimulatedCluster

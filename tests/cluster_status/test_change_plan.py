@@ -3,8 +3,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from controller_machine import JOIN_1, JOIN_2, JOIN_3, SHARDS, Controller
 
+from tests.support.controller_machine import JOIN_1, JOIN_2, JOIN_3, SHARDS, Controller
 from twisted_kv.cluster_status.change_plan import plan_change, plan_lines
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.errors import GroupExists, KVError, NoSuchGroup, NoSuchShard

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from test_collector import FakeServers, controller
 
+from tests.cluster_status.test_collector import FakeServers, controller
 from twisted_kv.cluster_status.problems import problems, warning_lines
 from twisted_kv.cluster_status.redundancy import find_survived, survived_lines
 from twisted_kv.cluster_status.report import MemberStatus, PlacementStatus

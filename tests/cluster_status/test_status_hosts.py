@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from test_collector import FakeServers
 
+from tests.cluster_status.test_collector import FakeServers
 from twisted_kv.cli.render import lines_below_table, write_status
 from twisted_kv.cluster_status.change_plan import change_warnings
 from twisted_kv.cluster_status.hosts import GroupHosts, count_survived

@@ -14,7 +14,7 @@ Commands are lines that begin with ``>``:
 ``> snapshot NODE FROM``  NODE installs a snapshot of what FROM has applied
 
 The name of a file begins with that of its core. Every Ready is processed at once.
-``python consensus_transcript.py FILE …`` updates the files.
+``python -m tests.consensus.consensus_transcript FILE …`` updates the files.
 """
 
 import sys

@@ -2,8 +2,7 @@
 
 from random import Random
 
-from scripted_group import ScriptedGroup
-
+from tests.consensus.scripted_group import ScriptedGroup
 from twisted_kv.consensus.types import Restored, TransferLeadership
 
 

@@ -2,9 +2,8 @@
 
 from typing import Any
 
-from single_node import BLANK, START, VOTERS, restored, select
-from single_node import Node as BaseNode
-
+from tests.consensus.single_node import BLANK, START, VOTERS, restored, select
+from tests.consensus.single_node import Node as BaseNode
 from twisted_kv.consensus.raft.messages import AppendAck, PreVoteAnswer, VoteAnswer
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Role

@@ -1,9 +1,8 @@
 """What a core of either algorithm does with commands, reads and its ``Ready``."""
 
-import paxos_single_node
 import pytest
-import raft_single_node
 
+from tests.consensus import paxos_single_node, raft_single_node
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import NotLeader, Role
 

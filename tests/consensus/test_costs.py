@@ -3,8 +3,8 @@
 from collections import Counter
 
 import pytest
-from consensus_contract import Group
 
+from tests.consensus.consensus_contract import Group
 from twisted_kv.consensus.paxos.node import PaxosNode
 from twisted_kv.consensus.raft.node import RaftNode
 

@@ -1,7 +1,8 @@
 """Random runs of a group of one, whose size the fuzzer does not draw: its faults need a peer."""
 
 import pytest
-from scripted_group import PaxosGroup, RaftGroup
+
+from tests.consensus.scripted_group import PaxosGroup, RaftGroup
 
 
 @pytest.mark.parametrize("kind", [RaftGroup, PaxosGroup])

@@ -1,7 +1,6 @@
 """Paxos phases 1 and 2, as the acceptor answers them."""
 
-from paxos_single_node import START, Node, restored, select, value
-
+from tests.consensus.paxos_single_node import START, Node, restored, select, value
 from twisted_kv.consensus.paxos.messages import (
     Accept,
     Accepted,

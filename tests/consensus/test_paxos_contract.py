@@ -1,8 +1,8 @@
 """The contract tests with Paxos, whose log keeps accepted entries after a snapshot."""
 
 import pytest
-from consensus_contract import CHECKS, Group
 
+from tests.consensus.consensus_contract import CHECKS, Group
 from twisted_kv.consensus.paxos.node import PaxosNode
 
 

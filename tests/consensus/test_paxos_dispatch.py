@@ -4,10 +4,10 @@ import typing
 
 import msgspec
 import pytest
-from message_examples import PAXOS as ONE_OF_EACH
-from paxos_single_node import Node, restored
-from single_node import nodes_in_every_role
 
+from tests.consensus.message_examples import PAXOS as ONE_OF_EACH
+from tests.consensus.paxos_single_node import Node, restored
+from tests.consensus.single_node import nodes_in_every_role
 from twisted_kv.consensus.paxos.dispatch import EVENT_HANDLERS, ROUTES, BallotPolicy, _ignore
 from twisted_kv.consensus.paxos.messages import (
     Accept,

@@ -1,8 +1,8 @@
 """Paxos phase 1, as the proposer runs it, and all changes of leadership."""
 
 import pytest
-from paxos_single_node import START, Node, restored, select, value
 
+from tests.consensus.paxos_single_node import START, Node, restored, select, value
 from twisted_kv.consensus.paxos.election import SLOTS_BEHIND_MAX
 from twisted_kv.consensus.paxos.messages import (
     Accept,

@@ -9,15 +9,15 @@ import ast
 from pathlib import Path
 
 import pytest
-from group_hazards import (
+
+from tests.consensus.group_hazards import (
     check_paused_leader,
     check_quick_transfer,
     check_random_source,
     check_returning_node,
 )
-from paxos_single_node import VOTERS, Node, restored, select
-from scripted_group import PaxosGroup
-
+from tests.consensus.paxos_single_node import VOTERS, Node, restored, select
+from tests.consensus.scripted_group import PaxosGroup
 from twisted_kv.consensus.paxos import node as node_module
 from twisted_kv.consensus.paxos.messages import (
     Accept,

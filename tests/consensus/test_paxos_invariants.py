@@ -1,8 +1,8 @@
 """Each safety property of Paxos is violated on purpose, and the checks report it."""
 
 import pytest
-from paxos_single_node import Node, restored
 
+from tests.consensus.paxos_single_node import Node, restored
 from twisted_kv.consensus.paxos.messages import Accept, Heartbeat
 from twisted_kv.consensus.types import Entry, InvariantViolated
 from twisted_kv.simulation.checkers.paxos_kind import PaxosInvariants

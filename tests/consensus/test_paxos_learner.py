@@ -1,8 +1,8 @@
 """How a Paxos node learns chosen entries, and catches up."""
 
 import pytest
-from paxos_single_node import START, Node, restored, select, value
 
+from tests.consensus.paxos_single_node import START, Node, restored, select, value
 from twisted_kv.consensus.paxos.messages import Accept, ChosenAnswer, ChosenRequest, Heartbeat, SlotsCompacted
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import (

@@ -1,8 +1,8 @@
 """The interface of ``PaxosNode``: contents of a Ready, and what may be sent before its save."""
 
 import pytest
-from paxos_single_node import Node, restored, select
 
+from tests.consensus.paxos_single_node import Node, restored, select
 from twisted_kv.consensus.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Prepare, Promise
 from twisted_kv.consensus.paxos.node import COMMIT_SAVE_INTERVAL_SLOTS, PaxosNode
 from twisted_kv.consensus.settings import CoreSettings

@@ -3,8 +3,8 @@
 from random import Random
 
 import pytest
-from paxos_single_node import VOTERS, restored
 
+from tests.consensus.paxos_single_node import VOTERS, restored
 from twisted_kv.consensus.leadership import has_active_leader
 from twisted_kv.consensus.paxos.promise import become_follower, observe_ballot, promise
 from twisted_kv.consensus.paxos.roles import Follower, Leader, PreCandidate

@@ -1,8 +1,8 @@
 """Paxos phase 2, as the leader runs it."""
 
 import pytest
-from paxos_single_node import Node, restored, select
 
+from tests.consensus.paxos_single_node import Node, restored, select
 from twisted_kv.consensus.paxos.messages import Accept, Accepted, BallotRefused, Heartbeat, HeartbeatAck, TakeOver
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import (

@@ -3,8 +3,8 @@
 from random import Random
 
 import pytest
-from paxos_single_node import VOTERS, restored
 
+from tests.consensus.paxos_single_node import VOTERS, restored
 from twisted_kv.consensus.paxos.roles import Follower, Learner
 from twisted_kv.consensus.paxos.state import State
 from twisted_kv.consensus.settings import DEFAULTS

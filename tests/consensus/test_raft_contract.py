@@ -3,8 +3,8 @@
 import operator
 
 import pytest
-from consensus_contract import CHECKS, Group
 
+from tests.consensus.consensus_contract import CHECKS, Group
 from twisted_kv.consensus.raft.node import RaftNode
 
 

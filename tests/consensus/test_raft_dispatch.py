@@ -4,10 +4,10 @@ import typing
 
 import msgspec
 import pytest
-from message_examples import RAFT as ONE_OF_EACH
-from raft_single_node import Node, restored
-from single_node import nodes_in_every_role
 
+from tests.consensus.message_examples import RAFT as ONE_OF_EACH
+from tests.consensus.raft_single_node import Node, restored
+from tests.consensus.single_node import nodes_in_every_role
 from twisted_kv.consensus import types
 from twisted_kv.consensus.raft.dispatch import EVENT_HANDLERS, ROUTES, TermPolicy, _ignore
 from twisted_kv.consensus.raft.messages import (

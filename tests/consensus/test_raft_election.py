@@ -1,8 +1,8 @@
 """Raft elections, one rule at a time."""
 
 import pytest
-from raft_single_node import VOTERS, Node, restored, select
 
+from tests.consensus.raft_single_node import VOTERS, Node, restored, select
 from twisted_kv.consensus.raft.messages import (
     Append,
     Heartbeat,

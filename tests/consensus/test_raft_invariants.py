@@ -1,8 +1,8 @@
 """Each property of Raft's Figure 3 is violated on purpose, and the checks report it."""
 
 import pytest
-from raft_single_node import Node, restored
 
+from tests.consensus.raft_single_node import Node, restored
 from twisted_kv.consensus.raft.messages import Append, Heartbeat
 from twisted_kv.consensus.types import Entry, InvariantViolated
 from twisted_kv.simulation.checkers.raft_kind import RaftInvariants

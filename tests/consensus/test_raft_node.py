@@ -1,8 +1,8 @@
 """The interface of ``RaftNode``: contents of a Ready, and what may be sent before its save."""
 
 import pytest
-from raft_single_node import Node, restored, select
 
+from tests.consensus.raft_single_node import Node, restored, select
 from twisted_kv.consensus.raft.messages import Append, AppendAck, Heartbeat, HeartbeatAck
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import (

@@ -1,7 +1,6 @@
 """Raft's log replication and commitment, one rule at a time."""
 
-from raft_single_node import VOTERS, Node, restored, select
-
+from tests.consensus.raft_single_node import VOTERS, Node, restored, select
 from twisted_kv.consensus.raft.messages import Append, AppendAck, AppendRefused, Heartbeat, HeartbeatAck
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import Entry, LearnerSeen, PeerUnreachable, Role

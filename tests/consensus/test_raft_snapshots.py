@@ -1,7 +1,6 @@
 """Snapshots for peers whose next entry is compacted (Raft §7)."""
 
-from raft_single_node import Node, restored, select
-
+from tests.consensus.raft_single_node import Node, restored, select
 from twisted_kv.consensus.raft.messages import (
     Append,
     AppendAck,

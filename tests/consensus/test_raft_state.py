@@ -3,8 +3,8 @@
 from random import Random
 
 import pytest
-from raft_single_node import VOTERS, restored
 
+from tests.consensus.raft_single_node import VOTERS, restored
 from twisted_kv.consensus.raft.roles import Follower, Learner
 from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.settings import DEFAULTS

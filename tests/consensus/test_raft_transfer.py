@@ -1,8 +1,8 @@
 """Leadership transfer (thesis §3.10)."""
 
 import pytest
-from raft_single_node import Node, restored, select
 
+from tests.consensus.raft_single_node import Node, restored, select
 from twisted_kv.consensus.raft.messages import Append, HeartbeatAck, PreVoteRequest, TimeoutNow, VoteAnswer, VoteRequest
 from twisted_kv.consensus.types import NotLeader, Role, SaveStalled, TransferLeadership
 

@@ -1,11 +1,12 @@
-"""Scripted runs with their exact output: tests/transcripts/*.txt."""
+"""Scripted runs with their exact output: transcripts/*.txt."""
 
 from pathlib import Path
 
 import pytest
-from consensus_transcript import CORES, replay
 
-TRANSCRIPTS = sorted((Path(__file__).parents[1] / "transcripts").glob("*.txt"))
+from tests.consensus.consensus_transcript import CORES, replay
+
+TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)

@@ -1,15 +1,12 @@
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
-from browser import missing, opened
-from served_cluster import ServedCluster
 
-sys.path.append(str(Path(__file__).resolve().parent.parent / "hosts"))
+from tests.console.browser import missing, opened
+from tests.console.served_cluster import ServedCluster
 
 
 @pytest.fixture(scope="session")

@@ -1,21 +1,18 @@
 """Serves the console of a simulated cluster with many shards, for tests and development.
 
-python fake_console.py GROUPS SHARDS
+python -m tests.console.fake_console GROUPS SHARDS
 """
 
 from __future__ import annotations
 
 import sys
 import time
-from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "web"))
-
-from example_reports import controller, member
 from twisted.internet import reactor as installed
 from twisted.internet.defer import Deferred, fail, succeed
 
+from tests.web.example_reports import controller, member
 from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.interfaces import NotSent
 from twisted_kv.web.cluster_watch import ClusterWatch

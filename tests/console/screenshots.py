@@ -2,7 +2,7 @@
 
 Needs the same programs as the tests of the console.
 
-python tests/console/screenshots.py [FOLDER]
+python -m tests.console.screenshots [FOLDER]
 """
 
 from __future__ import annotations
@@ -14,10 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "hosts"))
-
-from browser import missing, opened
-from real_hosts import RealHosts
+from tests.console.browser import missing, opened
+from tests.support.real_hosts import RealHosts
 
 SCREENSHOTS = Path(__file__).resolve().parent.parent.parent / "docs" / "pictures"
 WIDE = {"width": 1160, "height": 760}

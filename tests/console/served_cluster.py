@@ -8,8 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from real_processes import RealServers, run_kv, wait_until
-
+from tests.support.real_processes import RealServers, run_kv, wait_until
 from twisted_kv.admin.certs import HOSTS, Authority
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.transport.tls import Identity

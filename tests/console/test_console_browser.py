@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from served_cluster import ServedCluster, TlsNode
+
+from tests.console.served_cluster import ServedCluster, TlsNode
+from tests.support.programs import python
 
 pytestmark = [pytest.mark.console, pytest.mark.process]
 
@@ -452,8 +453,7 @@ def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path
 @pytest.fixture
 def large(browser: Any) -> Iterator[str]:
     """1,024 shards of 100 simulated groups."""
-    script = Path(__file__).parent / "fake_console.py"
-    process = subprocess.Popen([sys.executable, str(script), "100", "1024"], stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(python("-m", "tests.console.fake_console", 100, 1024), stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     yield f"http://127.0.0.1:{process.stdout.readline().strip()}/console/"
     process.kill()

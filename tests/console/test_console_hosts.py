@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from real_hosts import LIMIT_SECONDS, RealHosts
+
+from tests.support.real_hosts import LIMIT_SECONDS, RealHosts
 
 pytestmark = [pytest.mark.console, pytest.mark.process]
 

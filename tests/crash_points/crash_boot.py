@@ -14,12 +14,12 @@ from random import Random
 from typing import Any, Final, Literal, NamedTuple
 from unittest.mock import patch
 
-from crash_expected_contents import Data, Log
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.logger import LogLevel, formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
 
+from tests.crash_points.crash_expected_contents import Data, Log
 from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent

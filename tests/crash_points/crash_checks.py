@@ -13,12 +13,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from crash_boot import DirectoryState, MemberConfig, boot
-from crash_disk import DiskState
-from crash_expected_contents import Data, Expected, Log, Model, digest
-from row_helpers import load_rows, read_rows, write_rows
 from twisted.logger import globalLogPublisher
 
+from tests.crash_points.crash_boot import DirectoryState, MemberConfig, boot
+from tests.crash_points.crash_disk import DiskState
+from tests.crash_points.crash_expected_contents import Data, Expected, Log, Model, digest
+from tests.support.row_helpers import load_rows, read_rows, write_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.rows import Row

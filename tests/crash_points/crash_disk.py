@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from crash_recording import CREATED, EMPTIED, Record
+from tests.crash_points.crash_recording import CREATED, EMPTIED, Record
 
 SECTOR: Final = 512
 PAGE: Final = 4096

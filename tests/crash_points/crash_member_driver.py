@@ -12,13 +12,13 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from crash_boot import GID, EmptyNetwork
-from crash_recording import Recorder
-from crash_workloads import MarkedDirectory, NoProgress
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from tests.crash_points.crash_boot import GID, EmptyNetwork
+from tests.crash_points.crash_recording import Recorder
+from tests.crash_points.crash_workloads import MarkedDirectory, NoProgress
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.raft.messages import (
     MESSAGES,

@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from crash_boot import GID, EmptyNetwork, MemberConfig
-from crash_expected_contents import entry_summary
-from crash_member_driver import SHARDS, TICK_SECONDS, TIMEOUT_SECONDS, MemberDriver
-from crash_recording import Recorder
-from crash_workloads import NoProgress, Workload, filler_bytes, keys
-from row_helpers import runs_of
 from twisted.internet.defer import Deferred, succeed
 
+from tests.crash_points.crash_boot import GID, EmptyNetwork, MemberConfig
+from tests.crash_points.crash_expected_contents import entry_summary
+from tests.crash_points.crash_member_driver import SHARDS, TICK_SECONDS, TIMEOUT_SECONDS, MemberDriver
+from tests.crash_points.crash_recording import Recorder
+from tests.crash_points.crash_workloads import NoProgress, Workload, filler_bytes, keys
+from tests.support.row_helpers import runs_of
 from twisted_kv.consensus.raft.messages import (
     MESSAGES,
     Append,

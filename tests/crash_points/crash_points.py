@@ -13,12 +13,12 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from crash_checks import DirectoryChecker
-from crash_disk import Disk, DiskState
-from crash_expected_contents import Model
-from crash_recording import Call, Record, marker
-from crash_run import BY_NAME, CRASHED, DONE, WAITED, Fault, Run, run
-from crash_workloads import Workload
+from tests.crash_points.crash_checks import DirectoryChecker
+from tests.crash_points.crash_disk import Disk, DiskState
+from tests.crash_points.crash_expected_contents import Model
+from tests.crash_points.crash_recording import Call, Record, marker
+from tests.crash_points.crash_run import BY_NAME, CRASHED, DONE, WAITED, Fault, Run, run
+from tests.crash_points.crash_workloads import Workload
 
 VIOLATIONS_MAX: Final = 10
 """Stop a workload after this number; more would show nothing new."""

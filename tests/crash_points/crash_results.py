@@ -12,10 +12,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from crash_points import Failures, Points
-from crash_recording import Call
-
 import twisted_kv
+from tests.crash_points.crash_points import Failures, Points
+from tests.crash_points.crash_recording import Call
 
 Task = tuple[str, Call | None]
 

@@ -13,12 +13,11 @@ import traceback
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from crash_checks import REPLICA
-from crash_member_driver import Stopped
-from crash_member_workloads import MEMBERS
-from crash_recording import Call, Record, Recorder, records
-from crash_workloads import WORKLOADS, MarkedDirectory, NoProgress, UnexpectedStartError, Workload
-
+from tests.crash_points.crash_checks import REPLICA
+from tests.crash_points.crash_member_driver import Stopped
+from tests.crash_points.crash_member_workloads import MEMBERS
+from tests.crash_points.crash_recording import Call, Record, Recorder, records
+from tests.crash_points.crash_workloads import WORKLOADS, MarkedDirectory, NoProgress, UnexpectedStartError, Workload
 from twisted_kv.consensus.types import HardState, Ready
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused

@@ -13,12 +13,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from crash_boot import MemberConfig
-from crash_checks import BALLAST_BYTES, Machine, all_rows
-from crash_expected_contents import Data, Log, digest, entry_summary, value_checksum
-from crash_recording import Recorder
-from row_helpers import write_rows
-
+from tests.crash_points.crash_boot import MemberConfig
+from tests.crash_points.crash_checks import BALLAST_BYTES, Machine, all_rows
+from tests.crash_points.crash_expected_contents import Data, Log, digest, entry_summary, value_checksum
+from tests.crash_points.crash_recording import Recorder
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused

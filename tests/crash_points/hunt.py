@@ -1,6 +1,6 @@
 """Simulates a power failure at every point of each workload, and lets each of their calls fail.
 
-    python tests/crash_points/hunt.py [WORKLOAD...] [--states-max N] [--seed S] [--jobs 2] [--every K]
+    python -m tests.crash_points.hunt [WORKLOAD...] [--states-max N] [--seed S] [--jobs 2] [--every K]
 
 Exit status 1 after a violation. Ctrl-C and SIGTERM print the results so far. README.md describes the output.
 """
@@ -20,14 +20,11 @@ from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent))
-
-from crash_recording import Call, build_recorder
-from crash_seeded_bugs import PLANTS, plant
+from tests.crash_points.crash_recording import Call, build_recorder
+from tests.crash_points.crash_seeded_bugs import PLANTS, plant
 
 if TYPE_CHECKING:
-    from crash_points import Failures, Points
+    from tests.crash_points.crash_points import Failures, Points
 
 NAMES: Final = [
     *("votes", "appends", "cuts", "big-entries", "trims", "checkpoints", "slices", "aborted", "installs", "ballast"),
@@ -120,7 +117,7 @@ def _tasks(options: argparse.Namespace) -> list[Task]:
 
 
 def _hunt(options: argparse.Namespace, scratch: Path) -> list[Any]:
-    from crash_results import Results
+    from tests.crash_points.crash_results import Results
 
     tasks = _tasks(options)
     relevant = {name: getattr(options, name) for name in ("seed", "every", "states_max", "plant", "point", "fault")}
@@ -162,8 +159,8 @@ def _initialize(bug: str | None) -> None:
 
 
 def _run_task(task: Task, scratch: str, options: dict[str, Any]) -> Points | Failures:
-    from crash_points import hunt_failures, hunt_points
-    from crash_run import Fault
+    from tests.crash_points.crash_points import hunt_failures, hunt_points
+    from tests.crash_points.crash_run import Fault
 
     name, call = task
     path, seed, every = Path(scratch), options["seed"], options["every"]
@@ -210,7 +207,7 @@ def _print_failures(rows: list[Failures]) -> None:
 
 def _command(options: argparse.Namespace) -> str:
     bug = f" --plant {options.plant}" if options.plant else ""
-    return f"python tests/crash_points/hunt.py --states-max {options.states_max}{bug}"
+    return f"python -m tests.crash_points.hunt --states-max {options.states_max}{bug}"
 
 
 if __name__ == "__main__":

@@ -3,8 +3,9 @@
 from random import Random
 
 import pytest
-from crash_disk import Disk, DiskState
-from crash_recording import CREATED, EMPTIED, Record
+
+from tests.crash_points.crash_disk import Disk, DiskState
+from tests.crash_points.crash_recording import CREATED, EMPTIED, Record
 
 
 class Script:

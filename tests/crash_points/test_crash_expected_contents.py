@@ -1,7 +1,8 @@
 """What the files may contain, computed from markers alone."""
 
 import pytest
-from crash_expected_contents import Data, Log, Model, digest
+
+from tests.crash_points.crash_expected_contents import Data, Log, Model, digest
 
 ENTRIES = [(1, 1, 11), (2, 1, 12), (3, 1, 13)]
 SAVE = ["save", (1, 1), None, ENTRIES]

@@ -5,19 +5,17 @@ The tests run the command. They need a C compiler: ``python -m pytest -m shim``.
 
 import re
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.shim
+from tests.support.programs import python
 
-HUNT = Path(__file__).with_name("hunt.py")
+pytestmark = pytest.mark.shim
 
 
 def hunt(*arguments):
     """Run the command; return its exit status and output."""
-    command = [sys.executable, str(HUNT), *map(str, arguments)]
+    command = python("-m", "tests.crash_points.hunt", *arguments)
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
     assert not done.stderr, done.stderr
     return done.returncode, done.stdout
@@ -74,5 +72,5 @@ def test_a_seeded_bug_is_found(plant, arguments, expected):
     status, output = hunt(*arguments, "--plant", plant)
     assert status == 1, output
     assert f"VIOLATION {arguments[0]}: " in output and expected in output
-    [replay, *_] = re.findall(r"to repeat it: python tests/crash_points/hunt.py (.+)", output)
+    [replay, *_] = re.findall(r"to repeat it: python -m tests.crash_points.hunt (.+)", output)
     assert hunt(*replay.split())[0] == 1

@@ -1,16 +1,13 @@
 """A hunt continues with stored results only for the same program and options."""
 
-import sys
 from collections import Counter
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-import crash_results
 import pytest
-from crash_points import Failures, Points
-from crash_recording import Call
-from crash_results import Results
+
+from tests.crash_points import crash_results
+from tests.crash_points.crash_points import Failures, Points
+from tests.crash_points.crash_recording import Call
+from tests.crash_points.crash_results import Results
 
 OPTIONS = {"seed": 0, "every": 1}
 POINTS = Points("votes", writes=3, refused=Counter({"why": 2}), violations=[("text", "votes --point 3")])

@@ -6,7 +6,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from crash_seeded_bugs import PLANTS
+
+from tests.crash_points.crash_seeded_bugs import PLANTS
 
 
 @pytest.mark.pure

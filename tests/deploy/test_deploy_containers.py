@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import yaml
-from deployed_server_checks import DEPLOY, check_no_secrets, compose_services, settings_of
 
+from tests.deploy.deployed_server_checks import DEPLOY, check_no_secrets, compose_services, settings_of
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.commands.probe import probe_command
 from twisted_kv.server.twistd_service import STOP_SECONDS

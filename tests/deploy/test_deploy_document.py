@@ -6,8 +6,8 @@ import re
 import shlex
 
 import pytest
-from deployed_server_checks import DEPLOY
 
+from tests.deploy.deployed_server_checks import DEPLOY
 from twisted_kv.cli.all_commands import cli
 
 ROOT = DEPLOY.parents[1]

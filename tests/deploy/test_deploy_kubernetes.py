@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import yaml
-from deployed_server_checks import DEPLOY, check_no_secrets, pod_arguments, settings_of
 
+from tests.deploy.deployed_server_checks import DEPLOY, check_no_secrets, pod_arguments, settings_of
 from twisted_kv._version import __version__
 from twisted_kv.server.twistd_service import STOP_SECONDS
 from twisted_kv.settings.server_settings import Settings

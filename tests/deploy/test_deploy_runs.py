@@ -6,16 +6,13 @@ Paths and addresses are replaced, since all run on this machine.
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
 import yaml
-from deployed_server_checks import DEPLOY, compose_services, pod_arguments
 
-sys.path.append(str(Path(__file__).resolve().parent.parent / "hosts"))
-
-from real_hosts import RealHosts, wait_until
+from tests.deploy.deployed_server_checks import DEPLOY, compose_services, pod_arguments
+from tests.support.real_hosts import RealHosts, wait_until
 
 
 @pytest.mark.long

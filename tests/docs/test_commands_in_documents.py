@@ -9,7 +9,6 @@ import os
 import re
 import shlex
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from tests.support.programs import python
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.server.controller import Options as ControllerOptions
 from twisted_kv.server.group import Options as GroupOptions
@@ -91,21 +91,21 @@ def test_the_services_accept_the_arguments(
     SERVICES[words[position]]().parseOptions(words[position + 1 :])
 
 
+SCRIPT_CALLS = [
+    words[1:] if words[0] == "-m" else words for page, words in arguments_of("python") if page not in OWN_SCRIPTS
+]
+
+
 @pytest.mark.parametrize(
-    "script",
-    sorted(
-        {words[0] for page, words in arguments_of("python") if words[0].endswith(".py") and page not in OWN_SCRIPTS}
-    ),
+    "script", sorted({name for name, *_ in SCRIPT_CALLS if name.startswith("tests.") or name.endswith(".py")})
 )
 def test_scripts_have_the_options(script: str) -> None:
     """Checks only the names of options, not their values."""
     environment = {**os.environ, "COLUMNS": "200"}
-    command = [sys.executable, script, "--help"]
+    command = python(script, "--help") if script.endswith(".py") else python("-m", script, "--help")
     ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=True)
     known = set(re.findall(r"--[a-z-]+", ended.stdout))
-    used = {
-        word for _, words in arguments_of("python") if words[0] == script for word in words if word.startswith("--")
-    }
+    used = {word for words in SCRIPT_CALLS if words[0] == script for word in words if word.startswith("--")}
     assert used <= known
 
 

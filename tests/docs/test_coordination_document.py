@@ -13,11 +13,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from manual_pages import page_text
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
 import twisted_kv.asyncio
+from tests.support.manual_pages import page_text
 from twisted_kv import Closed, OutcomeUnknown, Overloaded, Unavailable, blocking
 from twisted_kv.testing import RealStore, SimulatedClerk, SimulatedCluster
 

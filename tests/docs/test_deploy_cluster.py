@@ -8,7 +8,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
+
+from tests.docs.page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
 PAGE = (DOCS / "controllers-and-groups" / "by-hand.md").read_text()
 HOSTS = ("alpha", "beta", "gamma")

@@ -15,16 +15,16 @@ from pathlib import Path
 
 import click
 import pytest
-from manual_pages import PAGE_FILES, page_text
 
 import twisted_kv
+from tests.support.manual_pages import PAGE_FILES, page_text
 from twisted_kv import errors
 from twisted_kv._version import is_compiled
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 JSON_OUTPUT = (ROOT / "docs" / "reference" / "json.md").read_text()
 OPTIONS = (ROOT / "docs" / "reference" / "options.md").read_text()

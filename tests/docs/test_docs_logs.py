@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 DOCUMENT = (ROOT / "docs" / "reference" / "logs.md").read_text()
 MEMBER = frozenset({"kind", "gid", "node"})
 """The fields for which ``*member*`` stands in the document."""

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from manual_pages import page_text
-from real_processes import wait_until
 
+from tests.support.manual_pages import page_text
+from tests.support.real_processes import wait_until
 from twisted_kv.blocking import Clerk
 from twisted_kv.testing import RealStore
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from real_processes import RealServers
 
+from tests.support.real_processes import RealServers
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "other-clients" / "etcd.md"

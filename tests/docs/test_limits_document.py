@@ -7,9 +7,9 @@ import re
 from typing import Any
 
 import pytest
-from manual_pages import page_text
 
 import twisted_kv.constants as constants
+from tests.support.manual_pages import page_text
 
 PAGE = page_text("limits")
 UNITS = {

@@ -6,7 +6,8 @@ import re
 import socket
 
 import pytest
-from page_runner import with_free_ports
+
+from tests.docs.page_runner import with_free_ports
 
 
 def ports_of(page: str) -> list[int]:

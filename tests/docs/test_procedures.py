@@ -13,8 +13,9 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from manual_pages import page_text
-from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
+
+from tests.docs.page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
+from tests.support.manual_pages import page_text
 
 PAGES = {name: page_text(name) for name in ("upgrade", "procedures", "backup", "losses", "repair")}
 [PAGES["NEWS"]] = re.findall(r"^#(## From 0\.1 to 0\.2\n.*?)^## ", (DOCS.parent / "NEWS.md").read_text(), re.S | re.M)

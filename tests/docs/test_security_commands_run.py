@@ -7,8 +7,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from manual_pages import page_text
-from page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
+
+from tests.docs.page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
+from tests.support.manual_pages import page_text
 
 PAGE = page_text("certificates") + page_text("security").partition("## Prefixes for rights")[0]
 """The later sections run in test_start_documents.py and hosts/test_host_revocation.py."""

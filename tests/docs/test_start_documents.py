@@ -16,8 +16,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from manual_pages import page_text
-from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
+
+from tests.docs.page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
+from tests.support.manual_pages import page_text
 
 INSTALL, QUICK_START, TUTORIAL = [page_text(page) for page in ("install", "quickstart", "tutorial")]
 SECONDS_MAX = 120

@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from manual_pages import page_text
-from page_runner import DOCS
+from tests.docs.page_runner import DOCS
+from tests.support.manual_pages import page_text
 
 PACKAGE = DOCS.parent / "twisted_kv"
 EXAMPLE_NUMBER = re.compile(r"(?:group |node )?\d+")

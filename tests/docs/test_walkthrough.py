@@ -10,8 +10,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from manual_pages import page_text
-from page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
+
+from tests.docs.page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
+from tests.support.manual_pages import page_text
 
 TRIALS = {
     "sharded-store": page_text("sharded-store"),

@@ -21,8 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
 
-from endurance_records import record
-
+from tests.endurance.endurance_records import record
 from twisted_kv.blocking import Clerk
 
 ETCD_PORT = 2379
@@ -181,7 +180,7 @@ class Etcd:
 
 
 def send_task(number: int) -> None:
-    from endurance_tasks import work
+    from tests.endurance.endurance_tasks import work
 
     result = work.delay(number)
     record("accepted", number=number)

@@ -15,18 +15,19 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-from endurance_clients import ETCD_PORT
-from endurance_records import record
-from real_hosts import LIMIT_SECONDS, RealHosts
 
-HERE = Path(__file__).resolve().parent
+from tests.endurance.endurance_clients import ETCD_PORT
+from tests.endurance.endurance_records import record
+from tests.support.programs import ROOT, python_path
+from tests.support.real_hosts import LIMIT_SECONDS, RealHosts
+
 HOSTS, LASTING, OTHERS = (1, 2, 3), 1, (2, 3)
 """The processes of one host are never ended, because a process that is restarted often cannot show a leak."""
 LOG_BYTES_MAX = 2**20
 """The log is so short that each quarter of a run has many checkpoints."""
 HISTORY_BYTES = 2**20
 """The history of watches is always at this limit. Otherwise its size would follow the calls and the restarts."""
-WORKER = "-m celery -A endurance_tasks worker --pool solo --without-mingle --without-gossip"
+WORKER = "-m celery -A tests.endurance.endurance_tasks worker --pool solo --without-mingle --without-gossip"
 
 
 def signal_family(parent: subprocess.Popen[bytes], signum: int) -> None:
@@ -56,17 +57,17 @@ class Cluster:
         hosts.found_with(self._options, count=len(HOSTS), servers=2)
         password = hosts.kv("user", "set", "site", "--reads", "", "--writes", "", "--new-secret").split()[-1]
         shutil.copy(hosts.data(1) / "tls" / "ca.pem", ".")
-        manual = next((HERE.parents[1] / "docs").rglob("redis-failover.md")).read_text()
+        manual = next((ROOT / "docs").rglob("redis-failover.md")).read_text()
         for name, text in re.findall(r"^```python\n# (kv_hosts.py|celeryconfig.py)\n(.*?)^```", manual, re.M | re.S):
             Path(name).write_text(text.replace("10.0.0.", f"{hosts.subnet}."))
         self._environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         self._environment |= {
             "PASSWORD": password,
-            "PYTHONPATH": f"{Path.cwd()}{os.pathsep}{HERE}",
+            "PYTHONPATH": python_path(),
             "TWISTED_KV_CREDENTIALS": str(hosts.credentials()),
         }
         self.start_program("worker", *WORKER.split())
-        self.start_program("application", "-m", "endurance_clients", str(rate), str(fills))
+        self.start_program("application", "-m", "tests.endurance.endurance_clients", str(rate), str(fills))
 
     def start_program(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
         with open(f"{name}.out", "ab") as log:
@@ -166,7 +167,7 @@ class Faults:
 
     def kill_clients(self) -> None:
         self._cluster.restart_worker()
-        dying = self._cluster.start_program("dying", "-m", "endurance_clients", "--die")
+        dying = self._cluster.start_program("dying", "-m", "tests.endurance.endurance_clients", "--die")
         assert dying.wait(LIMIT_SECONDS) == -signal.SIGKILL, "a client has failed; see dying.out"
         self._cluster.kill_programs("dying")
 

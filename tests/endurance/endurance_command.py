@@ -17,10 +17,10 @@ from collections.abc import Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path
 
-from endurance_checks import judge, lost_tasks
-from endurance_cluster import HOSTS, Cluster, Faults
-from endurance_records import FILE, read_records, record
-from real_hosts import RealHosts, wait_until
+from tests.endurance.endurance_checks import judge, lost_tasks
+from tests.endurance.endurance_cluster import HOSTS, Cluster, Faults
+from tests.endurance.endurance_records import FILE, read_records, record
+from tests.support.real_hosts import RealHosts, wait_until
 
 SAMPLES_PER_FAULT = 12
 FILLS = 60

@@ -1,8 +1,9 @@
 """The Celery application of a run. Its directory has the settings of the manual."""
 
 from celery import Celery
-from endurance_records import record
 from kombu.transport.redis import QoS
+
+from tests.endurance.endurance_records import record
 
 app = Celery("endurance_tasks", config_source="celeryconfig")
 app.conf.broker_transport_options["visibility_timeout"] = 20

@@ -1,4 +1,4 @@
-"""Runs three hosts under constant load with a fault every minute: ``python tests/endurance/run.py --minutes 120``.
+"""Runs three hosts under constant load with a fault every minute: ``python -m tests.endurance.run --minutes 120``.
 
 The clients are a Clerk, etcd3gw, redis-py, etcdctl and Celery. A host is killed, stopped or frozen, a server is killed,
 a shard moves, or clients are killed. The first host is only frozen, because a restarted process cannot show a leak. The
@@ -10,10 +10,8 @@ of less than an hour ``--no-levels``. Use an otherwise idle machine: the run nee
 
 import signal
 import sys
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parent.parent / "hosts"))
-from endurance_command import main
+from tests.endurance.endurance_command import main
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

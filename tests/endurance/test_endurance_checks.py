@@ -5,10 +5,11 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
-from endurance_checks import CLIENTS, MIB, judge
-from endurance_clients import Accounts, Registers, WatchedKeys, WrongAnswer
-from endurance_command import main
-from endurance_records import FILE
+
+from tests.endurance.endurance_checks import CLIENTS, MIB, judge
+from tests.endurance.endurance_clients import Accounts, Registers, WatchedKeys, WrongAnswer
+from tests.endurance.endurance_command import main
+from tests.endurance.endurance_records import FILE
 
 SECONDS = range(0, 401, 10)
 SERVER = "host-1/group-1-1"

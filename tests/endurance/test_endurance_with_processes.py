@@ -1,9 +1,10 @@
 """An endurance run on real hosts, which is too short to say what is level."""
 
 import pytest
-from endurance_checks import CLIENTS, check_data, check_processes, durations
-from endurance_command import main
-from endurance_records import read_records
+
+from tests.endurance.endurance_checks import CLIENTS, check_data, check_processes, durations
+from tests.endurance.endurance_command import main
+from tests.endurance.endurance_records import read_records
 
 
 @pytest.mark.long

@@ -3,8 +3,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from etcd_server import EtcdTestServer
-from grpc_client import GrpcClient
+
+from tests.etcd.etcd_server import EtcdTestServer
+from tests.etcd.grpc_client import GrpcClient
 
 
 @pytest.fixture

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from fake_access import fake_access
-from handler_context import context_of
 from msgspec.structs import replace
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 
+from tests.support.fake_access import fake_access
+from tests.support.handler_context import context_of
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.etcd.server import EtcdServer

@@ -6,10 +6,10 @@ from struct import pack
 from typing import Any
 from urllib.parse import unquote
 
-from etcd_server import Connection, EtcdTestServer
 from h2 import events
 from h2.connection import H2Connection
 
+from tests.etcd.etcd_server import Connection, EtcdTestServer
 from twisted_kv.etcd.grpc_messages import METHODS
 
 PATHS = {path.decode().rpartition("/")[2]: path for path in METHODS if b"health" not in path or b"Check" in path}

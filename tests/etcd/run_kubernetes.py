@@ -1,8 +1,8 @@
 """Runs the API server of Kubernetes on a group of three, whose leader is killed meanwhile.
 
     micromamba create -y -p kube -c conda-forge kubernetes-server
-    python tests/etcd/run_kubernetes.py kube/bin/kube-apiserver
-    python tests/etcd/run_kubernetes.py kube/bin/kube-apiserver --megabytes 200 --kinds 1000
+    python -m tests.etcd.run_kubernetes kube/bin/kube-apiserver
+    python -m tests.etcd.run_kubernetes kube/bin/kube-apiserver --megabytes 200 --kinds 1000
 
 The API server has the addresses of all three members, so it also loses its connections. It runs alone, on loopback.
 """
@@ -26,11 +26,11 @@ from typing import Any
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
-from run_suites import Run, report
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import react
 from twisted.internet.threads import deferToThread
 
+from tests.etcd.run_suites import Run, report
 from twisted_kv.admin.local_cluster import free_ports
 
 SECONDS = 300.0

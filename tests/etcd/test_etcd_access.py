@@ -8,12 +8,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from etcd_server import CLUSTER, Connection, EtcdTestServer, b64
-from fake_access import fake_access
-from grpc_client import GrpcClient
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
+from tests.etcd.etcd_server import CLUSTER, Connection, EtcdTestServer, b64
+from tests.etcd.grpc_client import GrpcClient
+from tests.support.fake_access import fake_access
 from twisted_kv.access import etcd_tokens
 from twisted_kv.access.etcd_tokens import TOKEN_SECONDS, EtcdTokens
 from twisted_kv.access.login_throttle import REFUSED_SECONDS

@@ -13,8 +13,8 @@ from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
 import pytest
-from certificates import Certificates
 
+from tests.support.certificates import Certificates
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 ETCDCTL = shutil.which("etcdctl", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from etcd_server import Connection, EtcdTestServer, b64
+
+from tests.etcd.etcd_server import Connection, EtcdTestServer, b64
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 BOSS = {"key": "Ym9zcw=="}

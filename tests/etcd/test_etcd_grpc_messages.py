@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from etcd_server import EtcdTestServer
 
+from tests.etcd.etcd_server import EtcdTestServer
 from twisted_kv.etcd.errors import EtcdError
 from twisted_kv.etcd.grpc_messages import METHODS
 

@@ -8,13 +8,13 @@ from struct import pack
 from typing import Any
 
 import pytest
-from etcd_server import Connection, EtcdTestServer
-from grpc_client import GrpcClient, framed
 from h2 import events
 from h2.connection import H2Connection
 from twisted.internet.defer import succeed
 from twisted.logger import capturedLogs, formatEvent
 
+from tests.etcd.etcd_server import Connection, EtcdTestServer
+from tests.etcd.grpc_client import GrpcClient, framed
 from twisted_kv.etcd import grpc_server
 from twisted_kv.etcd.grpc_server import MESSAGE_BYTES_MAX
 from twisted_kv.etcd.http_server import IDLE_SECONDS, UNAUTHENTICATED_BODY_BYTES_MAX

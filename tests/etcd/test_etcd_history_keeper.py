@@ -1,7 +1,6 @@
 from __future__ import annotations
 
-from etcd_server import EtcdTestServer
-
+from tests.etcd.etcd_server import EtcdTestServer
 from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
 
 

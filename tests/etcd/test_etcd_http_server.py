@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from etcd_server import Connection, EtcdTestServer
-from fake_access import fake_access
 from twisted.internet.interfaces import ITCPTransport
 from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
@@ -16,6 +14,8 @@ from twisted.internet.testing import StringTransportWithDisconnection
 from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 from zope.interface import implementer
 
+from tests.etcd.etcd_server import Connection, EtcdTestServer
+from tests.support.fake_access import fake_access
 from twisted_kv.errors import StartRefused
 from twisted_kv.etcd import http_server
 from twisted_kv.etcd.http_server import BODY_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX

@@ -6,7 +6,8 @@ import json
 from typing import Any
 
 import pytest
-from etcd_server import Connection, EtcdTestServer, b64, keys_of
+
+from tests.etcd.etcd_server import Connection, EtcdTestServer, b64, keys_of
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 FIRST, SECOND = b64("e/4d"), b64("e/4e")

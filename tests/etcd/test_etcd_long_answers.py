@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from etcd_server import EtcdTestServer, b64, keys_of
-from grpc_client import GrpcClient
 
+from tests.etcd.etcd_server import EtcdTestServer, b64, keys_of
+from tests.etcd.grpc_client import GrpcClient
 from twisted_kv.entry import Entry
 from twisted_kv.etcd import messages, operations, store, watch
 from twisted_kv.replica.log import work_queue

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from etcd_server import EtcdTestServer, b64, keys_of
+
+from tests.etcd.etcd_server import EtcdTestServer, b64, keys_of
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 

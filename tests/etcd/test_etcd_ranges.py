@@ -8,10 +8,10 @@ from random import Random
 from typing import Any
 
 import pytest
-from etcd_server import Connection, EtcdTestServer, b64
-from grpc_client import GrpcClient
 from twisted.internet.task import deferLater
 
+from tests.etcd.etcd_server import Connection, EtcdTestServer, b64
+from tests.etcd.grpc_client import GrpcClient
 from twisted_kv.etcd import messages
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.state_machine.commands import KeepHistory

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from etcd_server import b64
-from fake_access import fake_access
-from limited_cluster import CAPACITY, VALUE, limited_cluster
 from twisted.internet.defer import CancelledError, ensureDeferred
 
+from tests.etcd.etcd_server import b64
+from tests.support.fake_access import fake_access
+from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
 from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.errors import GroupFull
 from twisted_kv.etcd.errors import translated

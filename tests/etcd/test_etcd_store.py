@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 import pytest
-from etcd_server import EtcdTestServer, b64
 
+from tests.etcd.etcd_server import EtcdTestServer, b64
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from etcd_server import EtcdTestServer
-from grpc_client import GrpcClient
 
+from tests.etcd.etcd_server import EtcdTestServer
+from tests.etcd.grpc_client import GrpcClient
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.users import OutdatedUsers, User
 from twisted_kv.transport import scram

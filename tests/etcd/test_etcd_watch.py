@@ -7,8 +7,8 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from etcd_server import Connection, EtcdTestServer, b64
 
+from tests.etcd.etcd_server import Connection, EtcdTestServer, b64
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.state_machine.commands import KeepHistory

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from etcd_server import CLUSTER, EtcdTestServer
-from grpc_client import Call, GrpcClient
 
+from tests.etcd.etcd_server import CLUSTER, EtcdTestServer
+from tests.etcd.grpc_client import Call, GrpcClient
 from twisted_kv.state_machine.commands import AdoptUsers, KeepHistory
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport import scram

@@ -9,11 +9,10 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from fuzz_port_inputs import GREETING, InputGenerator
-from fuzz_servers import Finding
-from fuzz_targets import Target, Verdict
-from fuzz_values import mutate, one_of, up_to
-
+from tests.fuzz.fuzz_port_inputs import GREETING, InputGenerator
+from tests.fuzz.fuzz_servers import Finding
+from tests.fuzz.fuzz_targets import Target, Verdict
+from tests.fuzz.fuzz_values import mutate, one_of, up_to
 from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation
 
 BUDGETS = (Budget(256, 8, 1), Budget(2000, 12, 8), Budget(1 << 20, 16_384, 16))

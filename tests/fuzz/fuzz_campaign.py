@@ -19,8 +19,9 @@ from random import Random
 from typing import Any
 
 import msgspec
-from fuzz_servers import Finding
-from fuzz_targets import Target
+
+from tests.fuzz.fuzz_servers import Finding
+from tests.fuzz.fuzz_targets import Target
 
 FINDINGS_MAX = 5
 GROWTH_BYTES_MAX = 256 << 20
@@ -214,7 +215,7 @@ def _save(
     _write(path, Saved(kind.name, seed + run_number, run_number, text, inputs))
     inputs = shrink(kind, seed + run_number, run_number, history)
     _write(path, Saved(kind.name, seed + run_number, run_number, text, inputs))
-    message = f"{kind.name}: {text}\n  {len(inputs)} inputs, replayed by: python tests/fuzz/run.py --replay {path}"
+    message = f"{kind.name}: {text}\n  {len(inputs)} inputs, replayed by: python -m tests.fuzz.run --replay {path}"
     summary.findings.append(message)
 
 

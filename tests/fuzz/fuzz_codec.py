@@ -13,11 +13,11 @@ from random import Random
 from typing import Any
 
 import msgspec
-from fuzz_servers import Finding
-from fuzz_targets import Target, Verdict
-from fuzz_values import Values, bomb, mutate, one_of, replace_value, seal
 
 import twisted_kv
+from tests.fuzz.fuzz_servers import Finding
+from tests.fuzz.fuzz_targets import Target, Verdict
+from tests.fuzz.fuzz_values import Values, bomb, mutate, one_of, replace_value, seal
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.state_machine.configuration import Configuration
 

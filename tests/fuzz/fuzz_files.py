@@ -16,10 +16,10 @@ from random import Random
 from typing import Any
 
 import click
-from fuzz_servers import Finding, Servers, ram_directory
-from fuzz_targets import Target, Verdict
-from fuzz_values import mutate, one_of, up_to
 
+from tests.fuzz.fuzz_servers import Finding, Servers, ram_directory
+from tests.fuzz.fuzz_targets import Target, Verdict
+from tests.fuzz.fuzz_values import mutate, one_of, up_to
 from twisted_kv.cli.options import ConnectionOptions
 from twisted_kv.errors import StartRefused
 from twisted_kv.server import controller, group, host, node

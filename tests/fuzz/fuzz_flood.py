@@ -23,9 +23,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fuzz_port_inputs import GREETING, NO_KEYWORDS, _encoded
-from fuzz_servers import Finding
-
+from tests.fuzz.fuzz_port_inputs import GREETING, NO_KEYWORDS, _encoded
+from tests.fuzz.fuzz_servers import Finding
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.codec import Codec
 from twisted_kv.state_machine.commands import Read

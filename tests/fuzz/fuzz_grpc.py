@@ -5,25 +5,20 @@ No failure is logged or raised; a normal client is served; when the connections 
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
-from pathlib import Path
 from random import Random
 from struct import pack
 from typing import Any
 
-from fuzz_servers import Finding
-from fuzz_targets import Target, Verdict
 from h2.connection import H2Connection
 from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 from twisted.logger import globalLogPublisher
 
-sys.path.extend([str(Path(__file__).resolve().parents[1] / folder) for folder in ("", "etcd")])
-
-from etcd_server import Connection, EtcdTestServer
-from grpc_client import GrpcClient, framed
-
+from tests.etcd.etcd_server import Connection, EtcdTestServer
+from tests.etcd.grpc_client import GrpcClient, framed
+from tests.fuzz.fuzz_servers import Finding
+from tests.fuzz.fuzz_targets import Target, Verdict
 from twisted_kv.etcd.grpc_messages import METHODS
 
 PATHS = [*METHODS, *[b"/etcdserverpb.Watch/Watch", b"/etcdserverpb.KV/Txn"] * 8]

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from random import Random
 
-from fuzz_targets import Target
+from tests.fuzz.fuzz_targets import Target
 
 SEEDS = 200
 LENGTH_MAX = 4096

@@ -15,11 +15,11 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
-from fuzz_servers import Finding, Servers
-from fuzz_targets import Target, Verdict
-from fuzz_values import TEXTS, mutate, one_of, up_to, weighted
 from twisted.internet.defer import ensureDeferred
 
+from tests.fuzz.fuzz_servers import Finding, Servers
+from tests.fuzz.fuzz_targets import Target, Verdict
+from tests.fuzz.fuzz_values import TEXTS, mutate, one_of, up_to, weighted
 from twisted_kv.cli import all_commands, command_runner
 from twisted_kv.cli.command_runner import ExitStatus, report_result
 from twisted_kv.cli.options import CONTROLLERS_VARIABLE

@@ -11,11 +11,11 @@ from collections import Counter
 from random import Random
 from typing import Any, ClassVar
 
-from fuzz_port_inputs import ANY, GREETING, PLAIN, InputGenerator
-from fuzz_servers import CONTROLLER_PORT, GROUP_PORTS, Finding, Fingerprint, Servers
-from fuzz_targets import Target, Verdict
 from twisted.internet.protocol import Protocol
 
+from tests.fuzz.fuzz_port_inputs import ANY, GREETING, PLAIN, InputGenerator
+from tests.fuzz.fuzz_servers import CONTROLLER_PORT, GROUP_PORTS, Finding, Fingerprint, Servers
+from tests.fuzz.fuzz_targets import Target, Verdict
 from twisted_kv.codec import Malformed
 from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation
 from twisted_kv.transport.chunks import TRANSFER_BYTES_MAX, WHOLE

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from fuzz_servers import CONTROLLER_PORT, GID, GROUP_PORTS, endpoint
-from fuzz_values import Values, bomb, mutate, one_of, replace_value, seal, up_to, weighted
 from msgspec.inspect import type_info
 from twisted.spread import banana
 
+from tests.fuzz.fuzz_servers import CONTROLLER_PORT, GID, GROUP_PORTS, endpoint
+from tests.fuzz.fuzz_values import Values, bomb, mutate, one_of, replace_value, seal, up_to, weighted
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.raft.messages import MESSAGES, Message
 from twisted_kv.credentials import LOGIN, PROVE

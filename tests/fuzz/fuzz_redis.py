@@ -11,10 +11,9 @@ from random import Random
 from types import CoroutineType, SimpleNamespace
 from typing import Any
 
-from fuzz_servers import Finding
-from fuzz_targets import Target, Verdict
-from fuzz_values import mutate, one_of, up_to
-
+from tests.fuzz.fuzz_servers import Finding
+from tests.fuzz.fuzz_targets import Target, Verdict
+from tests.fuzz.fuzz_values import mutate, one_of, up_to
 from twisted_kv.access.control import Login
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.errors import BadRequest

@@ -15,9 +15,9 @@ from random import Random
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from fuzz_reactor import FuzzReactor
 from twisted.logger import globalLogPublisher
 
+from tests.fuzz.fuzz_reactor import FuzzReactor
 from twisted_kv.server import factory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server

@@ -6,15 +6,13 @@ challenge. There is no TLS in memory; the clients are treated like TLS clients w
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
-from pathlib import Path
 from random import Random
 from typing import Any
 
-from fuzz_port import HostileClient, Port
-from fuzz_servers import GROUP_PORTS, Finding
-
+from tests.fuzz.fuzz_port import HostileClient, Port
+from tests.fuzz.fuzz_servers import GROUP_PORTS, Finding
+from tests.support.fake_access import fake_access
 from twisted_kv.access.broker import Authenticator
 from twisted_kv.credentials import LOGIN
 from twisted_kv.state_machine.users import User, Users, Verifier
@@ -22,9 +20,6 @@ from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ServerFactory
 from twisted_kv.transport.scram import COST
 from twisted_kv.transport.tls import Identity
-
-sys.path.append(str(Path(__file__).resolve().parents[1]))
-from fake_access import fake_access
 
 LOGINS = 0.3
 USERS = Users(1, (User("bob", admin=True, verifier=Verifier(bytes(16), COST, bytes(32), bytes(32))),))

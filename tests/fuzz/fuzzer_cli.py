@@ -11,19 +11,19 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from fuzz_banana import Banana
-from fuzz_campaign import TargetSummary, TargetType, read_saved, replay, run
-from fuzz_chunked_bodies import Parts
-from fuzz_codec import Codecs
-from fuzz_files import Files
-from fuzz_flood import flood
-from fuzz_grpc import Grpc
-from fuzz_guided import guided, is_installed
-from fuzz_kv_command import CommandLine
-from fuzz_port import Port
-from fuzz_redis import Redis
-from fuzz_servers import Finding
-from fuzz_unauthenticated_clients import Gate
+from tests.fuzz.fuzz_banana import Banana
+from tests.fuzz.fuzz_campaign import TargetSummary, TargetType, read_saved, replay, run
+from tests.fuzz.fuzz_chunked_bodies import Parts
+from tests.fuzz.fuzz_codec import Codecs
+from tests.fuzz.fuzz_files import Files
+from tests.fuzz.fuzz_flood import flood
+from tests.fuzz.fuzz_grpc import Grpc
+from tests.fuzz.fuzz_guided import guided, is_installed
+from tests.fuzz.fuzz_kv_command import CommandLine
+from tests.fuzz.fuzz_port import Port
+from tests.fuzz.fuzz_redis import Redis
+from tests.fuzz.fuzz_servers import Finding
+from tests.fuzz.fuzz_unauthenticated_clients import Gate
 
 TARGETS: tuple[TargetType, ...] = (Banana, Codecs, Parts, Files, CommandLine, Port, Gate, Grpc, Redis)
 BY_NAME = {target.name: target for target in TARGETS}
@@ -127,7 +127,7 @@ def _print(line: str) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python tests/fuzz/run.py", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz.run", description=__doc__)
     parser.add_argument("--inputs", type=int, default=100_000, help="number of inputs for all targets together")
     parser.add_argument(
         "--target", action="append", default=[], choices=sorted(BY_NAME), help="only this target; repeatable"

@@ -1,8 +1,8 @@
-"""Feeds random input to everything that reads untrusted data: ``python tests/fuzz/run.py`` (README.md)."""
+"""Feeds random input to everything that reads untrusted data: ``python -m tests.fuzz.run`` (README.md)."""
 
 import sys
 
-from fuzzer_cli import main
+from tests.fuzz.fuzzer_cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from fuzz_flood import flood
+
+from tests.fuzz.fuzz_flood import flood
 
 pytestmark = pytest.mark.process
 

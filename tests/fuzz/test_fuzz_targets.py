@@ -12,22 +12,22 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import fuzz_campaign
 import msgspec
 import pytest
-from fuzz_campaign import read_saved, replay, run, shrink
-from fuzz_chunked_bodies import Parts
-from fuzz_codec import REMOTE_CODECS, Codecs, add_bomb, codecs
-from fuzz_grpc import Grpc
-from fuzz_port import Port
-from fuzz_servers import Finding
-from fuzz_targets import Target, Verdict
-from fuzz_unauthenticated_clients import Gate
-from fuzz_values import collision, seal
-from fuzzer_cli import BY_NAME, TARGETS, main, shares
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.fuzz import fuzz_campaign
+from tests.fuzz.fuzz_campaign import read_saved, replay, run, shrink
+from tests.fuzz.fuzz_chunked_bodies import Parts
+from tests.fuzz.fuzz_codec import REMOTE_CODECS, Codecs, add_bomb, codecs
+from tests.fuzz.fuzz_grpc import Grpc
+from tests.fuzz.fuzz_port import Port
+from tests.fuzz.fuzz_servers import Finding
+from tests.fuzz.fuzz_targets import Target, Verdict
+from tests.fuzz.fuzz_unauthenticated_clients import Gate
+from tests.fuzz.fuzz_values import collision, seal
+from tests.fuzz.fuzzer_cli import BY_NAME, TARGETS, main, shares
 from twisted_kv.access.broker import ConnectionPermissions
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.etcd.grpc_server import GrpcCall

@@ -20,7 +20,6 @@ from typing import Any
 from unittest.mock import patch
 
 import hiredis
-from growth_meter import SQLITE_STEPS, Meter
 from twisted.internet.defer import Deferred, DeferredQueue, ensureDeferred
 from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.interfaces import IReactorFromThreads
@@ -29,6 +28,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from tests.growth.growth_meter import SQLITE_STEPS, Meter
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.real_store import memory_directory

@@ -19,9 +19,9 @@ from functools import partial
 from multiprocessing import get_context
 from statistics import median_low
 
-from growth_cluster import Cluster, running_cluster
-from growth_meter import Cost, Meter
-from growth_table import KNOWN_FAULTS, TABLE, Dimension, KnownFault, Row
+from tests.growth.growth_cluster import Cluster, running_cluster
+from tests.growth.growth_meter import Cost, Meter
+from tests.growth.growth_table import KNOWN_FAULTS, TABLE, Dimension, KnownFault, Row
 
 FACTORS = (1, 10, 100)
 REPETITIONS = 3

@@ -11,9 +11,9 @@ from functools import partial
 from itertools import count
 from typing import Any, Literal, NamedTuple
 
-from growth_cluster import ETCD_PORT, GID, OTHER_GID, REDIS_PORT, SHARD, TAG, WEB_PORT, Cluster, etcd_json
 from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
 
+from tests.growth.growth_cluster import ETCD_PORT, GID, OTHER_GID, REDIS_PORT, SHARD, TAG, WEB_PORT, Cluster, etcd_json
 from twisted_kv import Delete, Enqueue, Get, Is, KVError, Put
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import growth_runner
 import pytest
-from growth_meter import Cost, Meter
-from growth_table import KNOWN_FAULTS, TABLE, KnownFault, Row
 
 import twisted_kv
+from tests.growth import growth_runner
+from tests.growth.growth_meter import Cost, Meter
+from tests.growth.growth_table import KNOWN_FAULTS, TABLE, KnownFault, Row
 
 PACKAGE = Path(twisted_kv.__file__).parent
 API = Path(__file__).parents[2] / "docs" / "reference" / "api.md"

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from growth_meter import Meter
 
+from tests.growth.growth_meter import Meter
 from twisted_kv.state_machine import large_dict, rows, slices
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,

@@ -40,7 +40,7 @@ def enter() -> None:
             run(command.split())
         return
     os.environ[INSIDE] = "1"
-    os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, *sys.argv])
+    os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, *sys.orig_argv[1:]])
 
 
 class Network:

@@ -1,4 +1,4 @@
-"""Tests a cluster on three hosts of which one is disconnected for a while: ``python tests/hosts/run.py``, as root.
+"""Tests a cluster on three hosts of which one is disconnected for a while: ``python -m tests.hosts.run``, as root.
 
 The hosts are network namespaces (``hosts_network``). Each runs a controller and a member of two groups, with the files
 that ``twisted-kv init`` writes. The host with the leader of group 100 is disconnected during writes: the others must
@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
-import hosts_network
+from tests.hosts import hosts_network
 
 HOSTS = ("alpha", "beta", "gamma")
 TIMEOUT_SECONDS = 60.0

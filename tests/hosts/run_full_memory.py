@@ -1,4 +1,4 @@
-"""Fills three hosts through each listener: ``python run_full_memory.py [--memory-max 1G] [LISTENER …]``.
+"""Fills three hosts through each listener: ``python -m tests.hosts.run_full_memory [--memory-max 1G] [LISTENER …]``.
 
 One host is down during the filling, and catches up afterwards. Then all are killed and restarted while they are full,
 everything that was acknowledged is read, and the keys are deleted. No container enforces the limit here. Instead the
@@ -22,8 +22,8 @@ from itertools import count, cycle
 from pathlib import Path
 
 import redis
-from real_hosts import RealHosts, wait_until
 
+from tests.support.real_hosts import RealHosts, wait_until
 from twisted_kv import GroupFull, Overloaded, Unavailable
 from twisted_kv.blocking import Clerk
 from twisted_kv.hosts.host_directory import read_access

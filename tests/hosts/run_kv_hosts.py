@@ -1,4 +1,4 @@
-"""Hosts with TLS in network namespaces, through all that can happen to machines: ``python run_kv_hosts.py``, as root.
+"""Faults of machines, for hosts with TLS in network namespaces: ``python -m tests.hosts.run_kv_hosts``, as root.
 
 Clients write all the time, and the leader of the controllers is killed during each change.
 """
@@ -13,8 +13,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-import hosts_network
-from real_hosts import RealHosts, Writers, wait_until
+from tests.hosts import hosts_network
+from tests.support.real_hosts import RealHosts, Writers, wait_until
 
 PLACES = 2
 PARTITION_SECONDS = 25

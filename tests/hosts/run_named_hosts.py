@@ -1,4 +1,4 @@
-"""The StatefulSet of the manual, with network namespaces as pods: ``python run_named_hosts.py``, as root.
+"""The StatefulSet of the manual, with network namespaces as pods: ``python -m tests.hosts.run_named_hosts``, as root.
 
 The hosts get the arguments of the StatefulSet. As in Kubernetes, a name is unknown while its pod does not run, and
 stands for another address after each restart.
@@ -14,9 +14,10 @@ import urllib.request
 from contextlib import suppress
 from pathlib import Path
 
-import hosts_network
 import yaml
-from real_hosts import RealHosts, Writers, wait_until
+
+from tests.hosts import hosts_network
+from tests.support.real_hosts import RealHosts, Writers, wait_until
 
 STATEFUL_SET = Path(__file__).parents[2] / "docs" / "deploy" / "kubernetes" / "hosts.yaml"
 PODS = (0, 1, 2)

@@ -18,8 +18,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import s3fs
-from real_hosts import RealHosts, wait_until
 
+from tests.support.real_hosts import RealHosts, wait_until
 from twisted_kv.blocking import Clerk
 from twisted_kv.settings.client_environment import read_credentials_file
 

@@ -9,12 +9,12 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
-from real_hosts import RealHosts, wait_until
-from row_helpers import read_rows, write_rows
 from twisted.internet.error import ProcessDone, ProcessTerminated
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from tests.support.real_hosts import RealHosts, wait_until
+from tests.support.row_helpers import read_rows, write_rows
 from twisted_kv.hosts.processes import DIFFERS_LINE, FAILURES_KEPT_SECONDS, REPORT_FD, _ServerProcess
 from twisted_kv.replica.tasks.consistency_check import _message
 from twisted_kv.state_machine.hosts import ServerRow

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 
+from tests.support.real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 from twisted_kv import KVError
 from twisted_kv.admin.certs import Authority
 from twisted_kv.blocking import Clerk

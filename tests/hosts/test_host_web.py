@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from real_hosts import RealHosts, wait_until
 
+from tests.support.real_hosts import RealHosts, wait_until
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.messages import hash_of
 from twisted_kv.hosts.tokens import parse_token

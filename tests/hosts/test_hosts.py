@@ -1,20 +1,17 @@
-"""A cluster on three hosts: ``python -m pytest -m hosts``, as root. Manually: ``python tests/hosts/run.py``."""
+"""A cluster on three hosts: ``python -m pytest -m hosts``, as root. Manually: ``python -m tests.hosts.run``."""
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
-from hosts_network import UNSHARE, missing_requirement
+
+from tests.hosts.hosts_network import UNSHARE, missing_requirement
+from tests.support.programs import python
 
 pytestmark = [pytest.mark.process, pytest.mark.hosts]
-
-RUN = Path(__file__).parent / "run.py"
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +33,7 @@ def machine_network() -> str:
 
 def test_one_of_three_hosts_is_disconnected_and_returns() -> None:
     before = machine_network()
-    result = subprocess.run([sys.executable, str(RUN)], capture_output=True, text=True, timeout=600, check=False)
+    result = subprocess.run(python("-m", "tests.hosts.run"), capture_output=True, text=True, timeout=600, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     assert result.stdout.endswith("all 900 keys were read after each step\n")
     assert machine_network() == before
@@ -45,12 +42,10 @@ def test_one_of_three_hosts_is_disconnected_and_returns() -> None:
 def test_a_killed_test_leaves_nothing_behind() -> None:
     """After SIGKILL, the kernel removes everything."""
     before = machine_network()
-    program = "import hosts_network, sys; hosts_network.Network(['a']); print('up', flush=True); sys.stdin.read()"
-    environment = {**os.environ, "PYTHONPATH": str(RUN.parent)}
+    program = "from tests.hosts.hosts_network import Network; Network(['a']); print('up', flush=True); open(0).read()"
     private = 'mount --make-rprivate / && mount -t tmpfs none /run && mkdir /run/netns && exec "$@"'
     with subprocess.Popen(
-        [*UNSHARE, "sh", "-c", private, "sh", sys.executable, "-c", program],
-        env=environment,
+        [*UNSHARE, "sh", "-c", private, "sh", *python("-c", program)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     ) as process:
@@ -65,7 +60,7 @@ def test_a_killed_test_leaves_nothing_behind() -> None:
 @pytest.mark.parametrize("line", ["run_kv_hosts.py", "run_named_hosts.py", "run_full_memory.py --memory-max 450M"])
 def test_hosts_arrange_themselves_and_lose_no_write(line: str) -> None:
     program, *options = line.split()
-    command = [sys.executable, str(RUN.with_name(program)), *options]
+    command = python("-m", f"tests.hosts.{program.removesuffix('.py')}", *options)
     result = subprocess.run(command, capture_output=True, text=True, timeout=1500, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     assert "acknowledged writes are there" in result.stdout

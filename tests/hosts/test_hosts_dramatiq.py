@@ -11,9 +11,9 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from real_hosts import RealHosts
-from real_processes import wait_until
 
+from tests.support.real_hosts import RealHosts
+from tests.support.real_processes import wait_until
 from twisted_kv.blocking import Clerk
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

@@ -13,8 +13,8 @@ import sys
 import pytest
 import redis
 from msgspec.structs import replace
-from real_hosts import RealHosts, Writers, wait_until
 
+from tests.support.real_hosts import RealHosts, Writers, wait_until
 from twisted_kv.admin.certs import utc_now
 from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import HostDirectory

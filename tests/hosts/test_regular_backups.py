@@ -7,11 +7,11 @@ import sys
 
 import pytest
 from click.testing import CliRunner
-from real_hosts import RealHosts, wait_until
-from test_host_commands import run_with, three_hosts
-from test_host_registry import ADDRESS, Leader
 from twisted.internet.defer import Deferred, succeed
 
+from tests.hosts.test_host_commands import run_with, three_hosts
+from tests.hosts.test_host_registry import ADDRESS, Leader
+from tests.support.real_hosts import RealHosts, wait_until
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.errors import BadRequest
 from twisted_kv.hosts.backup_schedule import LIMIT_SECONDS_MIN, TRIAL_KEPT_SECONDS, BackupOutcome

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from test_host_registry import ADDRESS, OTHER, Leader
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock, deferLater
 
+from tests.hosts.test_host_registry import ADDRESS, OTHER, Leader
 from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
 from twisted_kv.hosts.observer import HANDOVER_SECONDS, KEPT_SECONDS, PAUSES_SECONDS, Handovers
 from twisted_kv.hosts.timing_probes import PEAK_SAMPLES, SAMPLES, UNREACHED_SECONDS, TimingProbes

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 import pytest
-from dask_processes import SECONDS, DaskProcesses
 
+from tests.mapreduce.dask_processes import SECONDS, DaskProcesses
 from twisted_kv.blocking import Clerk
 from twisted_kv.mapreduce import Replaced, run
 from twisted_kv.testing import RealStore

@@ -7,8 +7,8 @@ import sys
 
 import dask.config
 import pytest
-from dask_processes import SECONDS
 
+from tests.mapreduce.dask_processes import SECONDS
 from twisted_kv import WrongType
 from twisted_kv.dask import read
 

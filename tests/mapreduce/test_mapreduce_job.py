@@ -12,18 +12,16 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from dask_processes import SECONDS, Call, DaskProcesses, observed
 from distributed import get_worker
-from sequential_jobs import counted, indexed, python_texts
 
+from tests.mapreduce.dask_processes import SECONDS, Call, DaskProcesses, observed
+from tests.mapreduce.sequential_jobs import counted, indexed, python_texts
+from tests.support.process_harness import ProcessHarness, process_test
+from tests.support.tls_harness import TlsHarness
 from twisted_kv import BadRequest, NotAuthorized, Unavailable, blocking
 from twisted_kv.mapreduce import JobFailed, run
 from twisted_kv.mapreduce.examples import inverted_index, word_count
 from twisted_kv.mapreduce.output import Output
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "processes"))
-from process_harness import ProcessHarness, process_test
-from tls_harness import TlsHarness
 
 BEFORE = {"text/a": "one two", "text/b": "two", "out/old": "1"}
 

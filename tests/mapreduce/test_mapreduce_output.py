@@ -7,8 +7,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import pytest
-from dask_processes import SECONDS
 
+from tests.mapreduce.dask_processes import SECONDS
 from twisted_kv import BadRequest, LeaseLost, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.adapters.blocking_client import Futures
 from twisted_kv.mapreduce.output import Output, check_prefixes, open_output

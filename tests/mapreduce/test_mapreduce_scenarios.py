@@ -13,9 +13,9 @@ from collections import Counter
 from random import Random
 
 import pytest
-from dask_processes import SECONDS, Call, DaskProcesses, observed
-from sequential_jobs import counted, indexed, python_texts
 
+from tests.mapreduce.dask_processes import SECONDS, Call, DaskProcesses, observed
+from tests.mapreduce.sequential_jobs import counted, indexed, python_texts
 from twisted_kv.mapreduce.examples import inverted_index, word_count
 
 pytestmark = pytest.mark.process

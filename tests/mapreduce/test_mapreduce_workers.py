@@ -11,8 +11,8 @@ import sys
 
 import psutil
 import pytest
-from dask_processes import SECONDS
 
+from tests.mapreduce.dask_processes import SECONDS
 from twisted_kv.mapreduce import JobFailed
 from twisted_kv.mapreduce.workers import dask_client
 

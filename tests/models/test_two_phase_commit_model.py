@@ -6,7 +6,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from two_phase_commit_model import RULES, SCENARIOS, Model, search
+
+from tests.models.two_phase_commit_model import RULES, SCENARIOS, Model, search
 
 
 def test_each_rule_has_a_seeded_bug():

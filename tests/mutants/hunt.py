@@ -1,7 +1,7 @@
 """Counts how many simulation runs it takes to find each seeded bug, and shows which checker reports it.
 
-    python tests/mutants/hunt.py election-longer-log-wins --seeds 50
-    python tests/mutants/hunt.py --all --jobs 2 --results found.jsonl --table tests/mutants/found.tsv
+    python -m tests.mutants.hunt election-longer-log-wins --seeds 50
+    python -m tests.mutants.hunt --all --jobs 2 --results found.jsonl --table tests/mutants/found.tsv
 
 A mutant is the package with one seeded bug. It is caught when a run of it ends with a violation and the same run of the
 unpatched package does not. If the simulation does not find it, the directed test that the bug names must fail. Bugs
@@ -33,8 +33,8 @@ from random import Random
 from threading import Lock
 from typing import Any, Final
 
-import mutant_table
-from mutant_list import AREAS, HERE, DoesNotApply, Mutant, all_mutants, copy_tree, read_sources
+from tests.mutants import mutant_table
+from tests.mutants.mutant_list import AREAS, HERE, DoesNotApply, Mutant, all_mutants, copy_tree, read_sources
 
 CAUGHT: Final = "caught"
 DIRECTED: Final = "directed test"
@@ -251,7 +251,7 @@ def _conclude(mutants: Sequence[Mutant], verdicts: Sequence[Verdict], table: Pat
     for found in verdicts:
         if found.verdict not in GOOD:
             _say(f"  {found}")
-            _say(f"  repeat: python tests/mutants/hunt.py {found.name} --seeds {seeds} --repeat")
+            _say(f"  repeat: python -m tests.mutants.hunt {found.name} --seeds {seeds} --repeat")
     if table is not None:
         names = [mutant.name for mutant in all_mutants()]
         mutant_table.write(table, names, {found.name: asdict(found) for found in verdicts})

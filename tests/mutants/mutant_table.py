@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from mutant_list import HERE
+from tests.mutants.mutant_list import HERE
 
 TABLE: Final = HERE / "found.tsv"
 _HEAD: Final = ("mutant", "runs", "plan", "seed", "found by")

@@ -9,10 +9,10 @@ import symtable
 from collections.abc import Iterator
 from pathlib import Path
 
-import hunt
-import mutant_table
 import pytest
-from mutant_list import ROOT, Change, DoesNotApply, Mutant, all_mutants, read_sources
+
+from tests.mutants import hunt, mutant_table
+from tests.mutants.mutant_list import ROOT, Change, DoesNotApply, Mutant, all_mutants, read_sources
 
 MUTANTS = all_mutants()
 RELIABLE_RUNS_MAX = 10

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from test_placement_rules import cluster_of, texts
 
+from tests.placement.test_placement_rules import cluster_of, texts
 from twisted_kv.placement.layout import Action, Timing
 from twisted_kv.placement.leaders import CHOICE_FIRM_SECONDS, CHOICE_SECONDS
 from twisted_kv.placement.occupancy import Occupancy

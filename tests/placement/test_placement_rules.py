@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from placement_model import ModelCluster
 
+from tests.placement.placement_model import ModelCluster
 from twisted_kv.placement import rules
 from twisted_kv.placement.balance import ShardLoad
 from twisted_kv.placement.layout import Action, HostProgram, Timing

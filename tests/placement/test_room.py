@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from placement_model import ModelCluster
 
+from tests.placement.placement_model import ModelCluster
 from twisted_kv.constants import MIB
 from twisted_kv.placement.layout import Action
 from twisted_kv.placement.room import RECEIVING_SHARE

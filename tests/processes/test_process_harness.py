@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from process_harness import SLOW_DISK, use_sitecustomize
+from tests.support.process_harness import SLOW_DISK, use_sitecustomize
 
 MEASURE_DISK = """
 import sys, time

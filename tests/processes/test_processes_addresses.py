@@ -5,7 +5,8 @@ import shutil
 import signal
 
 import pytest
-from process_harness import (
+
+from tests.support.process_harness import (
     TIMEOUT_SECONDS,
     ProcessHarness,
     child_data,
@@ -13,7 +14,6 @@ from process_harness import (
     process_test,
     run_command,
 )
-
 from twisted_kv import Clerk
 from twisted_kv.admin.local_cluster import Child, free_ports
 from twisted_kv.replica.membership.verdict import COPIED, GROWN

@@ -12,7 +12,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from process_harness import (
+from twisted.internet.defer import ensureDeferred
+from twisted.spread import banana, pb
+
+from tests.support.process_harness import (
     SLOW_DISK,
     TIMEOUT_SECONDS,
     NodeHarness,
@@ -20,10 +23,7 @@ from process_harness import (
     process_test,
     use_sitecustomize,
 )
-from real_processes import start_error
-from twisted.internet.defer import ensureDeferred
-from twisted.spread import banana, pb
-
+from tests.support.real_processes import start_error
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.state_machine.commands import Open, Operation, Read, Scan, Write
 from twisted_kv.state_machine.controller_commands import (

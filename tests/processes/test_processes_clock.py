@@ -4,7 +4,8 @@ import os
 from datetime import UTC, datetime
 
 import pytest
-from process_harness import ProcessHarness, process_test, start_writers, stop_writers, use_sitecustomize
+
+from tests.support.process_harness import ProcessHarness, process_test, start_writers, stop_writers, use_sitecustomize
 
 pytestmark = pytest.mark.process
 

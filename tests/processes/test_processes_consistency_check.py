@@ -4,9 +4,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
-from row_helpers import read_rows, write_rows
 
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
+from tests.support.row_helpers import read_rows, write_rows
 from twisted_kv.state_machine.shards.shard import KEY_SPACE
 from twisted_kv.storage.data_store import DataStore
 

@@ -10,7 +10,8 @@ import time
 from pathlib import Path
 
 import pytest
-from process_harness import (
+
+from tests.support.process_harness import (
     SLOW_DISK,
     TIMEOUT_SECONDS,
     NodeHarness,
@@ -21,7 +22,6 @@ from process_harness import (
     stop_writers,
     use_sitecustomize,
 )
-
 from twisted_kv import KVError
 
 pytestmark = [pytest.mark.process, pytest.mark.shim]

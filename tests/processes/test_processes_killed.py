@@ -4,7 +4,8 @@ import signal
 from random import Random
 
 import pytest
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, start_writers, stop_writers
+
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, start_writers, stop_writers
 
 pytestmark = pytest.mark.process
 

@@ -5,7 +5,9 @@ import signal
 from random import Random
 
 import pytest
-from process_harness import (
+from twisted.internet.defer import ensureDeferred
+
+from tests.support.process_harness import (
     TIMEOUT_SECONDS,
     ProcessHarness,
     child_data,
@@ -16,8 +18,6 @@ from process_harness import (
     stop_writers,
     successor,
 )
-from twisted.internet.defer import ensureDeferred
-
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.transport.network import PBNetwork

@@ -3,10 +3,10 @@
 import shutil
 
 import pytest
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, run_command
 from twisted.internet import reactor
 from twisted.internet.task import deferLater
 
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, run_command
 from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

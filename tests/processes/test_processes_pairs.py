@@ -6,7 +6,8 @@ import subprocess
 import sys
 
 import pytest
-from process_harness import (
+
+from tests.support.process_harness import (
     TEST_SECONDS,
     TIMEOUT_SECONDS,
     ProcessHarness,
@@ -17,8 +18,7 @@ from process_harness import (
     start_writers,
     stop_writers,
 )
-from tls_harness import TlsHarness
-
+from tests.support.tls_harness import TlsHarness
 from twisted_kv import Clerk
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.transport.network import PBNetwork

@@ -1,7 +1,8 @@
 """A cluster of Raft and Paxos groups: shards move between them under load while servers are killed."""
 
 import pytest
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, start_writers, stop_writers
+
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, start_writers, stop_writers
 
 pytestmark = pytest.mark.process
 

@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from old_versions import FORMAT_3, LEVEL_1, LEVEL_2, ROOT, extract
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 
+from tests.support.old_versions import FORMAT_3, LEVEL_1, LEVEL_2, extract
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
+from tests.support.programs import ROOT
 from twisted_kv import Enqueue
 from twisted_kv.state_machine.keys.jobs import TakeJob
 

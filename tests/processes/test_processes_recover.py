@@ -3,7 +3,8 @@
 import shutil
 
 import pytest
-from process_harness import (
+
+from tests.support.process_harness import (
     TIMEOUT_SECONDS,
     ProcessHarness,
     acknowledged,
@@ -12,7 +13,6 @@ from process_harness import (
     run_command,
     start_writers,
 )
-
 from twisted_kv.replica.membership.verdict import EXCLUDED, RIVAL
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.storage.directory import open_directory

@@ -11,9 +11,9 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.web.slow_requests import SLOW_SECONDS

@@ -13,8 +13,11 @@ from functools import partial
 
 import pytest
 import pytest_twisted
-from process_harness import TIMEOUT_SECONDS, process_test, use_sitecustomize
-from tls_harness import (
+from twisted.internet.defer import ensureDeferred, gatherResults
+from twisted.spread import banana
+
+from tests.support.process_harness import TIMEOUT_SECONDS, process_test, use_sitecustomize
+from tests.support.tls_harness import (
     CANARY,
     GID,
     GREETING,
@@ -30,9 +33,6 @@ from tls_harness import (
     text,
     tls_context,
 )
-from twisted.internet.defer import ensureDeferred, gatherResults
-from twisted.spread import banana
-
 from twisted_kv import BadRequest, Credentials, KVError, NotAuthorized, Unavailable
 from twisted_kv.credentials import LOGIN, PROVE, load_security
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent

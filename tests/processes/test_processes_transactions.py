@@ -14,9 +14,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from process_harness import TIMEOUT_SECONDS, NodeHarness, ProcessHarness, process_test, run_command
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from tests.support.process_harness import TIMEOUT_SECONDS, NodeHarness, ProcessHarness, process_test, run_command
 from twisted_kv import Unavailable
 from twisted_kv.state_machine.key_shards import shard_of
 

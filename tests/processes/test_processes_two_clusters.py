@@ -5,9 +5,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
-from real_processes import run_kv
 
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
+from tests.support.real_processes import run_kv
 from twisted_kv import Unavailable
 
 pytestmark = pytest.mark.process

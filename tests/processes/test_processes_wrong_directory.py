@@ -3,7 +3,8 @@
 import shutil
 
 import pytest
-from process_harness import (
+
+from tests.support.process_harness import (
     SLOW_DISK,
     TIMEOUT_SECONDS,
     NodeHarness,
@@ -13,8 +14,7 @@ from process_harness import (
     stop_writers,
     use_sitecustomize,
 )
-from real_processes import start_error
-
+from tests.support.real_processes import start_error
 from twisted_kv import KVError
 
 pytestmark = pytest.mark.process

@@ -1,6 +1,6 @@
 """Sends the same random commands to Redis and to a kv-node, and compares the replies.
 
-    python tests/redis/compare_with_redis.py --seed 7 --rounds 3000
+    python -m tests.redis.compare_with_redis --seed 7 --rounds 3000
 
 It needs redis-server 7.0 in PATH: other versions have other texts of errors. Three connections to each server send
 pipelines in turn. The exit status is 1 if a reply differs.
@@ -19,8 +19,7 @@ from contextlib import ExitStack, contextmanager
 from random import Random
 from typing import Any
 
-from resp_client import SocketClient
-
+from tests.redis.resp_client import SocketClient
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 FAR = 4_000_000_000

@@ -3,8 +3,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
 
+from tests.redis.simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
 from twisted_kv.redis import store
 from twisted_kv.redis.commands import script_runs, transaction_commands
 from twisted_kv.redis.execution import view

@@ -1,7 +1,7 @@
 """Runs tasks of Celery with ``acks_late`` on four workers while the broker fails, and counts the lost ones.
 
-    python tests/redis/run_celery_trial.py              three controllers and two groups of three, in database 0
-    python tests/redis/run_celery_trial.py --sentinel   redis-server from PATH, with a replica and Sentinel
+    python -m tests.redis.run_celery_trial              three controllers and two groups of three, in database 0
+    python -m tests.redis.run_celery_trial --sentinel   redis-server from PATH, with a replica and Sentinel
 
 The leader of the group that has the queue is killed five times, and the shard of the queue moves once. Celery uses the
 listener of a controller. With ``--sentinel``, the master is killed five times; both servers sync every write.
@@ -21,13 +21,13 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from resp_client import SocketClient
-from run_redis_packages import environment, install
-from run_redis_suites import GIDS, START_SECONDS, Cluster, flush, report
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import LoopingCall, deferLater, react
 from twisted.internet.threads import deferToThread
 
+from tests.redis.resp_client import SocketClient
+from tests.redis.run_redis_packages import environment, install
+from tests.redis.run_redis_suites import GIDS, START_SECONDS, Cluster, flush, report
 from twisted_kv import ControllerClerk
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.state_machine.configuration import shard_of

@@ -1,7 +1,7 @@
 """Runs the settings of redis-failover.md on three hosts with two groups and TLS, and kills the preferred host.
 
-    python tests/redis/run_failover_trial.py --jobs 1500     all packages; pip and npm install them
-    python tests/redis/run_failover_trial.py rq haproxy      some of them, with 10,000 jobs
+    python -m tests.redis.run_failover_trial --jobs 1500     all packages; pip and npm install them
+    python -m tests.redis.run_failover_trial rq haproxy      some of them, with 10,000 jobs
 
 The workers of each package work off the jobs, of which half are due at one moment. A worker is killed within a job.
 The exit status is 1 if work pauses for too long, or if more jobs are lost than the manual admits. BullMQ is left out
@@ -27,12 +27,12 @@ from pathlib import Path
 
 from redis import ConnectionError as RedisConnectionError
 from redis.sentinel import Sentinel
-from run_redis_packages import environment, install
-from run_redis_suites import report
+
+from tests.redis.run_redis_packages import environment, install
+from tests.redis.run_redis_suites import report
+from tests.support.real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent / "hosts"))
-from real_hosts import LIMIT_SECONDS, RealHosts, wait_until  # noqa: E402
 
 MANUAL = HERE.parents[1] / "docs" / "other-clients" / "redis-failover.md"
 HOSTS, BALANCER, PORT = (1, 2, 3), 9, 6379

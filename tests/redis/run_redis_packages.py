@@ -1,8 +1,8 @@
 """Runs a typical use of each of 22 packages, with its defaults, in database 0 of a cluster of two groups.
 
-    python tests/redis/run_redis_packages.py               all programs in packages/; pip and npm install the packages
-    python tests/redis/run_redis_packages.py celery rq     some of them
-    python tests/redis/run_redis_packages.py --original    against redis-server from PATH
+    python -m tests.redis.run_redis_packages               all programs in packages/; pip and npm install the packages
+    python -m tests.redis.run_redis_packages celery rq     some of them
+    python -m tests.redis.run_redis_packages --original    against redis-server from PATH
 
 Without ``node``, the programs in JavaScript are left out.
 """
@@ -19,11 +19,11 @@ import time
 from pathlib import Path
 from typing import Any
 
-from run_redis_suites import Cluster, Original, flush, report
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import react
 from twisted.internet.threads import deferToThread
 
+from tests.redis.run_redis_suites import Cluster, Original, flush, report
 from twisted_kv.admin.local_cluster import free_ports
 
 PACKAGES = Path(__file__).resolve().parent / "packages"

@@ -1,9 +1,9 @@
 """Runs the test suites of Redis and of its clients against a cluster of processes, while leaders are killed.
 
-    python tests/redis/run_redis_suites.py                 all suites in Python; they are downloaded with pip
-    python tests/redis/run_redis_suites.py redis-py        one of them
-    python tests/redis/run_redis_suites.py --source DIR    also Redis' own, from its source of version 7.0; needs tclsh
-    python tests/redis/run_redis_suites.py --original      against redis-server from PATH, which is not killed
+    python -m tests.redis.run_redis_suites                 all suites in Python; they are downloaded with pip
+    python -m tests.redis.run_redis_suites redis-py        one of them
+    python -m tests.redis.run_redis_suites --source DIR    also Redis' own, from its source of version 7.0; needs tclsh
+    python -m tests.redis.run_redis_suites --original      against redis-server from PATH, which is not killed
 
 The cluster has three controllers and two groups of three; the suites use the listener of a controller. A test may fail
 only if it sends a command that is refused, or is listed in DIFFERENT. Many tests count on answers within milliseconds,
@@ -27,19 +27,17 @@ from random import Random
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
-from resp_client import SocketClient
 from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.internet.task import deferLater, react
 from twisted.internet.threads import deferToThread
 
+from tests.redis.resp_client import SocketClient
+from tests.support.local_groups import LocalGroups
 from twisted_kv import ControllerClerk
 from twisted_kv.admin.local_cluster import Child, free_ports
 from twisted_kv.cluster_status.query import member_status, query_all
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.network import PBNetwork
-
-sys.path.append(str(Path(__file__).resolve().parent.parent))  # this script runs without pytest
-from local_groups import LocalGroups
 
 HERE = Path(__file__).resolve().parent
 GIDS = (100, 101)

@@ -6,10 +6,10 @@ from io import BytesIO
 from random import Random
 from typing import Any
 
-from fake_access import fake_access
-from resp_client import pack, read_reply
 from twisted.internet.testing import StringTransportWithDisconnection
 
+from tests.redis.resp_client import pack, read_reply
+from tests.support.fake_access import fake_access
 from twisted_kv.access.control import Login
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.redis.connection import RedisFactory

@@ -3,8 +3,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.commands.connection_commands import WRONG_SECRET
 from twisted_kv.redis.connection import UNAUTHENTICATED_BYTES_MAX
 from twisted_kv.state_machine.users import User, Users

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from simulated_redis import Connection, SimulatedRedis
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 
 
 def test_a_user_lists_unblocks_and_ends_only_own_connections(server: SimulatedRedis, client: Connection) -> None:

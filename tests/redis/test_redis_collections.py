@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.commands import containers
 from twisted_kv.redis.execution import jobs, sweeper
 from twisted_kv.redis_values.stored_keys import PAGE_MARK

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from simulated_redis import Connection
+from tests.redis.simulated_redis import Connection
 
 
 def test_commands_that_are_not_served(client: Connection) -> None:

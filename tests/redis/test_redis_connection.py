@@ -3,9 +3,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 from twisted.logger import capturedLogs
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis import connection
 from twisted_kv.redis.store import RedisStore
 

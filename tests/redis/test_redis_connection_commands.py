@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import re
 
-from simulated_redis import Connection, SimulatedRedis
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 
 
 def test_hello_changes_the_protocol_from_its_own_reply_on(client: Connection) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.commands import group_commands
 from twisted_kv.redis.commands.streams import Stream
 from twisted_kv.redis.execution import commits

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import redis
-from simulated_redis import SimulatedRedis
 
+from tests.redis.simulated_redis import SimulatedRedis
 from twisted_kv.admin import redis_copy
 from twisted_kv.admin.redis_copy import RedisCopied, RedisCopy
 from twisted_kv.errors import CommandRefused

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from tests.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted_kv.redis import dispatch
 from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.replica.handlers import group_writes

@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis import cursors
 from twisted_kv.redis_values.stored_keys import FIRST_LINE_LENGTH_MAX, Item
 

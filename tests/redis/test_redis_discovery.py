@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import RunningRedis, SimulatedRedis
 
+from tests.redis.simulated_redis import RunningRedis, SimulatedRedis
 from twisted_kv.redis.execution.listeners import LEASE_SECONDS, PREFIX, ListenerAddress
 from twisted_kv.testing import SimulatedCluster
 

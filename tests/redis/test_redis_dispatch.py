@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.dispatch import COMMANDS
 
 

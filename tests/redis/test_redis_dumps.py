@@ -9,8 +9,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.admin import redis_collections
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, open_archive

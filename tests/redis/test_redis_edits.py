@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from simulated_redis import SHARDS, Connection, SimulatedRedis
-from test_redis_database_0 import keys_of_groups
 
+from tests.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
+from tests.redis.test_redis_database_0 import keys_of_groups
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.operations import EDIT

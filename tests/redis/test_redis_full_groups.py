@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from limited_cluster import CAPACITY, limited_cluster
 
+from tests.support.limited_cluster import CAPACITY, limited_cluster
 from twisted_kv.redis.commands import sorted_set_commands
 from twisted_kv.redis.execution import pages
 

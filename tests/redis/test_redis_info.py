@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from simulated_redis import SHARDS, Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted_kv.client.calls.range_reader import RangeReader
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.keys.key_order import KeyOrder

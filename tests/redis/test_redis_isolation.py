@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from simulated_redis import SHARDS, Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.redis.execution.sweeper import REGISTER
 from twisted_kv.redis.lua import processes

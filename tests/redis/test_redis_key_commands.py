@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from simulated_redis import NOW, Connection, SimulatedRedis
+from tests.redis.simulated_redis import NOW, Connection, SimulatedRedis
 
 
 def test_a_key_expires_at_its_millisecond(server: SimulatedRedis, client: Connection) -> None:

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from redis.lock import Lock
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.commands import known_scripts as scripts
 from twisted_kv.redis.commands import script_commands
 

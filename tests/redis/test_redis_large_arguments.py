@@ -7,8 +7,8 @@ import time
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.arguments import double
 from twisted_kv.redis.commands import containers, streams
 from twisted_kv.redis.execution import view

@@ -13,9 +13,9 @@ from random import Random
 from typing import Any, NamedTuple
 
 import pytest
-from simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis, wall_clock
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from tests.redis.simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis, wall_clock
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 

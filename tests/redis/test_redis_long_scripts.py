@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.commands import script_runs
 from twisted_kv.redis.execution import command_queue, key_reader
 from twisted_kv.redis.lua import processes

@@ -6,8 +6,8 @@ import hiredis
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from resp_client import pack
 
+from tests.redis.resp_client import pack
 from twisted_kv._version import is_compiled
 from twisted_kv.redis import requests
 from twisted_kv.redis.requests import LINE_BYTES_MAX, ProtocolError, RequestParser

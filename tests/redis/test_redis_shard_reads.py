@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from unittest import mock
 
 import pytest
-from simulated_redis import SHARDS, SimulatedRedis
 
+from tests.redis.simulated_redis import SHARDS, SimulatedRedis
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_READ

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from simulated_redis import Connection, SimulatedRedis
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 
 
 def test_a_store_is_in_use_during_a_command(server: SimulatedRedis, client: Connection) -> None:

@@ -1,7 +1,8 @@
 from __future__ import annotations
 
 import pytest
-from simulated_redis import SimulatedRedis
+
+from tests.redis.simulated_redis import SimulatedRedis
 
 
 @pytest.mark.pure

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from simulated_redis import NOW, Connection
+from tests.redis.simulated_redis import NOW, Connection
 
 NOT_INTEGER = "-ERR value is not an integer or out of range"
 

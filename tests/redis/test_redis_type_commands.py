@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from simulated_redis import NOW, Connection
+
+from tests.redis.simulated_redis import NOW, Connection
 
 
 def words(text: str) -> list[bytes]:

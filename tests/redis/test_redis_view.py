@@ -3,8 +3,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from request_checks import check_transaction
 
+from tests.support.request_checks import check_transaction
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis.execution.view import BATCH_KEYS, HANDLED_BYTES_MAX, View

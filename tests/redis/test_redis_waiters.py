@@ -3,9 +3,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.constants import KIB, VALUE_BYTES_DEFAULT
 from twisted_kv.redis.connection import AHEAD_BYTES
 from twisted_kv.redis.execution import waiters

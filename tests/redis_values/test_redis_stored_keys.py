@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from simulated_redis import NOW, SimulatedRedis
 
+from tests.redis.simulated_redis import NOW, SimulatedRedis
 from twisted_kv.redis_values.stored_keys import Item, from_stored, to_stored
 
 

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from member_group import GID, Group
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
+from tests.replica.member_group import GID, Group
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.transport.protocol import ANSWERS, NotLeading
 

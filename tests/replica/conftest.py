@@ -1,8 +1,9 @@
 """Fixtures: groups of real members, closed when the test ends, and logged errors."""
 
 import pytest
-from member_group import Group
 from twisted.logger import LogLevel, globalLogPublisher
+
+from tests.replica.member_group import Group
 
 
 @pytest.fixture

@@ -3,10 +3,10 @@
 from pathlib import Path
 from random import Random
 
-from replica_fakes import InlineDisk
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 
+from tests.replica.replica_fakes import InlineDisk
 from twisted_kv.consensus.paxos import messages as paxos
 from twisted_kv.consensus.paxos.node import PaxosNode
 from twisted_kv.consensus.raft import messages as raft

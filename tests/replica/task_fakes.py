@@ -3,12 +3,12 @@
 from functools import partial
 
 import msgspec
-from fake_parts import some_parts
-from handler_context import context_of
-from handler_fakes import WorksAtOnce
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.handler_fakes import WorksAtOnce
+from tests.support.handler_context import context_of
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.lock_ages import LockAges

@@ -4,12 +4,12 @@ import shutil
 from functools import partial
 
 import pytest
-from changing_group import ChangingGroup
-from founding_explorer import explore
-from member_group import GID, Group
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import capturedLogs
 
+from tests.replica.changing_group import ChangingGroup
+from tests.replica.founding_explorer import explore
+from tests.replica.member_group import GID, Group
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.replica.membership.admission import WAITING_SECONDS, Admission
 from twisted_kv.replica.membership.verdict import OTHER_GROUP

@@ -5,13 +5,13 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from fake_parts import some_parts
 from msgspec.structs import replace
-from scripted_network import ScriptedNetwork
-from task_fakes import FakeLeader, configuration
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.task_fakes import FakeLeader, configuration
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.assembly import assemble_group

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from handler_context import context_of
-from replica_fakes import InlineDisk
-from row_helpers import write_rows
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.task import Clock
 
+from tests.replica.replica_fakes import InlineDisk
+from tests.support.handler_context import context_of
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import NotLeader, Role, SoftState
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused

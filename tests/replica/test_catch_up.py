@@ -3,9 +3,9 @@
 from math import inf
 
 import pytest
-from fake_parts import some_parts
 from twisted.internet.task import Clock
 
+from tests.replica.fake_parts import some_parts
 from twisted_kv.consensus.types import PeerStatus
 from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded

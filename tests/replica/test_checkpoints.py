@@ -3,13 +3,13 @@
 from types import SimpleNamespace
 
 import pytest
-from fake_parts import some_parts
-from replica_fakes import InlineDisk, RecordingListener, one_turn
-from row_helpers import read_rows
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_turn
+from tests.support.row_helpers import read_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded

@@ -2,9 +2,9 @@
 
 import msgspec
 import pytest
-from task_fakes import LAST, PULL, Env, FakeLeader, configuration
 from twisted.internet.defer import Deferred
 
+from tests.replica.task_fakes import LAST, PULL, Env, FakeLeader, configuration
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, ClaimState
 from twisted_kv.state_machine.commands import Configure, Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner

@@ -7,14 +7,14 @@ from random import Random
 from typing import Any
 
 import pytest
-from fake_parts import some_parts
-from handler_context import context_of
-from handler_fakes import WorksAtOnce
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
 from twisted.python.failure import Failure
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.handler_fakes import WorksAtOnce
+from tests.support.handler_context import context_of
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers

@@ -2,10 +2,10 @@
 
 import msgspec
 import pytest
-from handler_context import context_of
-from handler_fakes import FakeReplica, decoded
 from twisted.internet.task import Clock
 
+from tests.replica.handler_fakes import FakeReplica, decoded
+from tests.support.handler_context import context_of
 from twisted_kv.consensus.types import NOBODY, NotLeader, Role, SoftState
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.interfaces import LostAnswer, NotSent

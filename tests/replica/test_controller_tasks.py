@@ -2,9 +2,9 @@
 
 from random import Random
 
-from task_fakes import FakeLeader
 from twisted.internet.task import Clock
 
+from tests.replica.task_fakes import FakeLeader
 from twisted_kv.replica.assembly import ControllerTasks
 from twisted_kv.replica.tasks.reconciler import Reconciler
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster

@@ -1,10 +1,10 @@
 """The record of the members is on disk before any data that follow a change; an epoch begins with saved entries."""
 
 import pytest
-from changing_group import ChangingGroup
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
+from tests.replica.changing_group import ChangingGroup
 from twisted_kv.consensus.paxos.messages import Accept
 from twisted_kv.consensus.raft.messages import Append
 from twisted_kv.consensus.types import Entry, Position

@@ -1,11 +1,11 @@
 """A follower answers at an index that the leader has confirmed since the read arrived, or refers to the leader."""
 
 import pytest
-from handler_context import context_of
-from handler_fakes import FakeReplica
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
+from tests.replica.handler_fakes import FakeReplica
+from tests.support.handler_context import context_of
 from twisted_kv.consensus.types import NotLeader, Role, SoftState
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.handlers.follower_reads import APPLY_SECONDS, FollowerReads

@@ -3,11 +3,11 @@
 from typing import Any
 
 import pytest
-from handler_context import context_of
-from handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
+from tests.replica.handler_fakes import WRITE, FakeReplica, Machine, decoded, put
+from tests.support.handler_context import context_of
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.handlers.group_handlers import READ_WINDOW_BYTES, GroupHandlers

@@ -4,10 +4,10 @@ from itertools import pairwise
 
 import msgspec
 import pytest
-from task_fakes import INSTALL, LAST, PULL, Env, FakeLeader, chunk_at, configuration, old_owner_at
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 
+from tests.replica.task_fakes import INSTALL, LAST, PULL, Env, FakeLeader, chunk_at, configuration, old_owner_at
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, TASKS_AT_ONCE

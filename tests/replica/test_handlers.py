@@ -3,9 +3,9 @@
 import zlib
 
 import pytest
-from handler_context import context_of
-from handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 
+from tests.replica.handler_fakes import WRITE, FakeReplica, Machine, decoded, put
+from tests.support.handler_context import context_of
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import SHARDS_MAX

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from handler_context import context_of
-from handler_fakes import WorksAtOnce
-from replica_fakes import one_turn
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
+from tests.replica.handler_fakes import WorksAtOnce
+from tests.replica.replica_fakes import one_turn
+from tests.support.handler_context import context_of
 from twisted_kv.replica.handlers.hash_handlers import (
     COUNT_SECONDS,
     PACE_SECONDS,

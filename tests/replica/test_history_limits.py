@@ -1,10 +1,10 @@
 """The histories of a member stay within their limit at every moment."""
 
 import pytest
-from handler_context import context_of
-from member_group import CONFIGURATION, GID
 from twisted.internet.task import Clock
 
+from tests.replica.member_group import CONFIGURATION, GID
+from tests.support.handler_context import context_of
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.replica.handlers import history_limits
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS, HistoryLimits, HistoryTrimmer

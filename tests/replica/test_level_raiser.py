@@ -1,10 +1,10 @@
 """The leader raises the feature level once all members support it."""
 
-import member_group
 import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
+from tests.replica import member_group
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.log.pending import LeadershipLost
 from twisted_kv.replica.tasks.level_raiser import CHECK_SECONDS, LevelRaiser

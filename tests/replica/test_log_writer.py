@@ -1,11 +1,11 @@
 """What the writer of a log reports, and when. test_ready_loop.py has what a replica does then."""
 
 import pytest
-from fake_parts import some_parts
-from replica_fakes import ManualDisk, RecordingLog
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.replica_fakes import ManualDisk, RecordingLog
 from twisted_kv.consensus.types import DiskFull, Entry, Ready, SaveResumed, SaveStalled
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.log_writer import SAVE_RETRY_SECONDS, STALL_SECONDS, LogWriter

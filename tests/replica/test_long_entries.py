@@ -1,9 +1,9 @@
 """What happens to a group while its members need several election timeouts to apply one entry."""
 
 import pytest
-from changing_group import ChangingGroup
 from twisted.internet.defer import ensureDeferred
 
+from tests.replica.changing_group import ChangingGroup
 from twisted_kv.consensus.types import TransferLeadership
 from twisted_kv.replica.log import work_queue
 from twisted_kv.replica.log.pending import LeadershipLost

@@ -2,9 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from test_recovery import recover_from
 from twisted.internet.defer import ensureDeferred, succeed
 
+from tests.replica.test_recovery import recover_from
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.membership.lost_servers import check_recovery, lost_endpoints
 from twisted_kv.replica.membership.verdict import RIVAL

@@ -4,12 +4,12 @@ from contextlib import closing
 from itertools import pairwise
 
 import pytest
-from member_group import GID, Closable
-from replica_fakes import one_turn
-from row_helpers import write_rows
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
+from tests.replica.member_group import GID, Closable
+from tests.replica.replica_fakes import one_turn
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Position
 from twisted_kv.constants import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import BadRequest, StartRefused

@@ -3,9 +3,9 @@
 import shutil
 
 import pytest
-from changing_group import ChangingGroup
 from twisted.internet.defer import fail, succeed
 
+from tests.replica.changing_group import ChangingGroup
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.replica.membership.verdict import COPIED

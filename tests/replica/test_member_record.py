@@ -1,9 +1,9 @@
 """A directory belongs to one member, and has one record of the members."""
 
 import pytest
-from changing_group import ChangingGroup
 from twisted.internet.defer import ensureDeferred
 
+from tests.replica.changing_group import ChangingGroup
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import OUTDATED_FACT

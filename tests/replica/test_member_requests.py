@@ -1,11 +1,11 @@
 """Requests of administrators to change the members of a group, with both cores."""
 
 import pytest
-from changing_group import ChangingGroup
-from member_group import GID
 from msgspec.structs import replace
 from twisted.internet.defer import fail, succeed
 
+from tests.replica.changing_group import ChangingGroup
+from tests.replica.member_group import GID
 from twisted_kv.consensus.types import LearnerSeen
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, NotSent

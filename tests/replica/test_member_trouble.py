@@ -4,11 +4,11 @@ import shutil
 from random import Random
 
 import pytest
-from changing_group import ChangingGroup
-from member_group import Closable
 from twisted.internet.defer import fail
 from twisted.internet.task import deferLater
 
+from tests.replica.changing_group import ChangingGroup
+from tests.replica.member_group import Closable
 from twisted_kv.consensus.raft.messages import Heartbeat, HeartbeatAck
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored

@@ -1,8 +1,8 @@
 """The old owners of moving shards are found at other addresses."""
 
 import pytest
-from task_fakes import INSTALL, LAST, PULL, Env, chunk_at, old_owner_at
 
+from tests.replica.task_fakes import INSTALL, LAST, PULL, Env, chunk_at, old_owner_at
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
 from twisted_kv.state_machine.commands import Done

@@ -1,19 +1,13 @@
 """The rules by which a server of two goes on alone, and spares, in a simulated cluster. tests/scenarios has the usual
 failures."""
 
-import sys
-from pathlib import Path
-
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "scenarios"))
-
-from kv_lab import GID
-from lab_cluster import TIMEOUT_SECONDS
-from pair_lab import PairLab, View, pair_test
-from recovery_steps import recover_and_start
 from twisted.internet.defer import succeed
 
+from tests.scenarios.kv_lab import GID
+from tests.scenarios.lab_cluster import TIMEOUT_SECONDS
+from tests.scenarios.pair_lab import PairLab, View, pair_test
+from tests.scenarios.recovery_steps import recover_and_start
 from twisted_kv.admin.group_changes import verify_readdress
 from twisted_kv.errors import BadRequest
 from twisted_kv.replica.tasks.reporter import Reporter

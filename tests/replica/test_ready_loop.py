@@ -3,8 +3,11 @@
 import sqlite3
 
 import pytest
-from fake_parts import some_parts
-from replica_fakes import (
+from twisted.internet.defer import ensureDeferred
+from twisted.internet.task import Clock
+
+from tests.replica.fake_parts import some_parts
+from tests.replica.replica_fakes import (
     LEADING,
     ManualDisk,
     RecordingListener,
@@ -15,9 +18,6 @@ from replica_fakes import (
     one_turn,
     turn,
 )
-from twisted.internet.defer import ensureDeferred
-from twisted.internet.task import Clock
-
 from twisted_kv.consensus.types import (
     DiskFull,
     Entry,

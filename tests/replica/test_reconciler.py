@@ -1,10 +1,10 @@
 """Background tasks of a leader: derived from the state, and cancelled when no longer needed."""
 
 from msgspec.structs import replace
-from task_fakes import PULL, Env, FakeLeader
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock, deferLater
 
+from tests.replica.task_fakes import PULL, Env, FakeLeader
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.reconciler import TASKS_AT_ONCE, Reconciler
 from twisted_kv.state_machine.leader_tasks import FollowUsers, Pull

@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from task_fakes import INSTALL, LAST, PULL, Env, configuration, old_owner_at
 
+from tests.replica.task_fakes import INSTALL, LAST, PULL, Env, configuration, old_owner_at
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
 from twisted_kv.replica.tasks.recovered_shards import LOST_SHARD_SECONDS, TAKEN_SECONDS

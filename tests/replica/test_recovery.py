@@ -3,10 +3,10 @@
 from random import Random
 
 import pytest
-from changing_group import ChangingGroup
-from member_group import CONFIGURATION, Group
 from msgspec.structs import replace
 
+from tests.replica.changing_group import ChangingGroup
+from tests.replica.member_group import CONFIGURATION, Group
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.membership.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery

@@ -1,10 +1,10 @@
 """A group that lost its majority while its servers were changed continues with the directory that has most writes."""
 
 import pytest
-from changing_group import ChangingGroup
-from test_recovery import recover_from
 from twisted.internet.defer import Deferred
 
+from tests.replica.changing_group import ChangingGroup
+from tests.replica.test_recovery import recover_from
 from twisted_kv.consensus.types import Role
 from twisted_kv.transport.protocol import PEER_ROWS
 

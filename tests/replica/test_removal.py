@@ -1,10 +1,10 @@
 """A server that was removed stops when the others know of the removal."""
 
 import pytest
-from changing_group import ChangingGroup
-from member_group import GID
 from twisted.internet.defer import Deferred, succeed
 
+from tests.replica.changing_group import ChangingGroup
+from tests.replica.member_group import GID
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, HELLO, PEER_HELLO, ChangeMember

@@ -4,10 +4,10 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from task_fakes import FakeClient, FakeLeader, configuration
 from twisted.internet.defer import ensureDeferred, succeed
 from twisted.internet.task import Clock
 
+from tests.replica.task_fakes import FakeClient, FakeLeader, configuration
 from twisted_kv.consensus.types import PeerStatus, Role, SoftState
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.reporter import REPORT_SECONDS, STALLED_SECONDS, Reporter

@@ -4,11 +4,11 @@ from contextlib import closing
 from random import Random
 
 import pytest
-from fake_parts import some_parts
-from replica_fakes import InlineDisk, RecordingListener, one_turn
-from row_helpers import read_rows
 from twisted.internet.task import Clock
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_turn
+from tests.support.row_helpers import read_rows
 from twisted_kv.consensus.types import Entry
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log import checkpoints

@@ -1,10 +1,10 @@
 """What a running member tells the parts around it, and other servers."""
 
 import pytest
-from member_group import GID
-from test_recovery import confirm, recover_from
 from twisted.python.failure import Failure
 
+from tests.replica.member_group import GID
+from tests.replica.test_recovery import confirm, recover_from
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.testing import SimulatedCluster

@@ -3,14 +3,14 @@
 import tracemalloc
 
 import pytest
-from fake_parts import some_parts
 from msgspec.structs import replace
-from replica_fakes import InlineDisk, ManualDisk
-from row_helpers import read_rows, runs_of, write_rows
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.replica_fakes import InlineDisk, ManualDisk
+from tests.support.row_helpers import read_rows, runs_of, write_rows
 from twisted_kv.consensus.types import (
     Entry,
     HardState,

@@ -4,11 +4,11 @@ import sqlite3
 from types import SimpleNamespace
 
 import pytest
-from replica_fakes import InlineDisk
-from row_helpers import write_rows
 from twisted.internet.defer import Deferred, ensureDeferred, execute
 from twisted.internet.task import Clock, deferLater
 
+from tests.replica.replica_fakes import InlineDisk
+from tests.support.row_helpers import write_rows
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.snapshots import SNAPSHOT_SECONDS_MAX, SNAPSHOTS_MAX, Snapshots
 from twisted_kv.replica.stats import Stats

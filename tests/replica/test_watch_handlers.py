@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
-from handler_context import context_of
-from handler_fakes import FakeReplica, decoded
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import Clock
 
+from tests.replica.handler_fakes import FakeReplica, decoded
+from tests.support.handler_context import context_of
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from replica_fakes import one_turn
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
+from tests.replica.replica_fakes import one_turn
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.work_queue import PAUSE_SECONDS, WorkQueue
 from twisted_kv.state_machine.slices import SLICE_WORK

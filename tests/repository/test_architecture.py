@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "twisted_kv"
 
 SHARED, PURE, IO, REPLICAS, TOP = range(5)
@@ -400,7 +400,9 @@ def test_every_module_is_reachable() -> None:
     assert sorted(MODULES.keys() - reached) == []
 
 
-def test_test_modules_have_different_names() -> None:
-    """pytest imports test modules by their bare names."""
-    names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
-    assert sorted(names) == sorted(set(names))
+def test_every_package_has_a_package_of_tests() -> None:
+    """For a folder without ``__init__.py``, pytest would add the folder itself to the import path."""
+    packages = {name for _, names in PARTS.values() for name in names if (PACKAGE / name).is_dir()}
+    folders = {ROOT / "tests" / name for name in packages if f"twisted_kv.{name}" not in FORMER_NAMES}
+    folders |= {path.parent for path in (ROOT / "tests").rglob("test_*.py")}
+    assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []

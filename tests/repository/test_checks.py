@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 STAGE = """echo "$1" >>build/ran
 [ ! -e "build/fails-$1" ] || exit "$(cat "build/fails-$1")"
 """

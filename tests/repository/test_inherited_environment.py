@@ -3,13 +3,13 @@
 import os
 import signal
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
+from tests.support.programs import python
+
 REPORT = """
-import conftest, os, signal
+import tests.conftest, os, signal
 print(signal.getsignal(signal.SIGINT) is signal.default_int_handler, [name for name in os.environ if "KV_" in name])
 """
 
@@ -21,9 +21,7 @@ def test_a_background_job_of_a_shell_with_its_own_cluster() -> None:
     environment = os.environ | {f"TWISTED_KV_{name}": "1" for name in names.split()}
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        started = subprocess.run(
-            [sys.executable, "-c", REPORT], env=environment, cwd=Path(__file__).parent, capture_output=True, text=True
-        )
+        started = subprocess.run(python("-c", REPORT), env=environment, capture_output=True, text=True)
     finally:
         signal.signal(signal.SIGINT, before)
     assert (started.stdout, started.stderr) == ("True ['TWISTED_KV_SEED']\n", "")

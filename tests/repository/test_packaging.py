@@ -16,7 +16,7 @@ import pytest
 
 from twisted_kv._version import __version__
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 SERVICES = ("kv-controller", "kv-group", "kv-host", "kv-node")
 TWISTD_HELP = "from twisted.scripts.twistd import run; import sys; sys.argv = ['twistd', '--help']; run()"
 
@@ -124,12 +124,12 @@ def test_compiled_functions_name_each_kind_of_error_differently() -> None:
 def test_the_plugin_imports_nothing_from_the_package() -> None:
     """Every start of twistd imports the plugin."""
     program = (
-        "import sys; sys.path.insert(0, sys.argv[1]);"
+        "import sys;"
         "from twisted.plugin import getPlugins; from twisted.application.service import IServiceMaker;"
         "list(getPlugins(IServiceMaker));"
         "print([name for name in sys.modules if name.startswith('twisted_kv')])"
     )
-    ended = subprocess.run([sys.executable, "-c", program, str(ROOT)], capture_output=True, text=True, check=True)
+    ended = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
     assert ended.stdout.strip() == "[]"
 
 

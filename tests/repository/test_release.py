@@ -22,7 +22,7 @@ from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.move_commands import PULL_FORMAT
 from twisted_kv.storage.schema import DATA, LOG
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 METADATA = f"Metadata-Version: 2.4\nName: twisted-kv\nVersion: {__version__}\n"
 INFO = f"twisted_kv-{__version__}.dist-info"
 PLUGIN = "twisted/plugins/twisted_kv_plugin.py"

@@ -1,14 +1,12 @@
-"""Lets the scenarios import the simulated groups of ``tests/consensus``, and runs them with each core."""
+"""Runs the scenarios with each core, and closes their clusters."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_harness import ClusterHarness
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "consensus"))
+from tests.scenarios.cluster_harness import ClusterHarness
 
 
 @pytest.fixture(params=["raft", "paxos"])

@@ -13,9 +13,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from lab_cluster import SHARDS, TIMEOUT_SECONDS, Settings, SimulatedLabCluster
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from tests.scenarios.lab_cluster import SHARDS, TIMEOUT_SECONDS, Settings, SimulatedLabCluster
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb

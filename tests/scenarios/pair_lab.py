@@ -10,9 +10,8 @@ from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from kv_lab import GID, KvLab
-from lab_cluster import TIMEOUT_SECONDS
-
+from tests.scenarios.kv_lab import GID, KvLab
+from tests.scenarios.lab_cluster import TIMEOUT_SECONDS
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions

@@ -11,8 +11,8 @@ from random import Random
 from typing import Any
 
 from msgspec.structs import replace
-from scripted_group import RELIABLE, Conditions, Host, PaxosGroup
 
+from tests.consensus.scripted_group import RELIABLE, Conditions, Host, PaxosGroup
 from twisted_kv.consensus.paxos.messages import ChosenRequest
 from twisted_kv.consensus.settings import CoreSettings
 

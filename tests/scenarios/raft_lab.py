@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from random import Random
 
 import msgspec
-from scripted_group import RELIABLE, Conditions, Host, RaftGroup
 
+from tests.consensus.scripted_group import RELIABLE, Conditions, Host, RaftGroup
 from twisted_kv.consensus.raft.messages import MESSAGES
 from twisted_kv.consensus.types import Entry, Role
 

@@ -18,13 +18,13 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
-from lab_cluster import NODES, SHARDS, ClerkFactory, LabCluster, Scenario, Settings
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.protocol import Protocol
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from tests.scenarios.lab_cluster import NODES, SHARDS, ClerkFactory, LabCluster, Scenario, Settings
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool

@@ -6,8 +6,8 @@ from itertools import islice
 from math import inf
 
 import pytest
-from limited_cluster import CAPACITY, limited_cluster
 
+from tests.support.limited_cluster import CAPACITY, limited_cluster
 from twisted_kv import OutcomeUnknown
 from twisted_kv.client.batching import key_router
 from twisted_kv.replica.tasks import session_eviction

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from lab_cluster import CONTROLLERS, NODES, SHARDS, TIMEOUT_SECONDS, LabCluster, gather, simulated
-
+from tests.scenarios.lab_cluster import CONTROLLERS, NODES, SHARDS, TIMEOUT_SECONDS, LabCluster, gather, simulated
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.state_machine.configuration import Configuration
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from cluster_harness import SHARDS, ClusterHarness
 
+from tests.scenarios.cluster_harness import SHARDS, ClusterHarness
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.state_machine.configuration import shard_of
 

@@ -6,9 +6,9 @@ from itertools import islice
 from random import Random
 
 import pytest
-from limited_cluster import CAPACITY, REPORT_SECONDS, SHARDS, VALUE, limited_cluster
 from twisted.internet.defer import succeed
 
+from tests.support.limited_cluster import CAPACITY, REPORT_SECONDS, SHARDS, VALUE, limited_cluster
 from twisted_kv import BadRequest, Delete, Enqueue, GroupFull, Put, Unavailable
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive

@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kv_lab import GID, LOG_BYTES_MAX, KvLab, Workload, generic
-from lab_cluster import gather
+
+from tests.scenarios.kv_lab import GID, LOG_BYTES_MAX, KvLab, Workload, generic
+from tests.scenarios.lab_cluster import gather
 
 SPEED_SECONDS_MAX = 1000 * 0.1 / 3
 

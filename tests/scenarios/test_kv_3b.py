@@ -8,8 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kv_lab import GID, LOG_BYTES_MAX, KvLab, Workload, generic
 
+from tests.scenarios.kv_lab import GID, LOG_BYTES_MAX, KvLab, Workload, generic
 from twisted_kv.transport.protocol import PEER_ROWS
 
 SNAPSHOT_BYTES_MAX = 500

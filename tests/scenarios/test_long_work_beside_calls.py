@@ -6,9 +6,9 @@ At the end of each test, the cluster's checkers have compared every command with
 from itertools import count, pairwise
 
 import pytest
-from test_two_phase_commit import results_of_suite
 from twisted.internet.defer import gatherResults
 
+from tests.scenarios.test_two_phase_commit import results_of_suite
 from twisted_kv import Get, Increment, Is, Put
 from twisted_kv.errors import WrongType
 from twisted_kv.replica.log import proposals, work_queue

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import pytest_twisted
-import test_controller_4a
-import test_sharding_4b
-from lab_cluster import Settings
-from socket_cluster import SocketLabCluster
+
+from tests.scenarios import test_controller_4a, test_sharding_4b
+from tests.scenarios.lab_cluster import Settings
+from tests.scenarios.socket_cluster import SocketLabCluster
 
 SCENARIOS = [
     test

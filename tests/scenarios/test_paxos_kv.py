@@ -13,11 +13,11 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 import pytest
-from kv_lab import GID, KvLab
-from lab_cluster import TIMEOUT_SECONDS, gather, hashed
-from test_kv_3a import no_progress_in_minority, progress_in_majority
 from twisted.internet.defer import ensureDeferred
 
+from tests.scenarios.kv_lab import GID, KvLab
+from tests.scenarios.lab_cluster import TIMEOUT_SECONDS, gather, hashed
+from tests.scenarios.test_kv_3a import no_progress_in_minority, progress_in_majority
 from twisted_kv.replica.handlers.history_limits import HistoryTrimmer
 from twisted_kv.simulation.world.world import between, one_of
 

@@ -1,9 +1,9 @@
 """The tests of the Paxos course for the consensus module, on acceptors, proposers and learners in simulated time."""
 
 import pytest
-from paxos_lab import RELIABLE, UNRELIABLE, Lab
-from scripted_group import PaxosGroup
 
+from tests.consensus.scripted_group import PaxosGroup
+from tests.scenarios.paxos_lab import RELIABLE, UNRELIABLE, Lab
 from twisted_kv.consensus.leadership import has_active_leader
 from twisted_kv.consensus.paxos.messages import Accept, Accepted
 from twisted_kv.consensus.types import Role

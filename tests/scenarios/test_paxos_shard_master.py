@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lab_cluster import CONTROLLERS, NODES, TIMEOUT_SECONDS, Settings, SimulatedLabCluster, gather
-from test_controller_4a import check, historical_queries, join, minimal_transfers, moves, servers
-
+from tests.scenarios.lab_cluster import CONTROLLERS, NODES, TIMEOUT_SECONDS, Settings, SimulatedLabCluster, gather
+from tests.scenarios.test_controller_4a import check, historical_queries, join, minimal_transfers, moves, servers
 from twisted_kv.state_machine.configuration import Configuration
 
 ISOLATED = 1

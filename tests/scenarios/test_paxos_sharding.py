@@ -6,7 +6,8 @@ They also run with Raft. Every ``put_hash`` must return exactly the previous val
 from __future__ import annotations
 
 import pytest
-from lab_cluster import (
+
+from tests.scenarios.lab_cluster import (
     GIDS,
     KEYS,
     NODES,
@@ -21,7 +22,6 @@ from lab_cluster import (
     random_text,
     simulated,
 )
-
 from twisted_kv.client.clerk import Clerk
 
 CLIENTS = 11

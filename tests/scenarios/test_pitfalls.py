@@ -9,10 +9,10 @@ from random import Random
 from typing import Any
 
 import pytest
-from cluster_harness import SHARDS, TIMEOUT_SECONDS
-from raft_single_node import Node, restored
 from twisted.internet.defer import ensureDeferred
 
+from tests.consensus.raft_single_node import Node, restored
+from tests.scenarios.cluster_harness import SHARDS, TIMEOUT_SECONDS
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS
 from twisted_kv.simulation.world.world import between, one_of
 from twisted_kv.state_machine.commands import READS, Read

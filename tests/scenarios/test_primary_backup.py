@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import pytest
-from kv_lab import GID
-from lab_cluster import TIMEOUT_SECONDS, gather, hashed
-from pair_lab import pair_test
 from twisted.internet.defer import CancelledError, ensureDeferred
 
+from tests.scenarios.kv_lab import GID
+from tests.scenarios.lab_cluster import TIMEOUT_SECONDS, gather, hashed
+from tests.scenarios.pair_lab import pair_test
 from twisted_kv.simulation.world.world import one_of
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.members import CONTROLLERS

@@ -1,6 +1,6 @@
 """The tests of the Raft course, part 2A: elections."""
 
-from raft_lab import Lab
+from tests.scenarios.raft_lab import Lab
 
 
 def test_2a_initial_election():

@@ -1,7 +1,8 @@
 """The tests of the Raft course, part 2B: log replication."""
 
 import pytest
-from raft_lab import Lab, number
+
+from tests.scenarios.raft_lab import Lab, number
 
 
 def test_2b_basic_agree():

@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 
 import pytest
-from raft_lab import LONG_REORDERING, RELIABLE, UNRELIABLE, Lab, number
+
+from tests.scenarios.raft_lab import LONG_REORDERING, RELIABLE, UNRELIABLE, Lab, number
 
 
 def test_2c_persist1():

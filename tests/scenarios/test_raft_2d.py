@@ -4,7 +4,8 @@ The Raft state of every server stays below 2,000 bytes, on disk and in memory.
 """
 
 import pytest
-from raft_lab import RELIABLE, UNRELIABLE, Conditions, Lab
+
+from tests.scenarios.raft_lab import RELIABLE, UNRELIABLE, Conditions, Lab
 
 STATE_BYTES_MAX = 2000
 

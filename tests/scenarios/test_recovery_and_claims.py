@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
-from test_full_memory import backup_of
 
+from tests.scenarios.recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
+from tests.scenarios.test_full_memory import backup_of
 from twisted_kv.admin.backup_folders import find_backups
 from twisted_kv.admin.backup_targets import Target
 from twisted_kv.admin.group_changes import verify_group

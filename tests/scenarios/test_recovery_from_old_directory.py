@@ -10,8 +10,8 @@ from contextlib import nullcontext
 from typing import Any
 
 import pytest
-from recovery_steps import a_key_of, readdress, recover_and_start, recover_group
 
+from tests.scenarios.recovery_steps import a_key_of, readdress, recover_and_start, recover_group
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 
+from tests.scenarios.recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 from twisted_kv.admin.group_changes import verify_readdress
 from twisted_kv.errors import Conflict
 from twisted_kv.state_machine.configuration import shard_of

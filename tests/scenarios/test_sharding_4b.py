@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
-from lab_cluster import (
+
+from tests.scenarios.lab_cluster import (
     GIDS,
     KEYS,
     NODES,
@@ -28,7 +29,6 @@ from lab_cluster import (
     simulated,
     stop_and_check,
 )
-
 from twisted_kv.client.calls.router import Router
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall
 from twisted_kv.simulation.checkers.linearizability import findings

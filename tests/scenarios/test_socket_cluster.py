@@ -12,8 +12,12 @@ from typing import Any
 
 import pytest
 import pytest_twisted
-from lab_cluster import CONTROLLERS, LabCluster, Settings
-from socket_cluster import (
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.protocol import ClientFactory, Factory, Protocol
+from twisted.internet.task import Clock, deferLater
+
+from tests.scenarios.lab_cluster import CONTROLLERS, LabCluster, Settings
+from tests.scenarios.socket_cluster import (
     DELAY_SECONDS_MAX,
     KillableDisk,
     KillableReactor,
@@ -22,10 +26,6 @@ from socket_cluster import (
     SocketLabCluster,
     reserved_port,
 )
-from twisted.internet.defer import Deferred, succeed
-from twisted.internet.protocol import ClientFactory, Factory, Protocol
-from twisted.internet.task import Clock, deferLater
-
 from twisted_kv.interfaces import LostAnswer
 
 CALLS = 600

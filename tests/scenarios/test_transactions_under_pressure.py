@@ -5,10 +5,10 @@ from itertools import count
 from random import Random
 
 import pytest
-from bank_cluster import opened_bank
 from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, gatherResults
 
+from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Delete, Increment, Put
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter

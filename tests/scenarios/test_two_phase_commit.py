@@ -7,10 +7,10 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from bank_cluster import SHARDS, opened_bank
 from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, fail, gatherResults
 
+from tests.scenarios.bank_cluster import SHARDS, opened_bank
 from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put, testing
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive

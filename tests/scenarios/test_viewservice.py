@@ -6,8 +6,8 @@ lost them is the courses' restarted server.
 
 from __future__ import annotations
 
-from kv_lab import GID
-from pair_lab import PairLab, View, pair_test
+from tests.scenarios.kv_lab import GID
+from tests.scenarios.pair_lab import PairLab, View, pair_test
 
 RETURN_SECONDS = 3.0
 """A new backup copies the data first, and the leader looks for one twice a second."""

@@ -4,11 +4,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_access import fake_access
-from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
+from tests.support.fake_access import fake_access
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.access import client_cache
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup

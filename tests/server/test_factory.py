@@ -5,11 +5,11 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.server import factory

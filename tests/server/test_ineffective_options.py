@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from scripted_network import ScriptedNetwork
 from twisted.internet.task import Clock
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
 
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.server import factory
 from twisted_kv.server.factory import make_controller, warn_about_ineffective_options

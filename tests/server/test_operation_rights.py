@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import pytest
-from certificates import Certificates
-from real_processes import RealServers
 from twisted.internet.defer import Deferred
 
+from tests.support.certificates import Certificates
+from tests.support.real_processes import RealServers
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk, ControllerClerk
 from twisted_kv.errors import KVError, NotAuthorized

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from real_processes import Ended, run_kv, server_command, start_error
 
+from tests.support.real_processes import Ended, run_kv, server_command, start_error
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 pytestmark = pytest.mark.process

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 import pytest_twisted
-from fake_access import fake_access
-from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.protocol import Protocol
 from twisted.internet.task import Clock
 
+from tests.support.fake_access import fake_access
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.errors import StartRefused
 from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.settings.server_settings import Settings

@@ -8,11 +8,11 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-from fake_access import fake_access
-from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
+from tests.support.fake_access import fake_access
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.web_setup import WebSetup

@@ -13,8 +13,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from real_processes import Ended, run_kv, server_command
 
+from tests.support.real_processes import Ended, run_kv, server_command
 from twisted_kv.admin.local_cluster import free_ports
 
 pytestmark = pytest.mark.process

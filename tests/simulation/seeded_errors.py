@@ -5,11 +5,11 @@ Each function in ``SEEDED_ERRORS`` returns the violations.
 
 from random import Random
 
-from core_harness import observed
-from scripted_network import ScriptedNetwork
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 
+from tests.simulation.core_harness import observed
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.consensus import leadership
 from twisted_kv.consensus.raft import election
 from twisted_kv.consensus.raft.messages import HeartbeatAck, VoteAnswer, VoteRequest

@@ -1,8 +1,8 @@
 """A group with a working majority must have a leader; the conditions under which it need not."""
 
 import pytest
-from seeded_errors import LeaderlessCluster, check_availability
 
+from tests.simulation.seeded_errors import LeaderlessCluster, check_availability
 from twisted_kv.simulation.checkers.checkers import MAJORITY_HAS_LEADER
 from twisted_kv.simulation.nemesis.plans import STORM
 from twisted_kv.simulation.world.links import UNRELIABLE

@@ -1,8 +1,8 @@
 """Checkers of what members must do while faults last: they report violations, and nothing else."""
 
 import pytest
-from seeded_errors import SEEDED_ERRORS, CheckedCore, FailingDisk, FakeReplica, forwarded, save
 
+from tests.simulation.seeded_errors import SEEDED_ERRORS, CheckedCore, FailingDisk, FakeReplica, forwarded, save
 from twisted_kv.interfaces import LostAnswer, NotSent, SaveRefused
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.behaviour_during_faults import SaveCheckedDisk, check_stopped

@@ -8,11 +8,11 @@ from random import Random
 
 import msgspec
 import pytest
-from core_harness import observed_core, observed_machine
-from seeded_errors import SEEDED_ERRORS
-from small_runs import SHORT
 from twisted.internet.defer import fail
 
+from tests.simulation.core_harness import observed_core, observed_machine
+from tests.simulation.seeded_errors import SEEDED_ERRORS
+from tests.simulation.small_runs import SHORT
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.attempts import Attempt

@@ -5,9 +5,9 @@ from random import Random
 
 import msgspec
 import pytest
-from core_harness import observed_machine
-from row_helpers import load_rows
 
+from tests.simulation.core_harness import observed_machine
+from tests.support.row_helpers import load_rows
 from twisted_kv.simulation.checkers.checkers import CHANGED_ONCE, CONFIGURATIONS, FIRST_CLAIM, NEWEST_CONFIGURATION
 from twisted_kv.simulation.checkers.configurations import ConfigurationChecker, find_error, shards_per_group
 from twisted_kv.simulation.checkers.invariants import InvariantChecker

@@ -1,8 +1,8 @@
 """Rare events of all consensus cores are counted when they happen, and not before."""
 
 import pytest
-from core_harness import PaxosSetup, RaftSetup
 
+from tests.simulation.core_harness import PaxosSetup, RaftSetup
 from twisted_kv.consensus.types import DiskFull, SaveStalled, SnapshotFailed
 
 

@@ -1,7 +1,6 @@
 """Faults at crash points affect the first member that reaches one."""
 
-from fault_target import FakeCluster
-
+from tests.simulation.fault_target import FakeCluster
 from twisted_kv.simulation.nemesis.crash_points import (
     CRASH_POINTS,
     ELECTION_POINTS,

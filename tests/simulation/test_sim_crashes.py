@@ -1,8 +1,8 @@
 """A group never loses the disks of a majority."""
 
 import pytest
-from fault_target import FakeCluster
 
+from tests.simulation.fault_target import FakeCluster
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.world.world import World

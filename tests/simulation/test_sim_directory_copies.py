@@ -1,8 +1,8 @@
 """A member whose directory is replaced by an older copy stops by itself, and returns as a non-voting copy."""
 
 import pytest
-from test_sim_cluster import ClusterSetup
 
+from tests.simulation.test_sim_cluster import ClusterSetup
 from twisted_kv.cluster_status.availability import find_outages
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored

@@ -4,9 +4,9 @@ harmless."""
 import os
 
 import pytest
-from core_harness import observed
-from row_helpers import read_rows, write_rows
 
+from tests.simulation.core_harness import observed
+from tests.support.row_helpers import read_rows, write_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.errors import StartRefused
 from twisted_kv.simulation.checkers.invariants import InvariantChecker

@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from test_sim_cluster import ClusterSetup
 
+from tests.simulation.test_sim_cluster import ClusterSetup
 from twisted_kv.consensus.settings import DEFAULTS, settings_for
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.simulation.world.links import Conditions

@@ -4,9 +4,9 @@ from functools import partial
 
 import msgspec
 import pytest
-from row_helpers import runs_of
 from twisted.internet.defer import succeed
 
+from tests.support.row_helpers import runs_of
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.nemesis.observed_member import ObservedMember, ObservedNetwork

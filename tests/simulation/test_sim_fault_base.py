@@ -1,7 +1,6 @@
 """Faults are undone in time, and kill no dead members."""
 
-from fault_target import FakeCluster
-
+from tests.simulation.fault_target import FakeCluster
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.world.world import World

@@ -3,8 +3,8 @@
 from random import Random
 
 import pytest
-from seeded_errors import AttackedServer
 
+from tests.simulation.seeded_errors import AttackedServer
 from twisted_kv.simulation.workloads.hostile_clients import PARTS, wrong_order
 from twisted_kv.transport.banana import Decoder
 

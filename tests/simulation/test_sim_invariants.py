@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 import pytest
-from core_harness import observed
 
+from tests.simulation.core_harness import observed
 from twisted_kv.consensus.raft.messages import MESSAGES, AppendAck, HeartbeatAck, VoteAnswer, VoteRequest
 from twisted_kv.consensus.types import Entry, HardState, InvariantViolated, Position, Ready, Restored, Role, SoftState
 from twisted_kv.simulation.checkers.checkers import LOG_MATCHING, ONE_OWNER, Violation

@@ -1,8 +1,8 @@
 """Creating a single simulated member."""
 
 import pytest
-from core_harness import observed
 
+from tests.simulation.core_harness import observed
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.cluster.member_factory import DEFAULT_OPTIONS, MemberFactory, MemberSpec, SimulatedDirectory

@@ -4,8 +4,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from row_helpers import rows_in, runs_of
 
+from tests.support.row_helpers import rows_in, runs_of
 from twisted_kv.simulation.checkers.checkers import (
     COMPLETE_COPY,
     MATCHES_MODEL,

@@ -3,9 +3,9 @@
 from functools import partial
 
 import pytest
-from tcp_harness import LARGE, TcpSetup
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from tests.simulation.tcp_harness import LARGE, TcpSetup
 from twisted_kv.consensus.types import Entry, Ready
 from twisted_kv.replica.log.work_queue import WorkQueue, in_turns
 from twisted_kv.simulation.cluster.cluster import Cluster

@@ -1,8 +1,8 @@
 """Faults are injected according to the plan, each is undone, and ``calm`` undoes all of them."""
 
 import pytest
-from fault_target import FakeCluster
 
+from tests.simulation.fault_target import FakeCluster
 from twisted_kv.simulation.nemesis.crash_points import CRASH_POINTS
 from twisted_kv.simulation.nemesis.fault_sequences import SEQUENCE_SECONDS
 from twisted_kv.simulation.nemesis.nemesis import Nemesis

@@ -1,8 +1,8 @@
 """Network faults: who is cut off from whom, and when withheld messages arrive."""
 
-from fault_target import FakeCluster
 from twisted.internet.defer import succeed
 
+from tests.simulation.fault_target import FakeCluster
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.world.world import World

@@ -1,7 +1,6 @@
 """After its session was forgotten, a Clerk must use a new id; everything else is allowed."""
 
-from scripted_network import ScriptedNetwork
-
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.simulation.checkers.checkers import NEW_SESSION_ID
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.new_session_ids import SessionIdChecker

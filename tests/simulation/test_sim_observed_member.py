@@ -1,8 +1,8 @@
 """Crash points are reported when they are reached, and a member can be killed at each of them without harm."""
 
 import pytest
-from core_harness import observed
 
+from tests.simulation.core_harness import observed
 from twisted_kv.consensus.types import HardState, Ready, Restored
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions

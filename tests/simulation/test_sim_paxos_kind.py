@@ -3,8 +3,8 @@
 from random import Random
 
 import pytest
-from core_harness import PaxosSetup, observed_core
 
+from tests.simulation.core_harness import PaxosSetup, observed_core
 from twisted_kv.consensus.paxos.messages import (
     Accept,
     Accepted,

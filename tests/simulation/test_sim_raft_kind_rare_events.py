@@ -1,8 +1,8 @@
 """Rare events of Raft. The durability of its promises is tested in test_sim_invariants.py."""
 
 import pytest
-from core_harness import RaftSetup
 
+from tests.simulation.core_harness import RaftSetup
 from twisted_kv.consensus.raft.messages import Append, AppendAck, PreVoteRequest, VoteAnswer, VoteRequest
 from twisted_kv.consensus.types import Entry
 

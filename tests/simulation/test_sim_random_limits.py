@@ -1,7 +1,6 @@
 """Randomized settings reach the production classes, and only for one run."""
 
-from scripted_network import ScriptedNetwork
-
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
 from twisted_kv.simulation.world.world import World

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_group import one_group
+
+from tests.simulation.one_group import one_group
 
 
 @pytest.mark.parametrize("is_cut", [False, True])

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from small_runs import SMALL
 from twisted.internet.task import deferLater
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
 
+from tests.simulation.small_runs import SMALL
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner import single_run

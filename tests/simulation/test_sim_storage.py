@@ -1,9 +1,9 @@
 """The content of directories is compared with what was written, and every difference is detected."""
 
 import pytest
-from core_harness import observed
-from row_helpers import write_rows
 
+from tests.simulation.core_harness import observed
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored
 from twisted_kv.simulation.checkers.checkers import AS_WRITTEN, NOT_FORGOTTEN, ONE_WRITER
 from twisted_kv.simulation.checkers.invariants import InvariantChecker

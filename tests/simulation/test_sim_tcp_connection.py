@@ -1,9 +1,9 @@
 """The two ends of a simulated connection: what a protocol can rely on, and how faults affect its data."""
 
 import pytest
-from tcp_harness import LARGE, TcpSetup
 from twisted.internet.error import ConnectionAborted, ConnectionDone, ConnectionLost, TCPTimedOutError
 
+from tests.simulation.tcp_harness import LARGE, TcpSetup
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_reactor import GIVE_UP_SECONDS, WINDOW_BYTES
 

@@ -1,10 +1,11 @@
 """Simulated TCP: connecting and listening, and what happens to connections when processes pause, die and restart."""
 
 import pytest
-from tcp_harness import LARGE, RecordingProtocol, TcpSetup
 from twisted.internet.endpoints import clientFromString
 from twisted.internet.error import CannotListenError, ConnectionDone, ConnectionLost, ConnectionRefusedError
 from twisted.internet.protocol import Factory
+
+from tests.simulation.tcp_harness import LARGE, RecordingProtocol, TcpSetup
 
 
 @pytest.fixture

@@ -1,10 +1,9 @@
 """Two groups for the steps of two-phase commit. The home is shard 0 in group 1, with ANN; BOB is in shard 1."""
 
-from group_examples import K0 as ANN
-from group_examples import K1 as BOB
-from group_examples import serving_both
-from scripted_groups import settle
-
+from tests.state_machine.group_examples import K0 as ANN
+from tests.state_machine.group_examples import K1 as BOB
+from tests.state_machine.group_examples import serving_both
+from tests.state_machine.scripted_groups import settle
 from twisted_kv.state_machine.commands import AdvanceClock, Operation, Refused
 from twisted_kv.state_machine.commit_commands import ABORTED, CommitSteps, FinishPart, LockPart
 from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Step, Transaction

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from scripted_groups import Group, History, key_in, put, settle
-
+from tests.state_machine.scripted_groups import Group, History, key_in, put, settle
 from twisted_kv.state_machine.commands import Done
 
 K0, K1 = key_in(0, 2), key_in(1, 2)

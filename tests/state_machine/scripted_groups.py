@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from row_helpers import load_rows, rows_in
-
+from tests.support.row_helpers import load_rows, rows_in
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     Configure,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from test_config_controller import Cluster, join
-from test_users import BOB
 
+from tests.state_machine.test_config_controller import Cluster, join
+from tests.state_machine.test_users import BOB
 from twisted_kv.state_machine import audit
 from twisted_kv.state_machine.audit import encode_record, find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import (

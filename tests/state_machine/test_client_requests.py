@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from group_examples import K0, K1, moving, serving_both
-from scripted_groups import CLUSTER, Group, History, append, installing, put, settle
-
+from tests.state_machine.group_examples import K0, K1, moving, serving_both
+from tests.state_machine.scripted_groups import CLUSTER, Group, History, append, installing, put, settle
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     AdoptUsers,

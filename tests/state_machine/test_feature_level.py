@@ -1,8 +1,8 @@
 """Feature levels: which commands a log may contain, and the refusal of a level that this version does not support."""
 
 import pytest
-from row_helpers import load_rows
 
+from tests.support.row_helpers import load_rows
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from scripted_groups import Group, History, append, put, put_steps
 
+from tests.state_machine.scripted_groups import Group, History, append, put, put_steps
 from twisted_kv.errors import GroupFull, by_name
 from twisted_kv.state_machine.commands import Done, Refused, SetFull
 from twisted_kv.state_machine.keys.growth import from_reserve

@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from group_examples import K0, serving_both
-from scripted_groups import Group, carry_out, settle
-from scripted_groups import History as Configurations
 
+from tests.state_machine.group_examples import K0, serving_both
+from tests.state_machine.scripted_groups import Group, carry_out, settle
+from tests.state_machine.scripted_groups import History as Configurations
 from twisted_kv.codec import Codec
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from group_examples import K0, serving_both
-from request_checks import check_whole
-from scripted_groups import Group, History, append, opened, put, settle
 
+from tests.state_machine.group_examples import K0, serving_both
+from tests.state_machine.scripted_groups import Group, History, append, opened, put, settle
+from tests.support.request_checks import check_whole
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import AdvanceClock, Done, Operation, Read, Refused
 from twisted_kv.state_machine.keys import expiry, transaction_execution

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
@@ -16,11 +15,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from old_member_keys import CLUSTER, GIDS, KEYS, SHARDS, as_text, read_keys
-from old_versions import LEVEL_4, LEVEL_5, extract
-from row_helpers import read_rows
-from scripted_groups import Group, History, carry_out, key_in, put
 
+from tests.state_machine.old_member_keys import CLUSTER, GIDS, KEYS, SHARDS, as_text, read_keys
+from tests.state_machine.scripted_groups import Group, History, carry_out, key_in, put
+from tests.support.old_versions import LEVEL_4, LEVEL_5, extract
+from tests.support.programs import python
+from tests.support.row_helpers import read_rows
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Open, Read, Write
 from twisted_kv.state_machine.configuration import shard_of
@@ -109,9 +109,8 @@ def finish_moves(groups: dict[int, Group], controllers: Any) -> None:
 @pytest.mark.parametrize(("commit", "first"), [(LEVEL_4, 0), (LEVEL_5, 1_000_000)])
 def test_members_end_with_the_state_of_the_old_version(commit: str, first: int, tmp_path: Path) -> None:
     """Shards that were moving arrive, and no revision goes back."""
-    script = [sys.executable, str(Path(__file__).with_name("write_old_members.py"))]
-    environment = {**os.environ, "PYTHONPATH": str(extract(commit, tmp_path / "source"))}
-    subprocess.run([*script, str(tmp_path / "members"), str(first), str(HISTORIES)], env=environment, check=True)
+    script = python("-m", "tests.state_machine.write_old_members", package=extract(commit, tmp_path / "source"))
+    subprocess.run([*script, str(tmp_path / "members"), str(first), str(HISTORIES)], check=True)
     seen: Counter[str] = Counter()
     for path in sorted((tmp_path / "members").iterdir()):
         check_history(path, seen)

@@ -10,8 +10,8 @@ from random import Random
 from typing import Any
 
 import msgspec
-from scripted_groups import Group, History
 
+from tests.state_machine.scripted_groups import Group, History
 from twisted_kv.state_machine.commands import AdvanceClock, KeepHistory, Operation, Write
 from twisted_kv.state_machine.commit_commands import CommitSteps, FinishPart, LockPart
 from twisted_kv.state_machine.key_shards import shard_of

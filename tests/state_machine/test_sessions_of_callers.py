@@ -1,8 +1,8 @@
 """Only the user who opened a session can use it, since session numbers can be guessed."""
 
 import pytest
-from scripted_groups import CLUSTER, Group, History
 
+from tests.state_machine.scripted_groups import CLUSTER, Group, History
 from twisted_kv.state_machine.commands import AdoptUsers, Done, Expired, Open, Operation, Write
 from twisted_kv.state_machine.shards import shard
 from twisted_kv.state_machine.users import User, Users

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from row_helpers import values_of
-from scripted_groups import filled, opened
 
+from tests.state_machine.scripted_groups import filled, opened
+from tests.support.row_helpers import values_of
 from twisted_kv.constants import SESSION_RESULT_BYTES_MAX
 from twisted_kv.state_machine.commands import Done, Expired, Operation, Refused
 from twisted_kv.state_machine.keys.key_table import REVISION_SPACE

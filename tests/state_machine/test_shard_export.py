@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from scripted_groups import filled
 
+from tests.state_machine.scripted_groups import filled
 from twisted_kv.constants import MIB, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Operation, Refused
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE

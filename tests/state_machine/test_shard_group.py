@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import pytest
-from group_examples import K0, K1, cluster, moving, serving_both
-from row_helpers import load_rows, rows_in
-from scripted_groups import CLUSTER, Group, History, append, installing, key_in, put, put_ttl, settle
 
+from tests.state_machine.group_examples import K0, K1, cluster, moving, serving_both
+from tests.state_machine.scripted_groups import (
+    CLUSTER,
+    Group,
+    History,
+    append,
+    installing,
+    key_in,
+    put,
+    put_ttl,
+    settle,
+)
+from tests.support.row_helpers import load_rows, rows_in
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from scripted_groups import Group, History, append, carry_out, key_in, settle
 
+from tests.state_machine.scripted_groups import Group, History, append, carry_out, key_in, settle
 from twisted_kv.state_machine.commands import Done, Expired, GroupCommand, Operation, Write, WrongGroup
 from twisted_kv.state_machine.leader_tasks import NextConfiguration
 

@@ -1,11 +1,11 @@
 """From feature level 2 on, transactions that only read a key lock it together."""
 
 import pytest
-from committing_groups import ID, OTHER_ID, TO_BOB, Store, operation
-from group_examples import K0 as ANN
-from group_examples import K1 as BOB
-from scripted_groups import put, put_ttl
 
+from tests.state_machine.committing_groups import ID, OTHER_ID, TO_BOB, Store, operation
+from tests.state_machine.group_examples import K0 as ANN
+from tests.state_machine.group_examples import K1 as BOB
+from tests.state_machine.scripted_groups import put, put_ttl
 from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation, RaiseLevel
 from twisted_kv.state_machine.commit_commands import FinishPart
 from twisted_kv.state_machine.group import spanning_transactions

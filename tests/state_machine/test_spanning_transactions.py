@@ -10,12 +10,12 @@ from itertools import count, product
 from typing import get_args
 
 import pytest
-from committing_groups import ABORT, ID, OTHER_ID, TO_BOB, TO_BOTH, Store, operation
-from group_examples import K0 as ANN
-from group_examples import K1 as BOB
-from request_checks import check_transaction
-from scripted_groups import CLUSTER, key_in, put, put_steps, put_ttl
 
+from tests.state_machine.committing_groups import ABORT, ID, OTHER_ID, TO_BOB, TO_BOTH, Store, operation
+from tests.state_machine.group_examples import K0 as ANN
+from tests.state_machine.group_examples import K1 as BOB
+from tests.state_machine.scripted_groups import CLUSTER, key_in, put, put_steps, put_ttl
+from tests.support.request_checks import check_transaction
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNDECIDED,

@@ -1,7 +1,6 @@
 """The status of the shard copies of a group."""
 
-from scripted_groups import Group, History, settle
-
+from tests.state_machine.scripted_groups import Group, History, settle
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import group_status, shard_statuses
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from request_checks import check_transaction, check_whole
 
+from tests.support.request_checks import check_transaction, check_whole
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys import transaction_checks

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from scripted_groups import CLUSTER, Group, History, settle
-from test_config_controller import Cluster, join
 
+from tests.state_machine.scripted_groups import CLUSTER, Group, History, settle
+from tests.state_machine.test_config_controller import Cluster, join
 from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Done,

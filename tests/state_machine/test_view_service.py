@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from controller_machine import JOIN_1, JOIN_2, Controller
 
+from tests.support.controller_machine import JOIN_1, JOIN_2, Controller
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, EndEpoch, Leave, QueryConfiguration

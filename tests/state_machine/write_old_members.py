@@ -14,8 +14,8 @@ from random import Random
 from typing import Any
 
 import msgspec
-from old_member_keys import CLUSTER, GIDS, KEYS, SHARDS, as_text, read_keys
 
+from tests.state_machine.old_member_keys import CLUSTER, GIDS, KEYS, SHARDS, as_text, read_keys
 from twisted_kv.consensus.types import Entry, HardState
 from twisted_kv.state_machine import commands as group
 from twisted_kv.state_machine import controller_commands as control

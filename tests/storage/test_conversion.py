@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from row_helpers import read_rows
 
+from tests.support.row_helpers import read_rows
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.group.older_commands import OLD_MARK
 from twisted_kv.storage import conversion

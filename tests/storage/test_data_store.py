@@ -17,9 +17,9 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from row_helpers import key_row, write_checkpoint, write_rows
 from sqlite_utils.cli import cli
 
+from tests.support.row_helpers import key_row, write_checkpoint, write_rows
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.storage import sqlite_file

@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from row_helpers import write_rows
 
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused

@@ -8,9 +8,9 @@ import sqlite3
 from pathlib import Path
 
 import pytest
-from example_directories import make_group_directory
-from row_helpers import write_rows
 
+from tests.support.example_directories import make_group_directory
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Position
 from twisted_kv.errors import StartRefused
 from twisted_kv.storage import read_only

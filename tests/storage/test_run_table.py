@@ -6,8 +6,8 @@ from contextlib import closing
 from random import Random
 
 import pytest
-from row_helpers import key_counts, key_row, read_rows, write_checkpoint, write_rows
 
+from tests.support.row_helpers import key_counts, key_row, read_rows, write_checkpoint, write_rows
 from twisted_kv.constants import MIB
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import BATCH_ROWS, RowKey, batches_of

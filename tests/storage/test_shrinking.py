@@ -6,8 +6,8 @@ import tracemalloc
 from contextlib import closing
 
 import pytest
-from row_helpers import key_row, read_rows, write_checkpoint
 
+from tests.support.row_helpers import key_row, read_rows, write_checkpoint
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.rows import KEY_SPACE, Batch

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from example_directories import (
+from sqlite_utils import Database
+
+from tests.support.example_directories import (
     CLUSTER,
     SERVERS,
     SHARDS,
@@ -18,9 +20,7 @@ from example_directories import (
     make_controller_directory,
     make_group_directory,
 )
-from row_helpers import write_rows
-from sqlite_utils import Database
-
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, Ready
 from twisted_kv.state_machine.commands import GroupCommand
 from twisted_kv.state_machine.configuration import shard_of

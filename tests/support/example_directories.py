@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from row_helpers import write_rows
-
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration, next_configuration

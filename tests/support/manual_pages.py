@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-PAGE_FILES = {file.stem: file for file in (Path(__file__).resolve().parents[1] / "docs").glob("*/*.md")}
+PAGE_FILES = {file.stem: file for file in (Path(__file__).resolve().parents[2] / "docs").glob("*/*.md")}
 
 
 def page_text(name: str) -> str:

@@ -8,12 +8,12 @@ import os
 import signal
 
 import pytest_twisted
-from local_groups import LocalGroups
-from real_processes import run_kv
 from twisted.internet.defer import CancelledError, ensureDeferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
+from tests.support.local_groups import LocalGroups
+from tests.support.real_processes import run_kv
 from twisted_kv import Clerk, ControllerClerk, KVError, OutcomeUnknown
 from twisted_kv.admin.local_cluster import Child, free_ports
 

@@ -7,21 +7,17 @@ import os
 import secrets
 import shutil
 import signal
-import sys
 import threading
 import time
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
+from tests.support import real_processes
+from tests.support.real_processes import LIMIT_SECONDS, RealServers, run_kv, server_command
 from twisted_kv import KVError
 from twisted_kv.blocking import Clerk
 from twisted_kv.settings.client_environment import read_credentials_file
 from twisted_kv.storage.read_only import process_with_lock
-
-sys.path.append(str(Path(__file__).resolve().parent.parent))  # for the scripts, which run without pytest
-import real_processes
-from real_processes import LIMIT_SECONDS, RealServers, run_kv, server_command
 
 wait_until = partial(real_processes.wait_until, poll_seconds=1.0)
 """Most conditions start a command, which takes processor time from the servers."""

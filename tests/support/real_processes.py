@@ -1,6 +1,6 @@
 """Runs servers and the command ``twisted-kv`` as real processes, for tests that block.
 
-``hosts/real_hosts.py`` adds clusters of hosts. Tests that run on the reactor use ``processes/process_harness.py``.
+``real_hosts.py`` adds clusters of hosts. Tests that run on the reactor use ``process_harness.py``.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-DURATIONS = Path(__file__).with_name("durations.tsv")
+DURATIONS = Path(__file__).parents[1] / "durations.tsv"
 QUICK_SECONDS = 0.2
 """A test function is slow if all its cases together take longer."""
 SEPARATE_MARKS = ("long", "shim", "hosts", "console", "bugs")

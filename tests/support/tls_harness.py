@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager, closing, suppress
 from datetime import timedelta
 from pathlib import Path
 
-from local_groups import LocalGroups
-from process_harness import TIMEOUT_SECONDS, ProcessHarness, Writer
 from twisted.internet.defer import ensureDeferred
 from twisted.spread import banana
 
+from tests.support.local_groups import LocalGroups
+from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, Writer
 from twisted_kv import Clerk, ControllerClerk, Credentials, NotAuthorized
 from twisted_kv.admin import certs
 from twisted_kv.admin.certs import HOSTS, Authority

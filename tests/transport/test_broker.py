@@ -5,12 +5,12 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pb_testing import MemoryTransport, Wire, echo, encoded, message
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
 from twisted.spread import pb
 
+from tests.transport.pb_testing import MemoryTransport, Wire, echo, encoded, message
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import BadRequest, KeyTooLong, Overloaded, ValueTooLarge, WrongType
 from twisted_kv.interfaces import LostAnswer, NotSent

@@ -4,12 +4,12 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from pb_testing import MemoryTransport, echo
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
 
+from tests.transport.pb_testing import MemoryTransport, echo
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded

@@ -1,10 +1,10 @@
 """Dispatch of remote calls: names, arguments, and large bodies."""
 
 import pytest
-from pb_testing import Wire, echo
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
+from tests.transport.pb_testing import Wire, echo
 from twisted_kv.constants import WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import NotSent

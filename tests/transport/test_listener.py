@@ -3,11 +3,11 @@
 from itertools import pairwise
 
 import pytest
-from pb_testing import MemoryTransport, Wire, echo, encoded, message
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
 
+from tests.transport.pb_testing import MemoryTransport, Wire, echo, encoded, message
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import (

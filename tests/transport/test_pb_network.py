@@ -1,13 +1,22 @@
 """``PBNetwork`` over real sockets on loopback, and its use by scripts with plain Twisted."""
 
 import pytest
-from pb_testing import LoopbackServer, MemoryTransport, echo, encoded, reactor_test, stock_root, turns, until
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, fail, gatherResults, succeed
 from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import MemoryReactorClock
 from twisted.spread import pb
 
+from tests.transport.pb_testing import (
+    LoopbackServer,
+    MemoryTransport,
+    echo,
+    encoded,
+    reactor_test,
+    stock_root,
+    turns,
+    until,
+)
 from twisted_kv.constants import MIB
 from twisted_kv.errors import KeyTooLong, StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent

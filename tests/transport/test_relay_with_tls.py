@@ -6,11 +6,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from certificates import Certificates
-from pb_testing import reactor_test
 from twisted.internet import reactor
 from twisted.internet.defer import succeed
 
+from tests.support.certificates import Certificates
+from tests.transport.pb_testing import reactor_test
 from twisted_kv.access.broker import Authenticator
 from twisted_kv.access.control import AccessControl
 from twisted_kv.credentials import load_security

@@ -10,7 +10,6 @@ from threading import Event, Lock
 from typing import Any
 
 import pytest
-from pb_testing import LoopbackServer, echo, reactor_test
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import DNSLookupError
@@ -19,6 +18,7 @@ from twisted.internet.task import Clock
 from twisted.internet.threads import deferToThread
 from twisted.logger import globalLogPublisher
 
+from tests.transport.pb_testing import LoopbackServer, echo, reactor_test
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.resolver import FAILING_MAX, LATE_SECONDS, NAMES_MAX, THREADS_MAX, Resolver, shared_resolver
 

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import Certificates, Chain
-from pb_testing import reactor_test, until
-from tls_server import TLSServer
 from twisted.internet.defer import succeed
 from twisted.internet.threads import deferToThread
 from twisted.spread import banana
 
+from tests.support.certificates import Certificates, Chain
+from tests.transport.pb_testing import reactor_test, until
+from tests.transport.tls_server import TLSServer
 from twisted_kv import credentials
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.interfaces import LostAnswer, NotSent

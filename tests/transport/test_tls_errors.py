@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import Certificates, Chain
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL.SSL import Error as SSLError
 from OpenSSL.SSL import X509VerificationCodes
-from pb_testing import LoopbackServer, echo, reactor_test, until
-from tls_server import TLSServer
 from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
 
+from tests.support.certificates import Certificates, Chain
+from tests.transport.pb_testing import LoopbackServer, echo, reactor_test, until
+from tests.transport.tls_server import TLSServer
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport.network import PBNetwork

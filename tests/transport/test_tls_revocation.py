@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 import pytest_twisted
-from certificates import Certificates
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, succeed
 
+from tests.support.certificates import Certificates
 from twisted_kv.credentials import load_security
 from twisted_kv.interfaces import NotSent
 from twisted_kv.transport.network import PBNetwork

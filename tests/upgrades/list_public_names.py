@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-from renamed_classes import today
 from twisted.application.service import IServiceMaker
 from twisted.plugin import getPlugins
 
 import twisted_kv
+from tests.upgrades.renamed_classes import today
 from twisted_kv import errors
 
 CLERK: Final = "get put append delete put_hash scan configuration close"

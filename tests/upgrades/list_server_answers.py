@@ -15,8 +15,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from plain_pb_client import Call, call
-from released_servers import NOBODY, Server, run_commands, served
+from tests.upgrades.plain_pb_client import Call, call
+from tests.upgrades.released_servers import NOBODY, Server, run_commands, served
 
 LINES: Final = '{"key": "bytes", "value_base64": "AP8="}\n{"key": "{tag}text", "value": "v"}\n'
 COMMANDS: Final = """

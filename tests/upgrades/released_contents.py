@@ -9,8 +9,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-from released_servers import answers
-
+from tests.upgrades.released_servers import answers
 from twisted_kv import Configuration
 from twisted_kv.blocking import Clerk, ControllerClerk
 

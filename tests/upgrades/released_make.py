@@ -4,7 +4,7 @@ Run it by the interpreter of an environment in which the released commit is inst
 
     git worktree add ../released 1e0e027
     python3 -m venv ../released/.venv && ../released/.venv/bin/pip install -e '../released[test]'
-    ../released/.venv/bin/python tests/upgrades/released_make.py
+    PYTHONSAFEPATH=1 PYTHONPATH=$PWD/../released:$PWD ../released/.venv/bin/python -m tests.upgrades.released_make
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from released_contents import FILES, HERE, configuration, in_cluster, on_disk
-from released_messages import json_values, sealed_messages
-from released_servers import NOBODY, answers, served
-from renamed_classes import RENAMED
 from twisted.internet.defer import Deferred
 
 import twisted_kv
+from tests.upgrades.released_contents import FILES, HERE, configuration, in_cluster, on_disk
+from tests.upgrades.released_messages import json_values, sealed_messages
+from tests.upgrades.released_servers import NOBODY, answers, served
+from tests.upgrades.renamed_classes import RENAMED
 
 RELEASED = "1e0e027"
 LARGE = "".join(f"{number} " for number in range(60_000))
@@ -204,9 +204,8 @@ def write_backup() -> None:
 
 def write_interface() -> None:
     """Write the names that users and their programs use."""
-    from list_public_names import IMPORTED, interface
-    from list_server_answers import commands, files, login_names, remote_names, series, tls_node
-
+    from tests.upgrades.list_public_names import IMPORTED, interface
+    from tests.upgrades.list_server_answers import commands, files, login_names, remote_names, series, tls_node
     from twisted_kv.transport import chunks, wire
 
     verbs = [value for module in (wire, chunks) for name, value in vars(module).items() if name.isupper()]

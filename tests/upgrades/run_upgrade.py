@@ -1,7 +1,7 @@
 """Upgrades four hosts of each release one at a time, as docs/operate/upgrade.md says.
 
-``python run_upgrade.py [COMMIT]…`` starts from the given releases, or from all that have hosts. ``--short`` starts from
-the last one, restarts each host only once, and leaves out the maintenance.
+``python -m tests.upgrades.run_upgrade [COMMIT]…`` starts from the given releases, or from all that have hosts.
+``--short`` starts from the last one, restarts each host only once, and leaves out the maintenance.
 
 The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
 returns to the old version on the way, and some are killed instead of stopped. The fourth host is in reserve:
@@ -22,18 +22,17 @@ from contextlib import ExitStack, chdir, suppress
 from pathlib import Path
 
 from cryptography.x509 import load_pem_x509_certificate
-from old_versions import LEVEL_1, RELEASES, ROOT, extract
 from redis import ResponseError
-from upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 
+from tests.support.old_versions import LEVEL_1, RELEASES, extract
+from tests.support.programs import ROOT
+from tests.support.real_hosts import LIMIT_SECONDS, RealHosts, wait_until
+from tests.support.real_processes import run_kv
+from tests.upgrades.upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 from twisted_kv.blocking import Clerk
 from twisted_kv.settings.client_environment import read_credentials_file
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE
-
-sys.path.append(str(Path(__file__).resolve().parent.parent / "hosts"))
-from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
-from real_processes import run_kv
 
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
 LEVELS = {release.commit: release.level for release in reversed(RELEASES) if release.has_hosts}

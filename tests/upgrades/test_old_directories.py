@@ -17,10 +17,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from real_hosts import RealHosts
-from real_processes import RealServers, run_kv
 from redis import Redis
-from write_old_directory import (
+
+from tests.support.real_hosts import RealHosts
+from tests.support.real_processes import RealServers, run_kv
+from tests.upgrades.write_old_directory import (
     APPENDED,
     DAY_SECONDS,
     DELETED,
@@ -38,7 +39,6 @@ from write_old_directory import (
     pack,
     write_store,
 )
-
 from twisted_kv._version import __version__
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk

@@ -14,8 +14,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from old_versions import FIRST_RELEASE, FORMAT_3, LEVEL_4, LEVEL_5, ROOT, extract
-from process_harness import (
+from twisted.internet.defer import ensureDeferred, gatherResults
+
+from tests.support.old_versions import FIRST_RELEASE, FORMAT_3, LEVEL_4, LEVEL_5, extract
+from tests.support.process_harness import (
     TIMEOUT_SECONDS,
     WRITES_MIN,
     ProcessHarness,
@@ -27,8 +29,7 @@ from process_harness import (
     successor,
     use_sitecustomize,
 )
-from twisted.internet.defer import ensureDeferred, gatherResults
-
+from tests.support.programs import ROOT
 from twisted_kv import Append, OutcomeUnknown, Unavailable
 from twisted_kv.replica.tasks import coordinator
 from twisted_kv.state_machine.configuration import shard_of

@@ -6,8 +6,9 @@ import json
 from pathlib import Path
 
 import pytest
-from released_contents import HERE, in_cluster, unpacked
-from released_servers import run_commands, served
+
+from tests.upgrades.released_contents import HERE, in_cluster, unpacked
+from tests.upgrades.released_servers import run_commands, served
 
 KEYS = json.loads((HERE / "backup.json").read_text())
 

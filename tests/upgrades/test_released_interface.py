@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 import pytest
 import pytest_twisted
-from list_public_names import KEYWORD, interface
-from list_server_answers import commands, login_names, remote_names, series, tls_node
-from released_contents import HERE
-from released_servers import Server, served
 
+from tests.upgrades.list_public_names import KEYWORD, interface
+from tests.upgrades.list_server_answers import commands, login_names, remote_names, series, tls_node
+from tests.upgrades.released_contents import HERE
+from tests.upgrades.released_servers import Server, served
 from twisted_kv.storage.directory import open_directory
 
 RELEASED: dict[str, Any] = json.loads((HERE / "interface.json").read_text())

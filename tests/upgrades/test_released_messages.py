@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from released_contents import HERE
-from renamed_classes import RENAMED, name_today, today
 
+from tests.upgrades.released_contents import HERE
+from tests.upgrades.renamed_classes import RENAMED, name_today, today
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.group.older_commands import OLD_MARK, decode_old
 from twisted_kv.transport.protocol import ROWS_ANSWER

@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from released_contents import HERE
-from released_servers import SECONDS, served
+
+from tests.upgrades.released_contents import HERE
+from tests.upgrades.released_servers import SECONDS, served
 
 PAGES = {
     page: re.findall(r"^```python\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)

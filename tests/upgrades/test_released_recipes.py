@@ -14,11 +14,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from released_contents import HERE
-from released_servers import SECONDS
 from twisted.internet.defer import CancelledError, Deferred
 
 import twisted_kv.asyncio
+from tests.upgrades.released_contents import HERE
+from tests.upgrades.released_servers import SECONDS
 from twisted_kv import Closed
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.testing import RealStore, SimulatedCluster

@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 import pytest
 import pytest_twisted
-from plain_pb_client import call
-from released_contents import HERE, in_cluster, missing, on_disk, unpacked
-from released_servers import NOBODY, served
 
+from tests.upgrades.plain_pb_client import call
+from tests.upgrades.released_contents import HERE, in_cluster, missing, on_disk, unpacked
+from tests.upgrades.released_servers import NOBODY, served
 from twisted_kv.blocking import Clerk, ControllerClerk
 
 STORES: dict[str, Any] = json.loads((HERE / "stores.json").read_text())

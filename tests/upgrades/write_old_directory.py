@@ -1,4 +1,4 @@
-"""Writes the directories of an older version: ``tests/upgrades/write_old_directory.py REVISION``.
+"""Writes the directories of an older version: ``python -m tests.upgrades.write_old_directory REVISION``.
 
 It runs in a clone with the packages that this revision needs. The revision is extracted from git into a temporary
 directory, and its own server and clients write the data below. The server is killed twice, so each kind of data is
@@ -20,13 +20,13 @@ from pathlib import Path
 
 from redis import Redis
 
+from tests.support.programs import ROOT, python_path
+from tests.support.real_hosts import RealHosts
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk, ControllerClerk
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent / "hosts"))
 
-from real_hosts import RealHosts  # noqa: E402
 
 FILES = ("log.sqlite3", "log.sqlite3-wal", "data.sqlite3", "data.sqlite3-wal", "host.json")
 HOST = "host-1"
@@ -106,9 +106,8 @@ def main(revision: str) -> None:
     """Write one archive."""
     with tempfile.TemporaryDirectory() as folder:
         source, data = Path(folder, "source"), Path(folder, "data")
-        archive = subprocess.run(
-            ["git", "archive", revision], cwd=HERE.parents[1], capture_output=True, check=True
-        ).stdout
+        command = ["git", "archive", revision, "twisted_kv", "twisted"]
+        archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
             tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
             tar.extractall(source)
@@ -121,17 +120,18 @@ def main(revision: str) -> None:
 def write_store(source: Path, data: Path) -> None:
     """Let the version in ``source`` write ``data``."""
     port, redis_port = free_ports(2)
-    options = {"cwd": source, "env": {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{HERE}"}}
+    options = {"cwd": source, "env": {**os.environ, "PYTHONPATH": python_path(source)}}
     server = [sys.executable, "-m", "twisted", "--log-file", os.devnull, "kv-node", "--data", data]
     server += ["--listen", f"tcp:{port}:interface=127.0.0.1", "--redis", f"tcp:{redis_port}:interface=127.0.0.1"]
-    client = [sys.executable, "-c", "import sys, write_old_directory as it; it.write_phase(*sys.argv[1:])"]
+    imports = "import sys, tests.upgrades.write_old_directory as it"
+    client = [sys.executable, "-c", f"{imports}; it.write_phase(*sys.argv[1:])"]
     for phase, log_bytes_max in PHASES.items():
         with subprocess.Popen([*server, f"--log-bytes-max={log_bytes_max}"], **options) as process:
             try:
                 subprocess.run([*client, f"tcp:127.0.0.1:{port}", str(redis_port), phase], check=True, **options)
             finally:
                 process.kill()
-    host = [sys.executable, "-c", "import sys, write_old_directory as it; it.write_host(sys.argv[1])"]
+    host = [sys.executable, "-c", f"{imports}; it.write_host(sys.argv[1])"]
     subprocess.run([*host, data], check=True, **options)
 
 

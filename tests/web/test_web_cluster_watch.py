@@ -4,10 +4,10 @@ import json
 from typing import Any
 
 import pytest
-from example_reports import controller, healthy, member
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
+from tests.web.example_reports import controller, healthy, member
 from twisted_kv.errors import Unavailable
 from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary
 from twisted_kv.interfaces import NotSent

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 import pytest_twisted
-from controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
+from tests.support.controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
 from twisted_kv.cluster_status.report import NO_REPORT, Outage
 from twisted_kv.errors import BadRequest, NoSuchGroup, WrongType
 from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary

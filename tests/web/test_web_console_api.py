@@ -9,14 +9,14 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
-from controller_machine import JOIN_1, JOIN_2, Controller
-from fake_access import fake_access
 from msgspec.structs import astuple
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 
+from tests.support.controller_machine import JOIN_1, JOIN_2, Controller
+from tests.support.fake_access import fake_access
 from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Unavailable

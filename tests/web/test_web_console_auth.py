@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_access import fake_access
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
+from tests.support.fake_access import fake_access
 from twisted_kv.access.control import Login
 from twisted_kv.access.login_throttle import REFUSED_SECONDS
 from twisted_kv.errors import NotAuthorized, Unavailable

@@ -4,8 +4,8 @@ import json
 from typing import Any
 
 import pytest
-from example_reports import healthy, member, report, sample
 
+from tests.web.example_reports import healthy, member, report, sample
 from twisted_kv.web.console_state import Parts, moving_shards, state_parts
 
 

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_server import CONTROLLERS, FakeNetwork, Machine, Replica, controller_view, group_view, server_of
 from twisted.internet.task import Clock
 
+from tests.web.fake_server import CONTROLLERS, FakeNetwork, Machine, Replica, controller_view, group_view, server_of
 from twisted_kv.consensus.types import NOBODY, Role, SoftState
 from twisted_kv.web.health import BEHIND_ENTRIES_MAX, all_passed, run_checks
 from twisted_kv.web.server_view import MemberView

@@ -8,7 +8,10 @@ from typing import Any
 from unittest.mock import Mock
 
 import yaml
-from fake_server import (
+from twisted.internet.task import Clock
+
+import twisted_kv.web
+from tests.web.fake_server import (
     PEERS,
     FakeNetwork,
     FakeRefusals,
@@ -19,9 +22,6 @@ from fake_server import (
     group_view,
     server_of,
 )
-from twisted.internet.task import Clock
-
-import twisted_kv.web
 from twisted_kv import JobCounts
 from twisted_kv.cluster_status.report import BackupStatus
 from twisted_kv.consensus.types import Role

@@ -1,9 +1,9 @@
 from __future__ import annotations
 
-from fake_server import FakeNetwork
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
+from tests.web.fake_server import FakeNetwork
 from twisted_kv.transport.protocol import WHO
 from twisted_kv.web.peer_probes import PROBE_SECONDS, Probes
 

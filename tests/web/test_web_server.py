@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 import pytest_twisted
-from certificates import Certificates
-from fake_server import CONTROLLERS, PEERS, FakeNetwork, Port, ReactorLag, Replica, group_view
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -16,6 +14,8 @@ from twisted.internet.task import Clock
 from twisted.internet.threads import deferToThread
 from twisted.python.failure import Failure
 
+from tests.support.certificates import Certificates
+from tests.web.fake_server import CONTROLLERS, PEERS, FakeNetwork, Port, ReactorLag, Replica, group_view
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import StartRefused
 from twisted_kv.web.health import Check

@@ -2,8 +2,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from example_reports import healthy, member, report, sample
-
+from tests.web.example_reports import healthy, member, report, sample
 from twisted_kv.web.console_state import state_parts
 from twisted_kv.web.timeline import GAP_SECONDS, KEPT_MAX, Timeline
 

@@ -1,6 +1,6 @@
 """Every use of a private name of Twisted, so that a new release of Twisted needs one review.
 
-Where a name is missing, Twisted's own behaviour applies. tests/test_twisted_internals.py fails in that case.
+Where a name is missing, Twisted's own behaviour applies. tests/scheduling/test_twisted_internals.py fails in that case.
 """
 
 from __future__ import annotations
