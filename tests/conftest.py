@@ -58,7 +58,6 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "steady"))
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", metavar="K/N", type=tiers.parse_part, help="run only the K-th of N parts of the tests")
-    parser.addoption("--record-durations", action="store_true", help="update tests/durations.tsv from the tests run")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -38,12 +38,14 @@ def test_values_round_trip(fruit: Apple | Pear) -> None:
         )
 
 
+@pytest.mark.slow
 @given(FRUITS)
 def test_the_same_value_has_the_same_bytes(fruit: Apple | Pear) -> None:
     """Hashes and logs of replicas are compared byte by byte."""
     assert FRUIT.encode(fruit) == FRUIT.encode(FRUIT.decode(FRUIT.encode(fruit)))
 
 
+@pytest.mark.slow
 @given(FRUITS, st.data())
 def test_a_damaged_byte_is_detected(fruit: Apple | Pear, data: st.DataObject) -> None:
     encoded = FRUIT.encode(fruit)
@@ -54,6 +56,7 @@ def test_a_damaged_byte_is_detected(fruit: Apple | Pear, data: st.DataObject) ->
         FRUIT.decode(bytes(damaged))
 
 
+@pytest.mark.slow
 @given(FRUITS, st.data())
 def test_truncated_data_is_detected(fruit: Apple | Pear, data: st.DataObject) -> None:
     encoded = FRUIT.encode(fruit)
@@ -61,6 +64,7 @@ def test_truncated_data_is_detected(fruit: Apple | Pear, data: st.DataObject) ->
         FRUIT.decode(encoded[: data.draw(st.integers(0, len(encoded) - 1))])
 
 
+@pytest.mark.slow
 @given(FRUITS, st.binary(min_size=1, max_size=8))
 def test_extra_bytes_are_detected(fruit: Apple | Pear, tail: bytes) -> None:
     with pytest.raises(Malformed):

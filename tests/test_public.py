@@ -33,17 +33,20 @@ def test_every_api_has_its_own_coordination_and_the_same_other_names():
         assert len({getattr(api, name) for api in apis}) == (3 if name in own else 1), name
 
 
+@pytest.mark.slow
 def test_importing_installs_no_reactor():
     program = "import sys; from twisted_kv import *; Clerk; print('twisted.internet.reactor' in sys.modules)"
     assert run(program) == "False"
 
 
+@pytest.mark.slow
 def test_names_are_imported_on_first_use():
     """Before that, not even Twisted."""
     program = "import sys, twisted_kv; print('twisted' in sys.modules, twisted_kv.Clerk, 'twisted' in sys.modules)"
     assert run(program) == "False <class 'twisted_kv.adapters.deferred.Clerk'> True"
 
 
+@pytest.mark.slow
 def test_submodules_need_no_import_of_their_own():
     """Programs written for the first release use ``twisted_kv.errors`` after ``import twisted_kv``."""
     assert run("import twisted_kv; print(twisted_kv.errors.KVError is twisted_kv.KVError)") == "True"

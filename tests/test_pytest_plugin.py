@@ -57,6 +57,7 @@ def test_nothing_is_left():
 """
 
 
+@pytest.mark.slow
 def test_the_fixture_needs_no_setup(tmp_path: Path) -> None:
     """The module that pytest finds by the metadata is loaded here by name, since other plugins would import Twisted."""
     plugin = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"]["twisted_kv"]

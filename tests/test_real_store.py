@@ -31,6 +31,7 @@ def nothing_is_left(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_programs_with_asyncio() -> None:
     async def application(clerk: twisted_kv.asyncio.Clerk) -> Any:
         await asyncio.gather(*[clerk.put(f"a{n}", "1") for n in range(3)])
@@ -46,6 +47,7 @@ def test_programs_with_asyncio() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_programs_with_threads() -> None:
     with RealStore() as store, twisted_kv.blocking.Clerk(store.endpoint) as clerk:
         threads = [threading.Thread(target=clerk.increment, args=["sum", n]) for n in range(5)]
@@ -56,6 +58,7 @@ def test_programs_with_threads() -> None:
         assert clerk.get("sum") == "10"
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_programs_with_twisted() -> None:
     with RealStore() as store:
@@ -65,6 +68,7 @@ async def test_programs_with_twisted() -> None:
         await clerk.close()
 
 
+@pytest.mark.slow
 def test_each_store_is_new_and_empty() -> None:
     with RealStore() as first, RealStore() as second:
         assert first.endpoint != second.endpoint
@@ -75,6 +79,7 @@ def test_each_store_is_new_and_empty() -> None:
         assert clerk.count() == 0
 
 
+@pytest.mark.slow
 def test_a_store_ends_while_clients_are_connected() -> None:
     with RealStore() as store:
         clerk = twisted_kv.blocking.Clerk(store.endpoint)
@@ -99,6 +104,7 @@ def test_an_error_at_the_start_is_raised(monkeypatch: pytest.MonkeyPatch) -> Non
         pass
 
 
+@pytest.mark.slow
 def test_an_error_of_the_server_is_raised_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its clients only notice that nobody answers."""
 
@@ -113,6 +119,7 @@ def test_an_error_of_the_server_is_raised_at_the_end(monkeypatch: pytest.MonkeyP
         pass
 
 
+@pytest.mark.slow
 def test_an_end_of_the_event_loop_is_raised_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """As by a log handler that raises, which asyncio calls in its debug mode."""
 
@@ -141,6 +148,7 @@ def test_a_small_directory_in_memory_is_not_used(monkeypatch: pytest.MonkeyPatch
     assert real_store.memory_directory() is None
 
 
+@pytest.mark.slow
 def test_a_paused_store_executes_a_write_when_it_resumes() -> None:
     with RealStore() as store, twisted_kv.blocking.Clerk(store.endpoint, timeout=120) as clerk:
         clerk.put("k", "a")
@@ -154,6 +162,7 @@ def test_a_paused_store_executes_a_write_when_it_resumes() -> None:
         store.pause()
 
 
+@pytest.mark.slow
 def test_a_restarted_store_has_its_data_and_its_endpoint() -> None:
     with RealStore() as store, twisted_kv.blocking.Clerk(store.endpoint, timeout=120) as clerk:
         clerk.put("k", "a")

@@ -239,6 +239,7 @@ def read_all(cluster: SimulatedCluster, keys: int, after: str) -> tuple[list[dic
     return found["changes"], found["position"]
 
 
+@pytest.mark.slow
 def test_a_watch_returns_all_present_keys_before_a_position() -> None:
     """Without a position after them, the next call would return the first keys again, and so on without an end."""
     with SimulatedCluster(groups=1, controllers=1, shards=2) as cluster:
@@ -277,6 +278,7 @@ def test_a_watch_waits_for_a_position_after_keys_that_changed_meanwhile(pages_be
     assert ([change["key"] for change in found["changes"]], found["position"]) == (["", "k"], position)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_position", [False, True])
 def test_a_watch_answers_in_time_without_servers(has_position: bool) -> None:
     """Perspective Broker has no timeouts of its own."""

@@ -34,6 +34,7 @@ def shared() -> Any:
         yield cluster
 
 
+@pytest.mark.slow
 def test_the_example_in_the_document_runs() -> None:
     names: dict[str, Any] = {}
     for example in re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE):
@@ -135,6 +136,7 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
 COORDINATION = {"watch", "lease", "lock", "semaphore", "election", "once", "queue", "live_dict", "leader"}
 
 
+@pytest.mark.slow
 def test_every_call_that_writes_is_recorded_or_its_key_left_out() -> None:
     """Else the check would report the next read as wrong."""
     writing = set()
@@ -192,6 +194,7 @@ def test_keys_that_cannot_be_checked_are_listed(shared: SimulatedCluster) -> Non
     shared.history.check()
 
 
+@pytest.mark.slow
 def test_faults_and_heal(tmp_path: Path) -> None:
     with SimulatedCluster(seed=3, groups=1) as cluster:
         clerk = cluster.clerk()
@@ -222,6 +225,7 @@ def test_faults_and_heal(tmp_path: Path) -> None:
         cluster.history.check(least=10)
 
 
+@pytest.mark.slow
 def test_an_administrator_moves_shards() -> None:
     with SimulatedCluster(controllers=1, shards=4) as cluster:
         admin = cluster.controller_clerk()
@@ -230,6 +234,7 @@ def test_an_administrator_moves_shards() -> None:
         assert set(cluster.run(admin.join({101: cluster.endpoints[101]})).groups) == {100, 101}
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run() -> None:
     def run(seed: int) -> tuple[float, str]:
         with SimulatedCluster(seed, groups=1, controllers=1) as cluster:
@@ -289,6 +294,7 @@ def test_code_in_the_simulation_cannot_let_time_pass(shared: SimulatedCluster) -
                 shared.run(nested(misuse, first))
 
 
+@pytest.mark.slow
 def test_an_unhandled_error_of_started_work_fails_the_test() -> None:
     async def wrong(cluster: SimulatedCluster) -> None:
         await cluster.sleep(0.5)
@@ -329,6 +335,7 @@ def test_code_for_asyncio_is_named_as_the_mistake(shared: SimulatedCluster) -> N
     loop.close()
 
 
+@pytest.mark.slow
 def test_work_that_the_test_cancels_is_no_error() -> None:
     async def wrong() -> None:
         raise AssertionError("held twice")
@@ -366,6 +373,7 @@ async def test_it_works_beside_a_running_reactor() -> None:
         cluster.history.check(least=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["paxos", {100: "paxos"}])
 def test_groups_can_use_paxos(consensus: Any) -> None:
     with SimulatedCluster(seed=2, controllers=1, consensus=consensus) as cluster:
@@ -381,6 +389,7 @@ def test_groups_can_use_paxos(consensus: Any) -> None:
         cluster.history.check(least=18)
 
 
+@pytest.mark.slow
 def test_a_program_can_have_many_leases() -> None:
     """The state of a shard is compared with a model, some leases at a time."""
 

@@ -92,6 +92,7 @@ def logged() -> Iterator[list[dict[str, Any]]]:
     globalLogPublisher.removeObserver(events.append)
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_a_client_acts_as_the_user_of_its_secret_or_certificate(trial: Trial) -> None:
     client = await trial.connect()
@@ -102,6 +103,7 @@ async def test_a_client_acts_as_the_user_of_its_secret_or_certificate(trial: Tri
     assert trial.server.refused == {("stranger", "unknown"): 1}
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_certificates_of_other_clusters_and_of_servers_are_not_those_of_users(trial: Trial) -> None:
     other = Certificates(trial.certificates.directory, "test").of("admin/other")
@@ -109,6 +111,7 @@ async def test_certificates_of_other_clusters_and_of_servers_are_not_those_of_us
     assert trial.server.callers == [] and trial.server.refused["stranger", "certificate"] == 1
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_the_certificates_of_a_removed_host_are_refused_also_on_open_connections(trial: Trial) -> None:
     removed, other = [await trial.connect(trial.certificates.of(f"admin/host-{id}")) for id in "ab"]
@@ -119,6 +122,7 @@ async def test_the_certificates_of_a_removed_host_are_refused_also_on_open_conne
     assert trial.server.refused["stranger", "certificate"] == 1
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_all_failed_logins_get_the_same_answer(trial: Trial, logged: list[dict[str, Any]]) -> None:
     """A wrong secret, an unknown user, one without a secret, and an impossible name. The log has no secret."""
@@ -132,6 +136,7 @@ async def test_all_failed_logins_get_the_same_answer(trial: Trial, logged: list[
     assert trial.server.refused == {("stranger", "login"): 4, ("stranger", "unknown"): 1}
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_a_failed_login_is_not_final_while_users_may_be_missing(trial: Trial) -> None:
     trial.server.users = OutdatedUsers()
@@ -140,6 +145,7 @@ async def test_a_failed_login_is_not_final_while_users_may_be_missing(trial: Tri
     assert await trial.log_in("bob", "right") is DONE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("users", [(), (User("bob", verifier=make_verifier("new", bytes(16), CHEAP)),)], ids=len)
 @pytest_twisted.ensureDeferred
 async def test_a_login_ends_with_its_user_or_secret(trial: Trial, users: tuple[User, ...]) -> None:
@@ -150,6 +156,7 @@ async def test_a_login_ends_with_its_user_or_secret(trial: Trial, users: tuple[U
     assert await trial.log_in("bob", "new") is (DONE if users else REFUSED)
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_failed_logins_are_limited_at_all_listeners_together(trial: Trial) -> None:
     """Then the right secret is not checked either, even if the server has accepted it before."""
@@ -164,6 +171,7 @@ async def test_failed_logins_are_limited_at_all_listeners_together(trial: Trial)
     assert await trial.log_in("bob", "right") is DONE
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_the_requests_of_a_user_are_limited_at_all_listeners_together(trial: Trial) -> None:
     for kind in [*CLIENTS][:RATE]:

@@ -264,6 +264,7 @@ assert "twisted.internet.reactor" not in sys.modules, "Twisted's global reactor 
 """
 
 
+@pytest.mark.slow
 def test_no_global_reactor_is_created(node: str, run: Any) -> None:
     assert run(PROGRAM, node) == "v\nv\n"
 
@@ -295,12 +296,14 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
+@pytest.mark.slow
 def test_any_reactor_can_be_installed(node: str, run: Any) -> None:
     """Another kind of reactor, or an asyncio reactor on the same loop."""
     assert run(BESIDE, node, "asyncio") == "theirs\n"
     assert run(BESIDE, node, "select") == "ours\n"
 
 
+@pytest.mark.slow
 def test_the_package_directory_in_sys_path_does_not_hide_the_asyncio_of_python(
     run: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

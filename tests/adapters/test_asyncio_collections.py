@@ -10,6 +10,7 @@ from twisted_kv import Closed, LeaseLost
 from twisted_kv.asyncio import Clerk
 
 
+@pytest.mark.slow
 def test_a_queue(node: str) -> None:
     async def main() -> None:
         async with Clerk(node) as clerk:

@@ -15,6 +15,7 @@ from twisted_kv import asyncio as twisted_kv_asyncio
 from twisted_kv.adapters.asyncio_coordination import Lock, Watch
 
 
+@pytest.mark.slow
 def test_watches_leases_and_locks(node: str) -> None:
     async def main() -> None:
         async with twisted_kv_asyncio.Clerk([node]) as clerk, twisted_kv_asyncio.Clerk([node]) as other:

@@ -187,6 +187,7 @@ def keep_busy() -> None:
     working.wait()
 
 
+@pytest.mark.slow
 def test_a_busy_thread_does_not_keep_the_process_alive(run: Any) -> None:
     assert run("\n".join([inspect.getsource(User), inspect.getsource(keep_busy), "keep_busy()"])) == ""
 

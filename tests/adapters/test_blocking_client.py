@@ -273,6 +273,7 @@ def test_a_signal_handler_can_make_a_call_while_the_lock_of_a_result_is_held(cli
     assert future.result(SECONDS) == "first"
 
 
+@pytest.mark.slow
 def test_a_call_while_python_ends_fails_at_once(node: str) -> None:
     program = """if True:
         import sys
@@ -486,5 +487,6 @@ react(lambda reactor: ensureDeferred(main(reactor)))
 """
 
 
+@pytest.mark.slow
 def test_a_program_can_run_its_own_reactor(node: str, run: Any) -> None:
     assert run(BESIDE, node) == "theirs\nTrue\n"

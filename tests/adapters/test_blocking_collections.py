@@ -13,6 +13,7 @@ from twisted_kv import BadRequest, Closed, LeaseLost
 from twisted_kv.blocking import Clerk
 
 
+@pytest.mark.slow
 def test_a_queue(node: str) -> None:
     with Clerk(node) as clerk:
         queue = clerk.queue("b")
@@ -30,6 +31,7 @@ def test_a_queue(node: str) -> None:
         assert queue.count() == 0
 
 
+@pytest.mark.slow
 def test_a_live_dictionary_in_several_threads(node: str) -> None:
     with Clerk(node) as clerk:
         clerk.put_many({f"live/{number}": "x" for number in range(50)})

@@ -15,6 +15,7 @@ from twisted_kv.adapters.blocking_client import BlockingClient
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Watch
 
 
+@pytest.mark.slow
 def test_watches_leases_and_locks(node: str) -> None:
     with blocking.Clerk([node]) as clerk, blocking.Clerk([node]) as other:
         watch = clerk.watch("b/watched/")
@@ -218,6 +219,7 @@ for number in range(20):
 """
 
 
+@pytest.mark.slow
 def test_a_process_ends_when_its_leases_are_revoked(node: str, run: Any) -> None:
     """Others would wait until their time to live is over."""
     run(INTERRUPTED, node)

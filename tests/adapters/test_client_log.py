@@ -28,6 +28,7 @@ logging.basicConfig(level=logging.INFO, handlers=[Records()])
 """
 
 
+@pytest.mark.slow
 def test_asyncio(node: str, run: Callable[..., str]) -> None:
     """Servers in the same process log nothing there, nor does Twisted."""
     program = """
@@ -39,6 +40,7 @@ print(found)
     assert run(ASYNCIO + program, node) == CONNECTS
 
 
+@pytest.mark.slow
 def test_a_program_that_begins_the_log_of_twisted_has_the_events_there(node: str, run: Callable[..., str]) -> None:
     program = """
 from twisted.logger import globalLogBeginner
@@ -50,6 +52,7 @@ print(found, [event["event"] for event in events if event["log_namespace"].start
     assert run(ASYNCIO + program, node) == "[] ['link_up', 'configuration_known', 'link_down']\n"
 
 
+@pytest.mark.slow
 def test_errors_have_their_traceback_and_nothing_is_printed_without_a_handler(run: Callable[..., str]) -> None:
     program = """
 from twisted.logger import Logger
@@ -82,6 +85,7 @@ asyncio.run(fail())
     ]
 
 
+@pytest.mark.slow
 def test_blocking_calls_of_a_log_handler(node: str, run: Callable[..., str]) -> None:
     """It holds its lock meanwhile, and the client has something to log."""
     program = """
@@ -126,6 +130,7 @@ clerk.put("k", "v")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ending", "last"), [("clerk.close()", ["link_down"]), ("", [])])
 def test_records_are_handled_before_the_program_ends(
     node: str, run: Callable[..., str], ending: str, last: list[str]
@@ -140,6 +145,7 @@ late.start()
     assert run(SLOW_HANDLER + program, node).split() == ["link_up", "configuration_known", *last]
 
 
+@pytest.mark.slow
 def test_a_handler_that_hangs_does_not_keep_the_program_alive(node: str, run: Callable[..., str]) -> None:
     program = "from twisted_kv.adapters import background_loop\nbackground_loop.LOG_SECONDS_MAX = 0.01"
     assert run(SLOW_HANDLER + program, node) == ""

@@ -96,6 +96,7 @@ def test_a_program_prints_its_comments(program: str, shown: str, run: Any) -> No
     assert run(program) == expected(program, shown) != ""
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("store")
 @pytest.mark.parametrize("api", AROUND)
 def test_the_examples_work_with_every_api(api: str, run: Any) -> None:
@@ -142,6 +143,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("store")
 def test_one_instance_of_a_service_works(run: Any) -> None:
     """Another one takes over when the first does not lead any more."""
@@ -159,6 +161,7 @@ def test_the_example_for_administrators(api: str, own_node: str, run: Any, monke
     assert run(for_api(ADMINISTRATION, api)) == ""
 
 
+@pytest.mark.slow
 def test_the_example_without_a_clerk(store: str, run: Any) -> None:
     """It names the default port of a kv-node."""
     assert run(PLAIN_CALLS.replace("7000", store.rpartition(":")[2])) == "v\n"

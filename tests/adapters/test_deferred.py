@@ -40,6 +40,7 @@ def test_controllers_are_endpoints(kind, monkeypatch):
         kind(["tcp:127.0.0.1:7001", "127.0.0.1:7001"], None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Clerk", "ControllerClerk"])
 def test_an_asyncio_program_learns_which_client_it_needs(kind):
     """Otherwise its task fails with "got bad yield", or the call is never sent."""
@@ -56,6 +57,7 @@ asyncio.run(main())
     assert ended.stderr.endswith("which does not run: use twisted_kv.asyncio\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lines", "warns"),
     [
@@ -76,6 +78,7 @@ clerk = twisted_kv.Clerk("tcp:127.0.0.1:1")
     assert ("no call was sent: programs without Twisted use twisted_kv.blocking" in ended.stderr) is warns
 
 
+@pytest.mark.slow
 def test_a_reactor_of_asyncio_need_not_be_started():
     program = """
 import asyncio
@@ -91,6 +94,7 @@ asyncio.run(main())
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_without_a_server_calls_are_unavailable():
     """Closing the client leaves nothing in the reactor."""

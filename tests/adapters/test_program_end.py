@@ -54,6 +54,7 @@ def member_status(node: str) -> Any:
     return json.loads(printed.splitlines()[0])["groups"]["1"][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_closes_its_sessions_at_its_end(own_node: str, run: Any, name: str) -> None:
     run(BEGINNING + PROGRAMS[name], own_node)
@@ -63,6 +64,7 @@ def test_a_program_closes_its_sessions_at_its_end(own_node: str, run: Any, name:
     assert (status["keys"], status["sessions"]) == (100, 0)
 
 
+@pytest.mark.slow
 def test_a_function_of_atexit_can_still_write(own_node: str, run: Any) -> None:
     late = "import atexit\natexit.register(lambda: print(clerk.append('0', 'w'), clerk.get('0')))\n"
     assert run(BEGINNING + late + PROGRAMS["blocking"], own_node).split()[-1] == "vw"

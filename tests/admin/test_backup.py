@@ -78,6 +78,7 @@ def cluster() -> Any:
         yield made
 
 
+@pytest.mark.slow
 def test_a_backup_contains_all_keys(cluster: SimulatedCluster, tmp_path: Path) -> None:
     clerk = cluster.clerk()
     cluster.run(filled(clerk, DATA))
@@ -97,6 +98,7 @@ def test_a_backup_contains_all_keys(cluster: SimulatedCluster, tmp_path: Path) -
     assert len({(facts.gid, facts.index, facts.term) for facts in manifest.shards}) == 2
 
 
+@pytest.mark.slow
 def test_a_second_backup_contains_later_changes(cluster: SimulatedCluster, tmp_path: Path) -> None:
     clerk = cluster.clerk()
     cluster.run(filled(clerk, DATA))
@@ -110,6 +112,7 @@ def test_a_second_backup_contains_later_changes(cluster: SimulatedCluster, tmp_p
     assert contents(open_archive(tmp_path / "two")) == later
 
 
+@pytest.mark.slow
 def test_large_values_are_backed_up(cluster: SimulatedCluster, tmp_path: Path) -> None:
     data = {f"large{size}": "x" * size for size in (256 * KIB - 40, 256 * KIB, 300_000, 1_000_000)}
     cluster.run(filled(cluster.clerk(), data))
@@ -117,6 +120,7 @@ def test_large_values_are_backed_up(cluster: SimulatedCluster, tmp_path: Path) -
     assert contents(open_archive(tmp_path / "b")) == data
 
 
+@pytest.mark.slow
 def test_a_backup_that_cannot_be_read_back_is_deleted(
     cluster: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,6 +141,7 @@ def test_a_backup_that_cannot_be_read_back_is_deleted(
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_killed_meanwhile_is_replaced(cluster: SimulatedCluster, tmp_path: Path) -> None:
     clerk = cluster.clerk()
     cluster.run(filled(clerk, DATA))
@@ -156,6 +161,7 @@ def test_a_leader_that_is_killed_meanwhile_is_replaced(cluster: SimulatedCluster
     assert contents(open_archive(tmp_path / "b")) == DATA
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source_first", [True, False])
 def test_a_shard_that_moves_between_two_snapshots_is_backed_up_once(
     cluster: SimulatedCluster, tmp_path: Path, source_first: bool
@@ -253,6 +259,7 @@ def test_a_backup_during_moves_has_all_earlier_writes(tmp_path: Path) -> None:
             cluster.run(each)
 
 
+@pytest.mark.slow
 def test_parked_data_is_backed_up(cluster: SimulatedCluster, tmp_path: Path) -> None:
     clerk, admin = cluster.clerk(), cluster.controller_clerk()
     cluster.run(filled(clerk, DATA))
@@ -262,6 +269,7 @@ def test_parked_data_is_backed_up(cluster: SimulatedCluster, tmp_path: Path) -> 
     assert contents(open_archive(tmp_path / "b")) == DATA
 
 
+@pytest.mark.slow
 def test_without_one_of_the_groups_there_is_no_backup(cluster: SimulatedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     cluster.kill(*cluster.groups[101])
@@ -270,6 +278,7 @@ def test_without_one_of_the_groups_there_is_no_backup(cluster: SimulatedCluster,
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_a_group_that_has_left_is_blamed_last(tmp_path: Path) -> None:
     with SimulatedCluster(seed=3, groups=3, members=1, controllers=1, shards=SHARDS) as cluster:
         cluster.run(filled(cluster.clerk(), DATA))
@@ -282,6 +291,7 @@ def test_a_group_that_has_left_is_blamed_last(tmp_path: Path) -> None:
             cluster.run(backup(cluster, Network(cluster), tmp_path / "b"))
 
 
+@pytest.mark.slow
 def test_an_expired_snapshot_is_repeated(cluster: SimulatedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     network = Network(cluster)
@@ -298,6 +308,7 @@ def test_an_expired_snapshot_is_repeated(cluster: SimulatedCluster, tmp_path: Pa
     assert contents(open_archive(tmp_path / "b")) == DATA
 
 
+@pytest.mark.slow
 def test_an_interrupted_backup_is_deleted(cluster: SimulatedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     network = Network(cluster)
@@ -338,6 +349,7 @@ def test_which_groups_are_read() -> None:
     assert three not in groups_with_data(third, include_sources=True)
 
 
+@pytest.mark.slow
 def test_a_group_that_has_left_and_joined_again_can_be_paused_twice(cluster: SimulatedCluster) -> None:
     administrator = cluster.controller_clerk()
     cluster.run(administrator.leave([101]))

@@ -263,6 +263,7 @@ def test_a_newer_format_and_a_path_outside_the_directory_are_refused(tmp_path: P
         open_archive(tmp_path)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(st.dictionaries(st.text(min_size=1), st.text() | st.binary(), max_size=20))
 def test_any_keys_and_values_can_be_read_back(tmp_path_factory: pytest.TempPathFactory, data: dict[str, Any]) -> None:

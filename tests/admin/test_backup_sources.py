@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import get_args
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -58,6 +59,7 @@ def test_a_copy_is_parsed_from_its_row() -> None:
     assert parse_copy(5, copy.row_value, 7) == FoundCopy(5, 2, Leaving(THREE), 7, 1)
 
 
+@pytest.mark.slow
 @settings(max_examples=250)
 @given(st.data())
 def test_the_selected_copy_has_every_acknowledged_write(data: st.DataObject) -> None:

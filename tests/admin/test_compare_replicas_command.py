@@ -50,6 +50,7 @@ def fill(cluster: SimulatedCluster, count: int = 50) -> Any:
     return clerk
 
 
+@pytest.mark.slow
 def test_members_of_an_idle_cluster_are_equal(cluster: SimulatedCluster, tmp_path: Path) -> None:
     """Its content hash is that of its backup."""
     fill(cluster)
@@ -83,6 +84,7 @@ def test_a_cluster_under_load_is_compared_at_one_index(cluster: SimulatedCluster
         cluster.run(each)
 
 
+@pytest.mark.slow
 def test_a_changed_value_of_one_member_is_found(cluster: SimulatedCluster) -> None:
     fill(cluster)
     configuration = cluster.run(cluster.controller_clerk().query(-1))
@@ -136,6 +138,7 @@ def test_missing_rights_to_compare_or_back_up_are_reported(cluster: SimulatedClu
         open_archive(tmp_path / "b")
 
 
+@pytest.mark.slow
 def test_a_member_that_is_down_is_reported_as_missing(cluster: SimulatedCluster) -> None:
     fill(cluster)
     cluster.kill(cluster.groups[100][2])

@@ -22,6 +22,7 @@ def stopped(cluster, name):
     return cluster._cluster._by_name[name].path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_keys_that_have_moved_in_are_found(consensus):
     """They were in no table that ``inspect`` shows, so they were lost with the rest of a cluster."""
@@ -43,6 +44,7 @@ def values_of(pages):
     return {key: value for page in pages for key, value in page.values.items()}
 
 
+@pytest.mark.slow
 def test_shards_for_a_lost_group_are_found_by_the_command():
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
         admin, clerk = cluster.controller_clerk(), cluster.clerk()
@@ -73,6 +75,7 @@ def test_other_directories_are_refused(tmp_path):
         list(read_keys(str(tmp_path / "c")))
 
 
+@pytest.mark.slow
 def test_shards_that_have_not_arrived_are_named_and_no_file_is_replaced(tmp_path):
     with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=4) as cluster:
         cluster.run(cluster.clerk().put_many(VALUES))

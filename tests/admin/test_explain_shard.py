@@ -61,6 +61,7 @@ CHANGES = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(CHANGES, st.integers(0, SHARDS - 1))
 def test_owners_are_those_of_all_configurations(changes: list[Any], shard: int) -> None:
     controller = Controller(*changes)
@@ -79,6 +80,7 @@ def test_one_query_per_owner_however_many_configurations() -> None:
     assert queries < 15
 
 
+@pytest.mark.slow
 @given(st.text(alphabet="{}ab", max_size=8), st.integers(1, 500))
 def test_the_reason_is_the_rule_of_shard_of(key: str, shards: int) -> None:
     """CRC-32 of the tag, or of the whole key, modulo the number of shards."""

@@ -78,6 +78,7 @@ def into(lines: list[str]) -> Callable[[str], None]:
     return lambda text: lines.extend(io.StringIO(text))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(min_size=1), st.text() | st.binary(), max_size=30))
 def test_load_restores_what_dump_has_written(data: dict[str, Any]) -> None:
     """Text stays text, and bytes stay bytes."""

@@ -235,6 +235,7 @@ def test_the_document_has_the_recommended_command() -> None:
     )
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(st.text("ab,; \"'", min_size=1).filter(str.strip), st.text("a,;|\t \"'\r\nü{}")),
     st.sampled_from(",;\t|"),
@@ -247,6 +248,7 @@ def test_csv_is_read_as_it_was_written(pairs: dict[str, str], delimiter: str, qu
     assert read(text.getvalue().encode(encoding)) == pairs
 
 
+@pytest.mark.slow
 @given(st.text('keyvalut,;"\r\n \x001'))
 def test_any_text_below_a_header_is_read_or_refused_with_its_line(rows: str) -> None:
     with suppress(BadEntry):

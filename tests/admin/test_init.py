@@ -41,6 +41,7 @@ def test_the_example_is_valid() -> None:
     assert len(parse_description(tomllib.loads(EXAMPLE)).servers) == 9
 
 
+@pytest.mark.slow
 def test_the_document_turns_the_example_into_a_closed_cluster() -> None:
     assert "\ntwisted-kv init --example > cluster.toml\n" in DOCUMENT
     assert "`insecure = true`" in DOCUMENT and "\ninsecure = true\n" in EXAMPLE

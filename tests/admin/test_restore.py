@@ -199,6 +199,7 @@ def test_the_command_reports_errors_in_one_line(tmp_path: Path) -> None:
     assert CliRunner().invoke(cli, ["restore", "--merge", "--overwrite", str(tmp_path)]).exit_code == 2
 
 
+@pytest.mark.slow
 def test_restore_into_a_cluster_with_other_groups_and_shards(tmp_path: Path) -> None:
     data: dict[str, Any] = {f"k{number}": f"v{number}" for number in range(80)} | {"raw": b"\xff", "empty": ""}
     with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
@@ -254,6 +255,7 @@ def restore_into(cluster: SimulatedCluster, archive: Archive, now: datetime) -> 
     return clerk
 
 
+@pytest.mark.slow
 def test_locks_are_free_and_times_to_live_go_on_after_a_restore(tmp_path: Path) -> None:
     """A copy of a lock would be held for ever, and that of a limited counter would never begin again."""
     with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
@@ -300,6 +302,7 @@ def test_a_collection_of_redis_is_written_before_its_pages_and_its_entry_in_the_
     assert revisions == sorted(revisions)
 
 
+@pytest.mark.slow
 def test_the_tokens_of_locks_never_go_back(tmp_path: Path) -> None:
     """A resource that has seen a higher token would refuse every holder.
 
@@ -324,6 +327,7 @@ def test_the_tokens_of_locks_never_go_back(tmp_path: Path) -> None:
     assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.slow
 def test_a_lock_is_still_held_after_a_merge(tmp_path: Path) -> None:
     """Its holder watches the shard, whose history ends when the revisions are raised."""
     with SimulatedCluster(seed=5, groups=1, members=3, controllers=1, shards=3) as cluster:

@@ -49,6 +49,7 @@ def test_the_options_of_each_server() -> None:
     assert member.values["controller"] == [server.endpoint for server in layout.controllers]
 
 
+@pytest.mark.slow
 def test_endpoints_of_servers_with_certificates_use_tls() -> None:
     """The files of the certificates do not exist on this machine."""
     options = {"tls-ca": "/etc/kv/ca.pem", "tls-cert": "/etc/kv/{name}.pem", "tls-key": "/etc/kv/{name}.key"}
@@ -198,6 +199,7 @@ ANY_VALUE = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["data", "hosts", "controllers", "groups", "options"]), ANY_VALUE))
 def test_any_description_is_accepted_or_refused_in_one_line(changes: dict[str, Any]) -> None:
     try:
@@ -206,6 +208,7 @@ def test_any_description_is_accepted_or_refused_in_one_line(changes: dict[str, A
         assert "\n" not in str(error)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["a", "b-c"]), st.text() | st.booleans() | st.integers() | st.lists(st.text())))
 def test_written_toml_can_be_read_back(values: dict[str, Any]) -> None:
     assert tomllib.loads(format_toml(values)) == values

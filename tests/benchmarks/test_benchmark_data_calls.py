@@ -20,6 +20,7 @@ from twisted_kv.testing import SimulatedCluster
 ETCD = (Path(data_calls.__file__).parent / "etcd" / "data_calls.go").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [row.kind for row in DATA_ROWS])
 def test_each_operation_can_be_repeated(kind: DataCall, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data_calls, "WATCHERS", 3)

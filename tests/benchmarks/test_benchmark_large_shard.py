@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from click.testing import CliRunner
 
 from benchmarks.large_shard import command
 
 
+@pytest.mark.slow
 def test_every_kind_of_work_is_measured() -> None:
     result = CliRunner().invoke(command, ["--keys", "21000", "--value", "10"])
     assert result.exit_code == 0, result.output

@@ -145,6 +145,7 @@ def test_ready_is_when_a_put_was_acknowledged(clock: Clock) -> None:
     assert all(client.closed for client in made)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from([b"+OK\r\n", b"$3\r\na\r\n\r\n", b"$-1\r\n", b"-ERR no\r\n", b"$0\r\n\r\n"])), st.data()
 )

@@ -20,6 +20,7 @@ def found() -> Results:
     return Results(["what was done"], [Table(("head", "n"), [("line", "1")])], {"facts": 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("raised", "status", "words"),
     [

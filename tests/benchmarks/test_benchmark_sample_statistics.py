@@ -37,6 +37,7 @@ def test_a_sample_of_a_load() -> None:
     assert made.server_cpu_us == {"etcd-1": 250.0, "etcd-2": 750.0}
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 100), min_size=1), st.sampled_from([1, 50, 99, 99.9, 100]))
 def test_percentiles_by_their_definition(measured: list[int], percent: float) -> None:
     """The smallest value that at least ``percent`` of all values do not exceed."""

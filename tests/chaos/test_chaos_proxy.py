@@ -106,6 +106,7 @@ LINK_STATES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conditions", LINK_STATES.values(), ids=LINK_STATES)
 @pytest_twisted.ensureDeferred
 async def test_a_stream_arrives_as_it_was_sent(harness, conditions):

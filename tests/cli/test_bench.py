@@ -83,6 +83,7 @@ def test_the_keys_are_deleted_at_the_end() -> None:
     assert clerk.puts == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0.0, 0.02], ids=["filling", "under load"])
 def test_the_keys_are_deleted_after_an_interruption(at: float) -> None:
     clock, lines = Clock(), []
@@ -99,6 +100,7 @@ def test_the_keys_are_deleted_after_an_interruption(at: float) -> None:
     assert (clerk.data, lines) == ({}, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["refused", "silent"])
 def test_keys_that_may_be_left_are_reported(how: str) -> None:
     """If deletions are refused, or interrupted by a second Ctrl-C."""
@@ -160,6 +162,7 @@ def test_an_error_while_the_keys_are_written_is_raised() -> None:
     assert ended[0].check(OutcomeUnknown)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 1), min_size=1), st.integers(1, 100))
 def test_percentiles_match_their_definition(figures: list[float], percent: int) -> None:
     """The nearest-rank percentile is the smallest value that is not below ``percent`` of all."""

@@ -252,6 +252,7 @@ def test_the_documents_list_every_exit_status() -> None:
     assert str(interrupted_status(signal.SIGTERM, endless=False)) in table
 
 
+@pytest.mark.slow
 def test_an_interrupt_before_the_reactor_runs_cancels_the_command() -> None:
     """The reactor would discard a KeyboardInterrupt, and the command would run."""
     program = """if True:

@@ -121,6 +121,7 @@ def test_an_administrator_has_no_prefixes(command_line: CommandLine, option: str
     assert (status, errors.count("\n"), command_line.calls) == (2, 1, []) and "excludes --reads and --writes" in errors
 
 
+@pytest.mark.slow
 def test_a_new_secret_is_printed_once_and_never_sent(command_line: CommandLine) -> None:
     status, out, _ = command_line.run("user", "set", "bob", "--new-secret")
     secret, call = out.decode().strip(), user_call(command_line)

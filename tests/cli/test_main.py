@@ -22,6 +22,7 @@ def test_the_table_lists_every_command_in_the_order_of_the_help() -> None:
     assert [name for names in COMMANDS.values() for name in names] == [*cli.commands]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["get", "--nonsense"], ["-c", "tcp:a:1", "put"]])
 def test_only_the_given_command_is_imported(arguments: list[str]) -> None:
     program = """

@@ -58,6 +58,7 @@ def requests() -> Iterator[Requests]:
     requests.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "ended"),
     [("exit 7", (7, "")), ("kill -KILL $$", (137, "")), ("(sleep 0.1; echo ended) & exit 3", (3, "ended\n"))],

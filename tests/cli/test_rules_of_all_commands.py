@@ -95,6 +95,7 @@ def parse_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Command, "invoke", lambda self, ctx: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", list(helps(all_commands.cli)), ids=lambda path: " ".join(path) or "twisted-kv")
 def test_every_help_has_valid_examples(
     command_line: CommandLine, path: tuple[str, ...], monkeypatch: pytest.MonkeyPatch

@@ -111,6 +111,7 @@ async def test_an_interrupt_after_the_end_of_the_program_does_not_keep_the_lock(
     assert not lock.releasing, "the release was awaited again"
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_the_lock_is_released_when_the_whole_group_has_ended(tmp_path: Path) -> None:
     """The shell ends at once, and the next holder would run beside what it has started."""
@@ -142,6 +143,7 @@ async def test_a_program_is_killed_before_the_lock_ends(capfd: pytest.CaptureFix
     assert not lock.is_lost and "the lock cannot be renewed" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_whole_group_ends_if_twisted_kv_is_killed() -> None:
     """Otherwise it would run beside the next holder of the lock."""
     code = """if True:
@@ -157,6 +159,7 @@ def test_the_whole_group_ends_if_twisted_kv_is_killed() -> None:
         assert parent.stdout.read() == "", "the pipe is open as long as a process of the group runs"
 
 
+@pytest.mark.slow
 def test_the_group_ends_in_time_if_twisted_kv_is_suspended() -> None:
     """Its lock is not renewed then, and others can hold it."""
     code = """if True:

@@ -201,6 +201,7 @@ def limit_rate(cluster: FakeCluster) -> None:
     cluster.nemesis = lambda: limited
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 4])
 def test_overload_keeps_throughput_and_refuses_the_other_calls_at_once(cluster: FakeCluster, clerk: Clerk, times):
     """Refused calls get Overloaded with retry_after instead of a timeout."""
@@ -221,6 +222,7 @@ def test_overload_keeps_throughput_and_refuses_the_other_calls_at_once(cluster: 
     assert bool(failures) == (times > 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tags", [50, 1])
 def test_under_overload_leases_are_renewed_before_other_calls(cluster: FakeCluster, clerk: Clerk, tags: int):
     """Otherwise a busy program would lose its locks."""

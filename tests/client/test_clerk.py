@@ -733,6 +733,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     kinds=st.lists(st.sampled_from(FAULTS), min_size=1, max_size=5, unique=True),
@@ -830,6 +831,7 @@ def test_the_clerk_of_a_server_uses_no_other_cluster_than_its_own(cluster: FakeC
     assert cluster.result(clerk.get("k")) == ""
 
 
+@pytest.mark.slow
 def test_a_new_clerk_waits_while_its_controllers_disagree(cluster: FakeCluster):
     def vote(endpoint, body):
         return succeed(ANSWERS.encode(WrongCluster(1, endpoint, "?")))

@@ -24,6 +24,7 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_keys_in_several_shards_end_together(cluster: SimulatedCluster) -> None:
     clerk = cluster.clerk()
     keys = [f"leased/{number}" for number in range(10)]
@@ -46,6 +47,7 @@ def test_keys_in_several_shards_end_together(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
+@pytest.mark.slow
 def test_a_client_that_is_cut_off_knows_that_its_lease_is_lost_before_the_keys_go(cluster: SimulatedCluster) -> None:
     clerk, other = cluster.clerk("cut-off"), cluster.clerk()
 
@@ -288,6 +290,7 @@ def test_a_lost_lease_is_revoked_when_the_program_ends_it() -> None:
     assert lease.is_lost and routes.actions[2:] == ["revoke"]
 
 
+@pytest.mark.slow
 def test_many_first_keys_of_a_lease_wait_for_one_request() -> None:
     """More than about a hundred never ended."""
     granted: Deferred[Any] = Deferred()

@@ -46,6 +46,7 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage_seconds", [0, 0.5, 2.05, 3.3, 12.7])
 @pytest.mark.parametrize("seconds", [0, 0.004, 0.015, 1])
 def test_a_wait_has_ended_when_its_clerk_is_closed(

@@ -42,6 +42,7 @@ async def fill(clerk: Any, name: str, count: int) -> None:
     await gatherResults([clerk.queue(name).put(str(number)) for number in range(count)])
 
 
+@pytest.mark.slow
 def test_workers_share_the_jobs(cluster: SimulatedCluster) -> None:
     done: Counter[str] = Counter()
 
@@ -74,6 +75,7 @@ def end(workers: list[Any]) -> None:
         worker.cancel()
 
 
+@pytest.mark.slow
 def test_a_failed_job_is_done_again_after_the_others(cluster: SimulatedCluster) -> None:
     begun: list[tuple[str, int]] = []
 
@@ -98,6 +100,7 @@ def test_a_failed_job_is_done_again_after_the_others(cluster: SimulatedCluster) 
     assert begun == [("0", 1), ("1", 1), ("2", 1), ("0", 2)]
 
 
+@pytest.mark.slow
 def test_another_worker_gets_the_job_of_one_that_is_cut_off(cluster: SimulatedCluster) -> None:
     cluster.run(cluster.clerk().queue("cut").put(b"\xff"))
     job = cluster.run(cluster.clerk("cut off").queue("cut", ttl=3).next())
@@ -120,6 +123,7 @@ def test_a_job_is_text_or_bytes(cluster: SimulatedCluster) -> None:
         cluster.run(cluster.clerk().queue("typed").put({"no": "JSON"}))  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_a_worker_waits_through_an_outage(cluster: SimulatedCluster) -> None:
     taken = cluster.clerk().queue("outage").next()
     cluster.pass_time(2)
@@ -178,6 +182,7 @@ def test_idle_workers_add_nothing_to_the_cost_of_a_job(new_seed: int) -> None:
         assert requests_per_job(cluster, 40, batches=1, jobs=100) < few
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_cancelled_loses_no_job(cluster: SimulatedCluster) -> None:
     cluster.run(fill(cluster.clerk(), "cancelled", 1))
     for steps in range(0, 60, 3):
@@ -190,6 +195,7 @@ def test_a_worker_that_is_cancelled_loses_no_job(cluster: SimulatedCluster) -> N
     cluster.run(job.finish())
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_cancelled_while_it_finishes_does_not_keep_the_job(cluster: SimulatedCluster) -> None:
     """Its process may live for long, and renews the lease."""
     cluster.run(fill(cluster.clerk(), "kept", 1))
@@ -220,6 +226,7 @@ def test_a_job_is_added_together_with_other_keys_or_not_at_all(cluster: Simulate
     assert {job.value for job in jobs} == {"ship", "bill"}
 
 
+@pytest.mark.slow
 def test_the_delay_grows_with_each_error(cluster: SimulatedCluster) -> None:
     queue, times = cluster.clerk().queue("delays"), []
 
@@ -235,6 +242,7 @@ def test_the_delay_grows_with_each_error(cluster: SimulatedCluster) -> None:
     assert all(least <= b - a < least + 2 for least, (a, b) in zip((1, 2, 4), pairwise(times), strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 5])
 def test_a_job_that_was_given_back_within_its_block_is_kept(cluster: SimulatedCluster, delay: int) -> None:
     queue = cluster.clerk().queue(f"postponed-{delay}")
@@ -251,6 +259,7 @@ def test_a_job_that_was_given_back_within_its_block_is_kept(cluster: SimulatedCl
     assert cluster.run(queue.next()).attempt == 2 and cluster.now - begun > delay - 1
 
 
+@pytest.mark.slow
 def test_the_job_of_a_worker_that_is_killed_goes_to_another_one(cluster: SimulatedCluster) -> None:
     first, second = cluster.clerk(), cluster.clerk()
     cluster.run(first.queue("killed").put("job"))
@@ -282,6 +291,7 @@ def test_a_job_that_the_program_has_not_got_keeps_its_attempt(cluster: Simulated
     assert cluster.run(queue.next()).attempt == 1
 
 
+@pytest.mark.slow
 def test_a_job_is_given_back_when_the_program_drops_it_and_not_before(cluster: SimulatedCluster) -> None:
     queue = cluster.clerk().queue("dropped", ttl=2)
     cluster.run(queue.put("job"))

@@ -49,6 +49,7 @@ def fails(cluster: SimulatedCluster, call: Deferred[Any], error: type[Exception]
     return caught.value
 
 
+@pytest.mark.slow
 def test_a_key_expires_unless_it_is_written_again(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
     run = cluster.run
     for key in ("expires", "renewed", "stays"):
@@ -165,6 +166,7 @@ def test_an_increment_needs_a_whole_number(cluster: SimulatedCluster, clerk: Sim
     fails(cluster, clerk.increment("n"), BadRequest, "64 bits")
 
 
+@pytest.mark.slow
 def test_concurrent_updates_lose_nothing(cluster: SimulatedCluster) -> None:
     """Also over a lossy network, where requests are repeated."""
     clerks = [cluster.clerk() for _ in range(4)]
@@ -253,6 +255,7 @@ def test_scans_return_the_keys_of_all_groups_in_order(cluster: SimulatedCluster,
         clerk.keys(limit=-1)
 
 
+@pytest.mark.slow
 def test_a_scan_goes_on_while_shards_move(
     cluster: SimulatedCluster, clerk: SimulatedClerk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -277,6 +280,7 @@ def test_a_scan_goes_on_while_shards_move(
     assert cluster.run(clerk.count("m/", timeout=60.0)) == len(names)
 
 
+@pytest.mark.slow
 def test_scans_at_once_are_complete_while_shards_move_and_keys_change(
     cluster: SimulatedCluster, clerk: SimulatedClerk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

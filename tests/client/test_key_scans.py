@@ -32,6 +32,7 @@ KEYS = st.text("ab/", min_size=1, max_size=4)
 MANY_KEYS = {a + b + c for a in "ab/" for b in "ab/" for c in "ab/"}
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @example(MANY_KEYS, "", None, None, False, None, 4, 0)  # few random examples have several pages from several groups
 @example(MANY_KEYS, "", None, None, True, None, 4, 0)

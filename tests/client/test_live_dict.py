@@ -60,6 +60,7 @@ def test_a_loop_that_reads_and_waits_misses_no_change(cluster: SimulatedCluster)
     cluster.run(work())
 
 
+@pytest.mark.slow
 def test_it_is_refused_until_all_keys_are_there(cluster: SimulatedCluster) -> None:
     """Without the with block it would be empty for an instant, and for ever if no server answers."""
     clerk = cluster.clerk("cut off")
@@ -75,6 +76,7 @@ def test_it_is_refused_until_all_keys_are_there(cluster: SimulatedCluster) -> No
     cluster.heal()
 
 
+@pytest.mark.slow
 def test_nobody_sees_a_part_of_the_keys_after_changes_were_missed(limit_history: Any) -> None:
     limit_history(500)
 
@@ -122,6 +124,7 @@ def test_each_use_after_a_final_error_raises_it() -> None:
     keys.complete.addErrback(lambda failure: failure.trap(NotAuthorized))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page_bytes", [1, 25, 1 << 20])
 def test_all_changes_of_a_transaction_appear_together(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, page_bytes: int
@@ -157,6 +160,7 @@ def test_all_changes_of_a_transaction_appear_together(
         cluster.run(follower)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_read", [True, False])
 def test_a_revision_appears_at_once_if_its_rest_concerns_another_watch(
     monkeypatch: pytest.MonkeyPatch, is_read: bool

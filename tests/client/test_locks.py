@@ -25,6 +25,7 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_clients_hold_a_lock_one_after_the_other(cluster: SimulatedCluster) -> None:
     holding: list[int] = []
     tokens: list[int] = []
@@ -45,6 +46,7 @@ def test_clients_hold_a_lock_one_after_the_other(cluster: SimulatedCluster) -> N
     assert order == [*range(6)] and tokens == sorted(set(tokens))
 
 
+@pytest.mark.slow
 def test_a_semaphore_has_several_holders(cluster: SimulatedCluster) -> None:
     holding = most = 0
 
@@ -61,6 +63,7 @@ def test_a_semaphore_has_several_holders(cluster: SimulatedCluster) -> None:
     assert most == 3 and cluster.now - begun < 4
 
 
+@pytest.mark.slow
 def test_those_who_wait_for_a_semaphore_read_its_queue_only_when_it_is_their_turn(cluster: SimulatedCluster) -> None:
     clerk, reads = cluster.clerk(), list[str]()
 
@@ -78,6 +81,7 @@ def test_those_who_wait_for_a_semaphore_read_its_queue_only_when_it_is_their_tur
     assert len(reads) <= 2 * 10
 
 
+@pytest.mark.slow
 def test_the_lock_of_a_client_that_is_gone_becomes_free(cluster: SimulatedCluster) -> None:
     gone = cluster.clerk("gone").lock("left", ttl=4)
     cluster.run(gone.acquire())
@@ -222,6 +226,7 @@ def end_and_restart_servers(cluster: SimulatedCluster, seconds: float) -> None:
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_an_outage_longer_than_the_time_to_live_does_not_end_the_waiting(cluster: SimulatedCluster) -> None:
     first, second = cluster.clerk().lock("outage", ttl=60), cluster.clerk().lock("outage", ttl=2)
     cluster.run(first.acquire())
@@ -235,6 +240,7 @@ def test_an_outage_longer_than_the_time_to_live_does_not_end_the_waiting(cluster
     assert second.token
 
 
+@pytest.mark.slow
 def test_a_client_does_not_wait_for_the_key_that_it_had_before_an_outage(cluster: SimulatedCluster) -> None:
     """The servers keep that key for the rest of its time to live."""
     first, second = cluster.clerk().lock("former", ttl=90), cluster.clerk().lock("former", ttl=20)
@@ -247,6 +253,7 @@ def test_a_client_does_not_wait_for_the_key_that_it_had_before_an_outage(cluster
     assert waiting.called and second.token
 
 
+@pytest.mark.slow
 def test_the_waiting_goes_on_if_the_queue_cannot_be_read(cluster: SimulatedCluster) -> None:
     """As with an outage, or too many requests, at the moment when the holder releases the lock."""
     clerk, failures = cluster.clerk(), [Unavailable("no leader")]
@@ -318,6 +325,7 @@ def test_who_was_removed_from_the_queue_queues_again(cluster: SimulatedCluster) 
     assert cluster.run(reading).results == ([],)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_missed", [False, True])
 def test_a_holder_whose_key_is_deleted_has_lost_the_lock(limit_history: Any, is_missed: bool) -> None:
     """Others get the lock then, so the holder must learn it, also if it cannot get this change any more."""
@@ -387,6 +395,7 @@ def test_a_time_to_live_below_a_round_trip_does_not_keep_the_servers_busy(cluste
     assert 2 < requests < 100
 
 
+@pytest.mark.slow
 def test_a_client_in_the_queue_asks_only_for_its_own_place(cluster: SimulatedCluster) -> None:
     """Else the answers for a thousand clients contain a million keys."""
     clerk, sizes = cluster.clerk(), list[int]()
@@ -406,6 +415,7 @@ def test_a_client_in_the_queue_asks_only_for_its_own_place(cluster: SimulatedClu
     assert len(sizes) <= 2 * 50 and max(sizes) < 300
 
 
+@pytest.mark.slow
 def test_nothing_is_left_of_a_lock_that_was_released(cluster: SimulatedCluster) -> None:
     async def work() -> None:
         clerk = cluster.clerk()
@@ -421,6 +431,7 @@ def test_nothing_is_left_of_a_lock_that_was_released(cluster: SimulatedCluster) 
     cluster.run(work())
 
 
+@pytest.mark.slow
 def test_the_time_of_calls_is_limited(cluster: SimulatedCluster) -> None:
     clerk = cluster.clerk()
     held = clerk.lock("held", ttl=600, timeout=1.5)
@@ -469,6 +480,7 @@ def test_a_free_lock_is_one_request_to_take_and_one_to_release(cluster: Simulate
     assert verbs == [KV_WRITE, KV_WRITE]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("released", [0, 1, 2])
 def test_each_release_of_a_semaphore_admits_one_of_many_waiters(cluster: SimulatedCluster, released: int) -> None:
     """The other holders stay, so the last waiters get their turn although the keys before theirs were never first."""

@@ -19,6 +19,7 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_the_first_client_does_it_and_the_others_wait_for_it(cluster: SimulatedCluster) -> None:
     done: list[int] = []
 
@@ -38,6 +39,7 @@ def test_the_first_client_does_it_and_the_others_wait_for_it(cluster: SimulatedC
     assert cluster.run(work(5)) is None, "the time is over"
 
 
+@pytest.mark.slow
 def test_after_a_failure_the_next_client_does_it(cluster: SimulatedCluster) -> None:
     done: list[int] = []
 
@@ -86,6 +88,7 @@ def finish_in_outage(cluster: SimulatedCluster, name: str, ttl: float, seconds: 
     cluster.run(job.release())
 
 
+@pytest.mark.slow
 def test_an_outage_at_the_end_does_not_repeat_the_work(cluster: SimulatedCluster) -> None:
     finish_in_outage(cluster, "outage", ttl=60, seconds=5)
     other = cluster.clerk().once("outage", 3600, "b")
@@ -98,6 +101,7 @@ def test_an_outage_that_is_longer_than_the_lock(cluster: SimulatedCluster) -> No
         finish_in_outage(cluster, "long outage", ttl=3, seconds=10)
 
 
+@pytest.mark.slow
 def test_those_who_waited_for_a_long_job_do_not_repeat_it(cluster: SimulatedCluster) -> None:
     async def work() -> None:
         clerk = cluster.clerk()

@@ -49,6 +49,7 @@ class Loopback:
         await self.network.close()
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_small_and_large_calls_over_sockets():
     loopback = Loopback()

@@ -75,6 +75,7 @@ def test_changes_come_after_the_keys_if_they_are_new_to_the_program() -> None:
     assert [each.position for each in found] == [""] * 6 + ["end"]
 
 
+@pytest.mark.slow
 def test_more_changes_than_the_history_while_the_present_state_is_read(
     limit_history: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +109,7 @@ def test_more_changes_than_the_history_while_the_present_state_is_read(
         cluster.run(work(cluster))
 
 
+@pytest.mark.slow
 def test_present_keys_that_move_while_they_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """The changes meanwhile come from the old group, then from the new one."""
     monkeypatch.setattr(key_scans, "PAGE_KEYS", 5)
@@ -136,6 +138,7 @@ def test_present_keys_that_move_while_they_are_read(monkeypatch: pytest.MonkeyPa
         cluster.run(work(cluster))
 
 
+@pytest.mark.slow
 def test_a_key_that_was_deleted_before_the_state_was_complete_is_not_returned(monkeypatch: pytest.MonkeyPatch) -> None:
     """A program would begin a job that was cancelled long before."""
     monkeypatch.setattr(key_scans, "PAGE_KEYS", 5)

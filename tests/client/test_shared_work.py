@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
@@ -19,6 +20,7 @@ def start(callers: int, *results: Deferred[None]) -> tuple[list[Deferred[None]],
     return [ensureDeferred(shared.run(lambda: bool(done), work, 10.0)) for _ in range(callers)], done
 
 
+@pytest.mark.slow
 def test_one_caller_works_for_thousands() -> None:
     working: Deferred[None] = Deferred()
     callers, done = start(2000, working)
@@ -58,6 +60,7 @@ def test_a_caller_that_cancels_another_one_does_no_harm() -> None:
     assert all(caller.called for caller in callers)
 
 
+@pytest.mark.slow
 def test_an_error_resumes_only_the_next_caller() -> None:
     """Else thousands of callers would be resumed after each of thousands of errors."""
     results = [Deferred[None]() for _ in range(3)]

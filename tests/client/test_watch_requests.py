@@ -268,6 +268,7 @@ def test_the_last_watch_that_leaves_ends_the_request() -> None:
     assert not group.held and not group.clock.getDelayedCalls()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_every_watch_gets_each_change_once_and_in_order(seed: int) -> None:
     random = Random(seed)

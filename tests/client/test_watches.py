@@ -74,6 +74,7 @@ def test_changes_of_one_shard_come_in_order(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
+@pytest.mark.slow
 def test_nothing_is_missed_while_leaders_die_and_the_shard_moves(cluster: SimulatedCluster) -> None:
     writer, watcher, admin = cluster.clerk(), cluster.clerk(), cluster.controller_clerk()
     shard, count = shard_of("{moved}", SHARDS), 120
@@ -176,6 +177,7 @@ def test_a_leader_that_hangs_delays_changes_for_seconds_only() -> None:
         cluster.run(work(cluster))
 
 
+@pytest.mark.slow
 def test_who_was_away_for_too_long_gets_the_present_state(limit_history: Any) -> None:
     limit_history(2000)
 
@@ -436,6 +438,7 @@ def test_a_loop_over_changes_ends_when_the_watch_is_closed() -> None:
     assert following.called and following.result is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_awaited", [False, True])
 def test_a_watch_that_the_program_has_dropped_ends(is_awaited: bool) -> None:
     """Programs leave the loop as soon as they have got what they waited for. There may never be another change."""

@@ -30,6 +30,7 @@ def test_not_leader_names_the_leader():
     assert NotLeader(3).leader == 3
 
 
+@pytest.mark.slow
 @given(st.integers(0, 1 << 62), st.integers(0, 1 << 62), st.lists(st.binary(max_size=300)))
 def test_an_entry_is_never_larger_than_estimated(index, term, commands):
     """Otherwise a message could exceed the limit of the transport."""

@@ -55,6 +55,7 @@ def test_messages_of_non_members_and_for_other_nodes_change_nothing_in_paxos(mes
         assert node.status == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
 def test_no_message_of_any_ballot_raises_in_any_role(message):
     for ballot in (0, 7, 1002, 1003, 50_002):

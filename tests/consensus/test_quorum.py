@@ -1,5 +1,6 @@
 """Majorities, compared with simple counting."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,6 +10,7 @@ voters = st.frozensets(st.integers(1, 9), min_size=1)
 nodes = st.integers(-9, 12)
 
 
+@pytest.mark.slow
 @given(voters, voters)
 def test_two_majorities_of_the_same_voters_overlap(one, other):
     """§5.2: therefore a term has at most one leader."""
@@ -17,6 +19,7 @@ def test_two_majorities_of_the_same_voters_overlap(one, other):
         assert one & other
 
 
+@pytest.mark.slow
 @given(voters, st.dictionaries(nodes, st.integers(0, 20)))
 def test_committed_index_is_the_highest_that_a_majority_has(members, acked):
     """§5.3, compared with a test of every index."""
@@ -27,6 +30,7 @@ def test_committed_index_is_the_highest_that_a_majority_has(members, acked):
     assert committed_index(acked, members) == max(index for index in range(21) if reached(index))
 
 
+@pytest.mark.slow
 @given(voters, st.lists(nodes))
 def test_each_voter_counts_once_and_others_do_not(members, answered):
     """Learners, non-members and repeated nodes add nothing."""

@@ -499,6 +499,7 @@ def test_hazard_22_one_round_serves_all_reads_of_a_turn():
     assert len(node.readies[-1].reads) == 50
 
 
+@pytest.mark.slow
 def test_hazard_23_there_are_no_lease_reads():
     """Although a quorum has just answered, a read waits for its own round. No module of the core imports a clock."""
     node = leading()

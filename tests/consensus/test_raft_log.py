@@ -115,7 +115,7 @@ class LogAgainstList(RuleBasedStateMachine):
                 assert log.last_possible_match(index, term) == walk
 
 
-TestLogAgainstList = LogAgainstList.TestCase
+TestLogAgainstList = pytest.mark.slow(LogAgainstList.TestCase)
 TestLogAgainstList.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 

@@ -148,6 +148,7 @@ def test_there_are_no_secrets() -> None:
     assert not of_kind("Secret")
 
 
+@pytest.mark.slow
 def test_objects_match_their_schemas() -> None:
     schemas = pytest.importorskip("kubernetes_validate", reason="needs kubernetes-validate (extra lint)")
     for found in OBJECTS:
@@ -157,6 +158,7 @@ def test_objects_match_their_schemas() -> None:
         schemas.validate(broken, "1.32", strict=True)
 
 
+@pytest.mark.slow
 def test_kubectl_accepts_the_kustomization() -> None:
     kubectl = shutil.which("kubectl")
     if kubectl is None:

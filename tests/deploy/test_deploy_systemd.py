@@ -106,6 +106,7 @@ def copy_units(directory: Path) -> list[str]:
     return sorted(str(path) for path in directory.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(ANALYZE is None, reason="needs systemd-analyze")
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     assert ANALYZE is not None

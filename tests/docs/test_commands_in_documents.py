@@ -96,6 +96,7 @@ SCRIPT_CALLS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script", sorted({name for name, *_ in SCRIPT_CALLS if name.startswith("tests.") or name.endswith(".py")})
 )

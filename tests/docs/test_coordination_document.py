@@ -57,6 +57,7 @@ async def run_on_reactor(clerk: SimulatedClerk, name: str, work: Any, clock: Any
             await deferLater(clock, 1)
 
 
+@pytest.mark.slow
 def test_one_active_instance(cluster: SimulatedCluster) -> None:
     active: list[str] = []
 
@@ -100,6 +101,7 @@ def test_one_active_instance(cluster: SimulatedCluster) -> None:
     assert active == []
 
 
+@pytest.mark.slow
 def test_job_queue(cluster: SimulatedCluster) -> None:
     done: list[tuple[str, str]] = []
 
@@ -171,6 +173,7 @@ def test_a_worker_continues_after_errors_and_stops(cluster: SimulatedCluster, re
     assert [(job.state, job.error[:10]) for job in cluster.run(queue.jobs())] == [("failed", "ValueError")]
 
 
+@pytest.mark.slow
 def test_rate_limit(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
     clerk = cluster.clerk()
     blocking = SimpleNamespace(increment=lambda key, ttl: cluster.run(clerk.increment(key, ttl=ttl)))

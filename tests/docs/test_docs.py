@@ -41,6 +41,7 @@ def modules() -> Iterator[str]:
             yield found.name
 
 
+@pytest.mark.slow
 def test_examples_in_docstrings() -> None:
     """Every module can be imported, and its examples run."""
     imported = [importlib.import_module(module) for module in modules()]
@@ -156,6 +157,7 @@ def anchors_of(document: Path) -> set[str]:
     }
 
 
+@pytest.mark.slow
 def test_links_between_documents_are_valid() -> None:
     for document in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "tests").rglob("*.md")]:
         if document.parent.name == "upgrades":

@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import twisted_kv
 from twisted_kv import errors
 from twisted_kv.asyncio import Clerk
@@ -40,6 +42,7 @@ def test_errors_below_their_base_class() -> None:
     assert {*below} == {name for name in KINDS if issubclass(getattr(twisted_kv, name), errors.BadRequest)}
 
 
+@pytest.mark.slow
 def test_the_example_appends_once_although_the_store_pauses(kv_store: RealStore) -> None:
     [example] = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
     names: dict[str, Any] = {}

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import pytest
+
 from tests.etcd.etcd_server import EtcdTestServer
 from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
 
@@ -8,6 +10,7 @@ def shards_with_history(server: EtcdTestServer) -> list[int]:
     return [*server.group.machine.shards_with_history()]
 
 
+@pytest.mark.slow
 def test_the_history_is_kept_while_the_listener_is_used(server: EtcdTestServer) -> None:
     """Also if no client watches at the moment."""
     assert shards_with_history(server) == []

@@ -102,6 +102,7 @@ def fill(server: EtcdTestServer, count: int, size: int) -> int:
     return int(server.post("/v3/kv/txn", {"success": puts})[1]["header"]["revision"])
 
 
+@pytest.mark.slow
 def test_a_range_that_does_not_fit_into_the_memory_is_refused(server: EtcdTestServer, free_memory: Any) -> None:
     for number in range(18):
         server.put(f"a/{number:02}", "x" * 1_000_000)
@@ -111,6 +112,7 @@ def test_a_range_that_does_not_fit_into_the_memory_is_refused(server: EtcdTestSe
     assert len(server.ask("/v3/kv/range", **ALL, limit=2)["kvs"]) == 2
 
 
+@pytest.mark.slow
 def test_more_than_a_transaction_can_return(server: EtcdTestServer) -> None:
     server.put("first")
     for number in range(18):
@@ -120,6 +122,7 @@ def test_more_than_a_transaction_can_return(server: EtcdTestServer) -> None:
         assert found == {f"a/{number:02}": "x" * 1_000_000 for number in range(18)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_the_past", [False, True])
 @pytest.mark.parametrize(
     ("fields", "returned"),
@@ -161,6 +164,7 @@ def test_pages_have_the_revision_of_the_first_one(server: EtcdTestServer, monkey
     assert server.group.applied > 10
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_any_request_at_a_revision_gets_the_answer_of_that_time(
     server: EtcdTestServer, client: GrpcClient, monkeypatch: pytest.MonkeyPatch, new_seed: int

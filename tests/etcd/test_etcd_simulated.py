@@ -37,6 +37,7 @@ def listener(cluster: SimulatedCluster, name: str) -> Gateway:
     return Gateway(EtcdStore(Space("default"), cluster.clock, lambda caller: clerk), tokens, name)
 
 
+@pytest.mark.slow
 def test_a_full_group_exceeds_its_space_but_serves_locks_and_deletions() -> None:
     with limited_cluster(groups=1) as cluster:
         cluster.limit()
@@ -62,6 +63,7 @@ def test_a_full_group_exceeds_its_space_but_serves_locks_and_deletions() -> None
         ask("kv/put", key=b64("new"), value=b64(VALUE))
 
 
+@pytest.mark.slow
 def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) -> None:
     """Also one at another listener, through the death of a leader and a move to another group."""
     first, second = listener(cluster, "first"), listener(cluster, "second")
@@ -101,6 +103,7 @@ def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) 
     second.close()
 
 
+@pytest.mark.slow
 def test_two_clients_never_hold_the_same_lock(cluster: SimulatedCluster) -> None:
     """As tooz locks: a key is created with a lease, which ends after its holder has died."""
     first, second = listener(cluster, "first"), listener(cluster, "second")

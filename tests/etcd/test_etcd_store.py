@@ -25,6 +25,7 @@ def test_a_large_transaction_that_reads_is_executed(server: EtcdTestServer) -> N
     assert server.ask("/v3/kv/txn", compare=[{"key": "YQ==", "target": "VALUE", "value": value}])["succeeded"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 8])
 def test_a_request_that_is_too_large_does_not_harm_others(server: EtcdTestServer, count: int) -> None:
     """It would be refused together with all others that travel with it."""

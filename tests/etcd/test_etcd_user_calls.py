@@ -57,6 +57,7 @@ def test_what_was_set_is_shown(root: GrpcClient) -> None:
     assert [root.ask("UserGet", name=name)["roles"] for name in ("ann", "root")] == [["workers"], ["root"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "fields", "left"),
     [

@@ -200,6 +200,7 @@ def test_filtered_changes_cause_no_messages(server: EtcdTestServer) -> None:
     watch.close()
 
 
+@pytest.mark.slow
 def test_a_watch_gets_a_deletion_that_is_too_large_to_be_stored(server: EtcdTestServer) -> None:
     for number in range(17):
         server.put(f"a/{number}", "x" * 1_000_000)

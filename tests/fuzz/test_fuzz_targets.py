@@ -72,6 +72,7 @@ def quick(monkeypatch: pytest.MonkeyPatch, logged_errors: list[Any]) -> Iterator
     logged_errors.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("quick")
 def test_a_handler_that_raises_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Security 13: invalid requests get an answer."""
@@ -97,6 +98,7 @@ def test_bytes_of_a_call_that_stay_counted_are_found(monkeypatch: pytest.MonkeyP
     assert findings and "never released" in findings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.usefixtures("quick")
 def test_a_read_that_writes_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -114,6 +116,7 @@ def test_a_read_that_writes_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: 
     assert findings and ", but " in findings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("quick")
 def test_a_handler_without_authentication_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(ConnectionPermissions, "handler", lambda self, name: self._authenticator.handlers.get(name))
@@ -176,6 +179,7 @@ def test_the_warning_of_an_overridden_option_is_no_second_line() -> None:
     assert verdict == Verdict(True, "UNAVAILABLE")
 
 
+@pytest.mark.slow
 def test_a_traceback_on_the_command_line_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Operators get one clear line."""
     from twisted_kv.settings import server_settings as settings_module
@@ -222,6 +226,7 @@ def test_findings_are_shrunk_and_can_be_replayed(tmp_path: Path) -> None:
     assert shrink(SecondSeven, 0, 0, [[1], [7], [2], [7]]) == [[7], [7]]
 
 
+@pytest.mark.slow
 def test_a_seed_determines_the_inputs() -> None:
     for target in TARGETS:
         drawn = []
@@ -262,6 +267,7 @@ def test_exit_status_and_replay_of_the_command(
 # ── arbitrary bytes from Hypothesis ────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.data())
 def test_any_bytes_are_decoded_or_malformed(data: st.DataObject) -> None:
@@ -270,6 +276,7 @@ def test_any_bytes_are_decoded_or_malformed(data: st.DataObject) -> None:
     target.feed([name, data.draw(st.binary(max_size=80)), False])
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.binary(max_size=200), st.integers(1, 9))
 def test_streams_decode_equally_in_any_pieces(stream: bytes, step: int) -> None:

@@ -195,6 +195,7 @@ def group(monkeypatch: pytest.MonkeyPatch) -> Filled:
     return Filled()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_slice_has_much_of_the_work(group: Filled, kind: str) -> None:
     work, meter, left = KINDS[kind](group), Meter(), SMALL_SLICE

@@ -14,7 +14,11 @@ from twisted_kv.dask import read
 
 
 @pytest.mark.parametrize(
-    "scheduler", ["synchronous", pytest.param("distributed", marks=[pytest.mark.long, pytest.mark.process])]
+    "scheduler",
+    [
+        pytest.param("synchronous", marks=pytest.mark.slow),
+        pytest.param("distributed", marks=[pytest.mark.long, pytest.mark.process]),
+    ],
 )
 def test_all_keys_of_the_prefix_are_read(kv_store, clerk, request, scheduler):
     stored = {f"a/{n}": str(n) if n % 2 else bytes([n]) * 300_000 for n in range(20)}
@@ -29,6 +33,7 @@ def test_all_keys_of_the_prefix_are_read(kv_store, clerk, request, scheduler):
         assert read(None, "c/", timeout=SECONDS).compute() == []
 
 
+@pytest.mark.slow
 def test_a_bag_has_the_keys_of_shards_that_were_empty_when_it_was_made(kv_store, clerk):
     with dask.config.set(scheduler="synchronous"):
         clerk.put_many({f"a/{n}": "" for n in range(5)})
@@ -43,6 +48,7 @@ def test_a_prefix_is_text(kv_store):
         read(kv_store.endpoint, b"a/", timeout=SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["twisted_kv.dask", "twisted_kv.mapreduce"])
 def test_without_dask(module):
     program = f"import sys; sys.modules['distributed'] = None; import {module}"

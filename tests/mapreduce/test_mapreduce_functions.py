@@ -42,6 +42,7 @@ def identity(key, value):
     yield key, value
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text("abc", min_size=1), st.text("xyz", max_size=5), max_size=8), st.randoms())
 def test_values_are_in_the_order_of_a_sequential_run(texts, random):
     def letters(key, text):

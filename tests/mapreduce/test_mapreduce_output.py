@@ -58,6 +58,7 @@ def test_the_prefix_is_replaced_and_nothing_else(clerk):
     assert dict(clerk.items()) == results | {"out": "other", "out0": "other", STATE: "complete"}
 
 
+@pytest.mark.slow
 def test_more_results_in_one_shard_than_a_transaction_takes(clerk):
     results = {f"{{a}}/{n}": "" for n in range(300)} | {f"{{a}}/large{n}": "x" * 2_000_000 for n in range(9)}
     replace(clerk, results, into="{a}/")
@@ -72,6 +73,7 @@ def test_an_error_before_the_writes_leaves_nothing(clerk):
     assert dict(clerk.items()) == OLD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["out/{a}/", "out/", "out/{a}/b/"])
 def test_a_second_job_is_refused(clerk, other):
     with opened(clerk, "out/{a}/") as first:
@@ -96,6 +98,7 @@ def test_one_of_several_jobs_that_begin_together_runs(clerk):
         assert sum(threads.map(has_got_the_lock, range(4))) == 1
 
 
+@pytest.mark.slow
 def test_a_driver_that_has_lost_its_lock_writes_nothing(clerk):
     with opened(clerk) as stalled:
         stalled.add(OLD.items())
@@ -106,6 +109,7 @@ def test_a_driver_that_has_lost_its_lock_writes_nothing(clerk):
     assert dict(clerk.items()) == NEW | {STATE: "complete"}
 
 
+@pytest.mark.slow
 def test_a_driver_that_stalls_during_its_writes_does_not_change_the_results_of_the_next(clerk):
     with opened(clerk) as stalled, ExitStack() as stack:
 
@@ -123,6 +127,7 @@ def test_a_driver_that_stalls_during_its_writes_does_not_change_the_results_of_t
         assert dict(clerk.items("out/")) == OLD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [OutcomeUnknown("x"), Unavailable("x"), Overloaded()], ids=repr)
 def test_batches_are_repeated_and_a_late_one_has_no_effect(clerk, monkeypatch, error):
     delayed = []
@@ -164,6 +169,7 @@ def test_ctrl_c_during_the_writes_lets_them_finish(clerk, capsys):
     assert "interrupt again" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_ctrl_c_right_after_the_state_was_written_lets_the_writes_finish(clerk, monkeypatch):
     wait, interrupt = Output._wait, interrupting(1)
 
@@ -178,6 +184,7 @@ def test_ctrl_c_right_after_the_state_was_written_lets_the_writes_finish(clerk, 
     assert dict(clerk.items()) == NEW | {STATE: "complete"}
 
 
+@pytest.mark.slow
 def test_incomplete_results_are_marked_until_the_next_job(clerk):
     with pytest.raises(KeyboardInterrupt):
         replace(clerk, NEW, interrupting(2))

@@ -36,6 +36,7 @@ def test_a_large_shard_is_divided(clerk, store):
     assert len(found) <= 6
 
 
+@pytest.mark.slow
 def test_keys_that_are_added_later_are_in_one_partition(clerk, store):
     clerk.put_many({f"{{a}}/{n}": "" for n in range(10, 40)})
     found = measure(store, "{a}/", 128).compute(scheduler="sync")

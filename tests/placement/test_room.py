@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -64,6 +65,7 @@ def test_no_group_leaves_if_the_others_cannot_hold_its_shards():
     assert cluster.settle() == [] and len(cluster.configuration.groups) == 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(0, 60), min_size=SHARDS, max_size=SHARDS),
     st.lists(st.integers(20, 300), min_size=2, max_size=4),

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.process_harness import SLOW_DISK, use_sitecustomize
 
 MEASURE_DISK = """
@@ -12,6 +14,7 @@ sys.exit(not fsync_seconds(sys.argv[1], time.monotonic) > SLOW_FSYNC_SECONDS)
 """
 
 
+@pytest.mark.slow
 def test_a_process_with_the_slow_disk_code_measures_a_slow_disk(tmp_path, monkeypatch):
     """Fails if servers measure their disk with another call than the delayed one: they would write in the reactor
     thread."""

@@ -55,6 +55,7 @@ def test_new_keys_are_guessed_until_another_listener_changes_a_key(listeners: li
     assert client.ask("HSET job3 state taken") == 1 and verbs.count("kv_write") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "request_", "reply"),
     [

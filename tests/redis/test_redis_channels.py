@@ -7,6 +7,7 @@ from twisted_kv.redis import connection
 from twisted_kv.redis.execution import channels
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("publisher", [0, 1])
 def test_messages_reach_all_listeners_once_and_in_order(listeners: list[SimulatedRedis], publisher: int) -> None:
     client, writer = listeners[0].connect(1), listeners[publisher].connect()
@@ -47,6 +48,7 @@ def test_a_transaction_that_fails_publishes_nothing(server: SimulatedRedis, clie
     assert subscriber.received() == []
 
 
+@pytest.mark.slow
 def test_no_message_is_missed_after_a_restart_and_a_move(listeners: list[SimulatedRedis]) -> None:
     cluster, (client, writer) = listeners[0].cluster, [listener.connect() for listener in listeners]
     client.ask("SUBSCRIBE a")

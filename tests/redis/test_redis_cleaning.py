@@ -43,6 +43,7 @@ def small_transactions(monkeypatch: pytest.MonkeyPatch) -> Any:
     return shrink
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("filling", "removal", "count"),
     [
@@ -88,6 +89,7 @@ def test_a_dump_leaves_out_the_pages_that_a_trim_has_left(
     assert not dead_pages(server) and client.ask("LRANGE k 0 -1") == MEMBERS[-20:]
 
 
+@pytest.mark.slow
 def test_the_sweeper_leaves_the_pages_of_a_list_that_changes_meanwhile(
     server: SimulatedRedis, client: Connection, small_transactions: Any
 ) -> None:
@@ -100,6 +102,7 @@ def test_the_sweeper_leaves_the_pages_of_a_list_that_changes_meanwhile(
     assert not dead_pages(server) and client.ask("LRANGE k 0 -1") == MEMBERS[260:] + MEMBERS[200:260]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", ["ZREMRANGEBYSCORE k 20 (320", "ZREMRANGEBYRANK k 20 -81"])
 def test_a_large_range_of_a_sorted_set_is_removed_in_parts(
     server: SimulatedRedis, client: Connection, small_transactions: Any, removal: str
@@ -114,6 +117,7 @@ def test_a_large_range_of_a_sorted_set_is_removed_in_parts(
     assert not dead_pages(server)
 
 
+@pytest.mark.slow
 def test_to_remove_nearly_all_of_a_sorted_set_takes_one_transaction(
     client: Connection, small_transactions: Any
 ) -> None:
@@ -123,6 +127,7 @@ def test_to_remove_nearly_all_of_a_sorted_set_takes_one_transaction(
     assert client.ask_all("MULTI", *commands, "EXEC")[-1] == [397, [b"000", b"893", b"993"], 100, 3, 0]
 
 
+@pytest.mark.slow
 def test_a_removal_in_parts_is_finished_after_its_client_has_left(
     server: SimulatedRedis, client: Connection, small_transactions: Any
 ) -> None:
@@ -137,6 +142,7 @@ def test_a_removal_in_parts_is_finished_after_its_client_has_left(
     assert count > 100 and other.ask("ZCARD k") == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", [0, 1])
 def test_a_flush_reads_no_keys_and_is_finished_after_its_client_has_left(server: SimulatedRedis, database: int) -> None:
     client = server.connect(database)

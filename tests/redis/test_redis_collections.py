@@ -33,6 +33,7 @@ def pages_of(server: SimulatedRedis) -> list[str]:
     return [key for key in server.stored_keys() if PAGE_MARK in key]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 def test_a_collection_is_one_key(listeners: list[SimulatedRedis], kind: str) -> None:
     client, other = [listener.connect() for listener in listeners]
@@ -47,6 +48,7 @@ def test_a_collection_is_one_key(listeners: list[SimulatedRedis], kind: str) -> 
     assert 90 < other.ask("TTL new") <= 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", ["DEL k", "SET k 1", "PEXPIRE k 100", "FLUSHDB", "LTRIM k 1 0"])
 def test_the_pages_of_a_removed_collection_are_deleted(listeners: list[SimulatedRedis], removal: str) -> None:
     """Also by another listener, after the death of the first one."""
@@ -64,6 +66,7 @@ def test_a_renamed_collection_keeps_the_changes_that_are_not_in_its_pages_yet(cl
     client.check((["SADD", "k", MEMBERS[0]], 1), ("SREM k gone", 1), ("RENAME k new", "OK"), ("SMEMBERS new", MEMBERS))
 
 
+@pytest.mark.slow
 def test_the_register_forgets_keys_without_pages(server: SimulatedRedis, client: Connection) -> None:
     client.ask_all(["SADD", "k", *MEMBERS], ["SADD", "kept", *MEMBERS])
     client.ask("DEL k")
@@ -75,6 +78,7 @@ def test_the_register_forgets_keys_without_pages(server: SimulatedRedis, client:
         server.now += sweeper.ENTRY_MS_MIN + 1
 
 
+@pytest.mark.slow
 def test_listeners_that_share_a_list_lose_and_repeat_nothing(listeners: list[SimulatedRedis]) -> None:
     """Each finds that the pages which it wants to read were replaced. The shards move meanwhile."""
 
@@ -122,6 +126,7 @@ def test_a_scan_returns_every_member_that_stays(client: Connection) -> None:
     assert found == members
 
 
+@pytest.mark.slow
 def test_random_members(client: Connection) -> None:
     client.ask(["SADD", "k", *MEMBERS])
     assert {*client.ask("SRANDMEMBER k -2000")} == {*MEMBERS} and len({*client.ask("SRANDMEMBER k 30")}) == 30
@@ -129,6 +134,7 @@ def test_random_members(client: Connection) -> None:
     assert sorted(popped) == MEMBERS != popped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 def test_dump_and_restore(client: Connection, kind: str) -> None:
     data = client.ask_all(*TYPES[kind][0], "DUMP k")[-1]

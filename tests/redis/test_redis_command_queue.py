@@ -32,6 +32,7 @@ async def repeat(client: Connection, count: int, *requests: str) -> list[Any]:
     return replies
 
 
+@pytest.mark.slow
 def test_transactions_are_atomic_and_executed_once(servers: list[SimulatedRedis]) -> None:
     cluster = servers[0].cluster
     administrator = cluster.controller_clerk()
@@ -55,6 +56,7 @@ def test_only_one_client_gets_a_lock(servers: list[SimulatedRedis]) -> None:
         assert [client.replies() for client in clients].count(["OK"]) == 1
 
 
+@pytest.mark.slow
 def test_a_busy_listener_lets_others_change_a_key(servers: list[SimulatedRedis]) -> None:
     busy, other = servers[0].connect(1), servers[1].connect(1)
     other.ask("INCR n")
@@ -116,6 +118,7 @@ def test_without_servers_a_command_fails_and_the_connection_stays(server: Simula
     assert client.ask("INCR a") == 2
 
 
+@pytest.mark.slow
 def test_after_an_unknown_outcome_the_connection_is_closed(server: SimulatedRedis, client: Connection) -> None:
     """No later command of it is executed, since the earlier one could take effect after it."""
     cluster = server.cluster

@@ -125,6 +125,7 @@ def test_an_xread_that_cannot_wait_does_not_end_the_commands_of_such_a_client(cl
     assert client.replies() == ["no array", 1, "no array", 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patience", [0.0, 0.3, 5.0])
 @pytest.mark.parametrize(
     ("database", "command"), [(1, "INCR a"), (1, "SET a 1"), (1, "MULTI,SET a 1,EXEC"), (0, "MSET a 1 b 1 c 1 d 1")]

@@ -104,6 +104,7 @@ def test_a_field_that_expires_does_not_become_permanent(server: SimulatedRedis, 
     assert server.connect(TARGET).ask("EXISTS tokens") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("add", "read"),
     [

@@ -30,6 +30,7 @@ async def repeat(client: Connection, rounds: list[list[str]]) -> list[list[Any]]
     return replies
 
 
+@pytest.mark.slow
 def test_transactions_are_atomic_and_pipelines_keep_their_order(listeners: list[SimulatedRedis]) -> None:
     (a, b), numbers = keys_of_groups(listeners[0]), range(1, 16)
     first, second = listeners
@@ -59,6 +60,7 @@ def test_a_group_that_is_down_does_not_stop_the_keys_of_another(server: Simulate
     assert client.received() == [1] and stuck.received() == []
 
 
+@pytest.mark.slow
 def test_a_busy_key_does_not_starve_a_transaction_over_groups(server: SimulatedRedis) -> None:
     a, b = keys_of_groups(server)
     server.connect().ask(f"MSET {a} 0 {b} 0")  # the first transaction over groups also opens connections
@@ -69,6 +71,7 @@ def test_a_busy_key_does_not_starve_a_transaction_over_groups(server: SimulatedR
     server.cluster.run(gatherResults(busy))
 
 
+@pytest.mark.slow
 def test_a_large_transaction_takes_a_turn_after_its_first_conflict(server: SimulatedRedis) -> None:
     (a, _), client, clerk, turns = keys_of_groups(server), server.connect(), server.store_of("")._clerk, []
     new_turn = clerk.router.new_turn
@@ -80,6 +83,7 @@ def test_a_large_transaction_takes_a_turn_after_its_first_conflict(server: Simul
     server.cluster.run(busy)
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_clients_of_the_same_keys_share_transactions_and_send_few_in_vain(
     server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
@@ -111,6 +115,7 @@ def test_during_an_upgrade_it_works_shard_by_shard(server: SimulatedRedis, monke
     assert client.ask(f"RENAME {a} {b}") == "OK"
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_an_unknown_outcome_during_an_upgrade_closes_the_connection(
     server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
@@ -137,6 +142,7 @@ def test_a_poll_of_empty_keys_needs_no_transaction(server: SimulatedRedis) -> No
     assert client.ask(f"BRPOP {a} {b} 0.001") == "no array" and "kv_read" in verbs and "kv_write" not in verbs
 
 
+@pytest.mark.slow
 def test_pushes_do_not_starve_a_pop_of_keys_in_several_groups(server: SimulatedRedis) -> None:
     """Celery waits for four keys, and uses only the first."""
     a, b = keys_of_groups(server)
@@ -148,6 +154,7 @@ def test_pushes_do_not_starve_a_pop_of_keys_in_several_groups(server: SimulatedR
     server.cluster.run(popping)
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("database", [0, 1])
 def test_large_commands_are_divided_for_older_servers(

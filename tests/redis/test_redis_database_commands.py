@@ -13,6 +13,7 @@ def fill(client: Connection) -> None:
     assert client.ask(["MSET", *[word for key in KEYS for word in (key, 1)]]) == "OK"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", [0, 1])
 def test_a_scan_returns_each_key_once_while_others_are_deleted(server: SimulatedRedis, database: int) -> None:
     client, cursor, found = server.connect(database), b"0", []
@@ -36,6 +37,7 @@ def test_cursors_are_limited(client: Connection, monkeypatch: pytest.MonkeyPatch
     client.check(("SCAN 0 TYPE hash COUNT 2000", [b"0", []]), ("SCAN 0 COUNT 0", "-ERR syntax error"))
 
 
+@pytest.mark.slow
 def test_a_flush_deletes_only_keys_of_redis(server: SimulatedRedis) -> None:
     cluster, first, second = server.cluster, server.connect(), server.connect(1)
     clerk = cluster.clerk()

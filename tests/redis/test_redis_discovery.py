@@ -90,6 +90,7 @@ def test_subscribers_learn_of_a_new_master(cluster: SimulatedCluster, listeners:
     assert not listeners[1].factory.listener.listeners.is_followed
 
 
+@pytest.mark.slow
 def test_a_listener_that_is_cut_off_is_replaced_and_does_not_return_as_master(
     cluster: SimulatedCluster, listeners: list[SimulatedRedis]
 ) -> None:
@@ -106,6 +107,7 @@ def test_a_listener_that_is_cut_off_is_replaced_and_does_not_return_as_master(
     assert listeners[0].connect().ask(MASTER) == [b"second", b"6379"] and len(second.ask("SENTINEL REPLICAS m")) == 1
 
 
+@pytest.mark.slow
 def test_while_the_group_of_the_register_is_down_listeners_name_themselves(
     cluster: SimulatedCluster, listeners: list[SimulatedRedis]
 ) -> None:

@@ -86,6 +86,7 @@ def restored(server: SimulatedRedis, archive: Archive, mode: RestoreMode, **repo
     return cluster.run(restore(clerk, configuration, archive, mode, 10, lambda *_: None, nothing, **report))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "key"), [*[(kind, "k") for kind in TYPES], ("list", "stray}brace")])
 def test_a_dump_during_writes_has_each_collection_as_of_one_moment(
     server: SimulatedRedis, target: SimulatedRedis, monkeypatch: pytest.MonkeyPatch, kind: str, key: str
@@ -112,6 +113,7 @@ def test_a_dump_during_writes_has_each_collection_as_of_one_moment(
     assert found == [*range(found[0], found[0] + SIZE)] and found[0] > 1000 and found[-1] < newest - 2
 
 
+@pytest.mark.slow
 def test_damage_is_reported_as_damage(server: SimulatedRedis, target: SimulatedRedis, tmp_path: Path) -> None:
     client = server.connect()
     fill(client)
@@ -129,6 +131,7 @@ def test_damage_is_reported_as_damage(server: SimulatedRedis, target: SimulatedR
     assert problems[1:] == [f"{DAMAGED}; it was left out"] and target.connect().ask("KEYS *") == [b"whole"]
 
 
+@pytest.mark.slow
 def test_a_collection_that_lacks_a_page_in_the_file_replaces_nothing(
     server: SimulatedRedis, target: SimulatedRedis
 ) -> None:
@@ -150,6 +153,7 @@ def test_lines_in_any_order_replace_a_collection_with_all_its_pages(server: Simu
     assert loaded(server, mixed) == [] and pages(server) == before and members(server) == [*range(1000, 1000 + SIZE)]
 
 
+@pytest.mark.slow
 def test_the_pages_of_a_loaded_collection_are_swept_after_its_end(
     server: SimulatedRedis, target: SimulatedRedis
 ) -> None:
@@ -160,6 +164,7 @@ def test_the_pages_of_a_loaded_collection_are_swept_after_its_end(
     assert pages(target) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["merge", "overwrite", "replace"])
 def test_a_restore_leaves_no_unused_page(server: SimulatedRedis, tmp_path: Path, mode: RestoreMode) -> None:
     client = server.connect()
@@ -175,6 +180,7 @@ def test_a_restore_leaves_no_unused_page(server: SimulatedRedis, tmp_path: Path,
         assert (pages(server), members(server), done.others) == (saved, [*range(1000, 1000 + SIZE)], 0)
 
 
+@pytest.mark.slow
 def test_a_sweep_ends_when_the_collection_is_loaded_again(
     server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ def record_writes(server: SimulatedRedis) -> list[tuple[str, int]]:
     return writes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [30, 3000])
 def test_pushes_and_pops_seldom_write_a_page(server: SimulatedRedis, client: Connection, count: int) -> None:
     client.ask(["RPUSH", "k", *MEMBERS[:count]])
@@ -39,6 +40,7 @@ def test_pushes_and_pops_seldom_write_a_page(server: SimulatedRedis, client: Con
     assert [verb for verb, _ in writes].count(EDIT) >= 58 and sum(size for _, size in writes) < 60 * 200
 
 
+@pytest.mark.slow
 def test_the_fields_of_a_large_hash_are_set_with_little_more_than_their_bytes(
     server: SimulatedRedis, client: Connection
 ) -> None:
@@ -56,6 +58,7 @@ def test_an_edit_keeps_the_time_to_live_in_the_store(server: SimulatedRedis, cli
     assert server.stored_keys() == ["{redis:1}kept"]
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("request_", ["RPUSH {a} 1", "LMOVE {a} {b} LEFT LEFT"])
 def test_an_older_group_gets_whole_values(monkeypatch: pytest.MonkeyPatch, request_: str) -> None:

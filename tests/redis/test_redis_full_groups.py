@@ -56,6 +56,7 @@ def test_commands_that_remove_or_move_data_go_on(client):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_large_ranges_are_removed(client, monkeypatch):
     monkeypatch.setattr(pages, "DELETED_MAX", 0)

@@ -32,6 +32,7 @@ def keyspace(client: Connection, request: str = "INFO ALL") -> list[tuple[int, .
     return [(int(number), int(keys), int(expires), round(int(ms) / 20_000) * 20) for number, keys, expires, ms in found]
 
 
+@pytest.mark.slow
 def test_the_counters_follow_time_moves_and_restarts(cluster: SimulatedCluster, server: SimulatedRedis) -> None:
     client = server.connect()
     fill(client)

@@ -40,6 +40,7 @@ class Keys:
         self._cluster.restart(*self._cluster.dead)
 
 
+@pytest.mark.slow
 def test_commands_on_several_groups_do_not_wait_for_each_other(server: SimulatedRedis) -> None:
     keys, stuck, client = Keys(server), server.connect(), server.connect()
     keys.kill()
@@ -70,6 +71,7 @@ def test_reads_of_one_turn_do_not_wait_for_each_other(server: SimulatedRedis) ->
     assert client.received(0.1) == [None]
 
 
+@pytest.mark.slow
 def test_a_waiter_whose_destination_is_down_delays_nobody(listeners: list[SimulatedRedis]) -> None:
     server = listeners[0]
     keys, (mover, popper, pusher, other) = Keys(server), [server.connect() for _ in range(4)]
@@ -104,6 +106,7 @@ def test_scripts_that_need_a_dead_group_delay_no_other_commands_or_scripts(
     assert stuck.replies() in ([1], ["OK"]) and plain.ask(f"GET {keys.dead}") == b"1"
 
 
+@pytest.mark.slow
 def test_a_collection_gets_pages_while_the_group_of_the_register_is_down(server: SimulatedRedis) -> None:
     keys, client = Keys(server, REGISTER), server.connect()
     keys.kill()
@@ -128,6 +131,7 @@ def test_a_key_that_another_has_reserved_delays_no_other_key(server: SimulatedRe
     assert writer.replies() == [1, 2] and client.ask("GET free") == b"1"
 
 
+@pytest.mark.slow
 def test_clients_of_one_key_share_a_transaction_again_after_a_pause(server: SimulatedRedis) -> None:
     cluster, clients = server.cluster, [server.connect(1) for _ in range(30)]
     clients[0].ask("SET n 0")

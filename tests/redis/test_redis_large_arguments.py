@@ -54,6 +54,7 @@ def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monk
     assert client.ask(["PFCOUNT", *[*range(20)] * 5]) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "option", "end"),
     [

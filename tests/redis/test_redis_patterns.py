@@ -11,6 +11,7 @@ from twisted_kv.redis.patterns import Pattern
 PARTS = st.lists(st.sampled_from(["a", "b", ".", "*", "?", "[ab]", "[a-c]"]), max_size=6).map("".join)
 
 
+@pytest.mark.slow
 @given(PARTS, st.text("abc.\n", max_size=6))
 def test_patterns_match_as_those_of_a_shell(text: str, key: str) -> None:
     pattern = Pattern(text.encode())

@@ -28,6 +28,7 @@ def parse(module: Any, data: bytes, step: int = 1 << 30, is_authenticated: bool 
     return found
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(WORDS, min_size=1, max_size=4), min_size=1, max_size=5), st.integers(1, 100))
 def test_requests_arrive_in_any_pieces(sent: list[list[bytes]], step: int) -> None:
     data = b"".join([pack(*words) for words in sent])

@@ -5,6 +5,7 @@ import pytest
 from tests.redis.simulated_redis import SimulatedRedis
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.usefixtures("keys_max")
 @pytest.mark.parametrize(("database", "count"), [(0, 20), (1, 1800)])

@@ -60,6 +60,7 @@ def test_a_watched_key_expires(server: SimulatedRedis, client: Connection) -> No
     assert client.ask_all("MULTI", "EXEC")[-1] == "no array"
 
 
+@pytest.mark.slow
 def test_a_transaction_has_thousands_of_keys_in_several_shards(server: SimulatedRedis) -> None:
     """So RQ moves the jobs that are due together."""
     client, keys = server.connect(), range(2000)
@@ -75,6 +76,7 @@ def test_a_transaction_sees_its_own_keys_and_can_change_the_database(client: Con
     assert client.ask_all("KEYS *", "SELECT 1", "KEYS *") == [[b"d"], "OK", []]
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_large_transactions(client: Connection, keys_max: int) -> None:
     """The first one is how Django stores many keys."""
@@ -88,6 +90,7 @@ def test_large_transactions(client: Connection, keys_max: int) -> None:
     assert client.ask(["WATCH", *keys]) == "-ERR a connection can watch 1100 keys"
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_a_transaction_that_only_deletes_is_divided(client: Connection, keys_max: int) -> None:
     """So django-redis deletes the keys of a pattern."""

@@ -103,6 +103,7 @@ TRANSCRIPTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSCRIPTS)
 def test_transcript(client: Connection, name: str) -> None:
     for request, expected in TRANSCRIPTS[name]:

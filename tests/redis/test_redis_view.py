@@ -16,6 +16,7 @@ from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import STEPS_MAX, TRANSACTIONS, Step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "changed"), [(1, 0), (128, 127), (129, 0), (129, 128), (BATCH_KEYS, 300)])
 def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int) -> None:
     keys, table = [*map(str, range(count))], KeyTable()

@@ -20,6 +20,7 @@ def block(server: SimulatedRedis, request: str) -> Connection:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", [0, 1])
 @pytest.mark.parametrize(
     ("request_", "write", "reply"),
@@ -49,6 +50,7 @@ def test_a_waiting_client_gets_no_member_that_it_could_not_store(listeners: list
     assert worker.ask(["HSET", "unacked", "a", bytes(3000), "b", largest + bytes(KIB), "c", bytes(3000)]) == 3
 
 
+@pytest.mark.slow
 def test_clients_are_served_in_the_order_of_their_arrival_at_all_listeners(listeners: list[SimulatedRedis]) -> None:
     clients = [block(listeners[number], "BLPOP jobs 0") for number in (1, 0, 0, 1, 1, 0)]
     writer = listeners[0].connect()
@@ -57,6 +59,7 @@ def test_clients_are_served_in_the_order_of_their_arrival_at_all_listeners(liste
         assert client.received() == [[b"jobs", b"%d" % number]]
 
 
+@pytest.mark.slow
 def test_the_clients_of_a_dead_listener_only_delay_the_others(listeners: list[SimulatedRedis]) -> None:
     _, client = [block(listener, "BLPOP jobs 0") for listener in listeners]
     listeners[0].close()
@@ -106,6 +109,7 @@ def test_the_connection_of_a_waiting_client_is_read(client: Connection, is_befor
     assert client.received() == ["OK"] * (1 + is_before) and client.transport.producerState == "producing"
 
 
+@pytest.mark.slow
 def test_a_pop_that_waits_for_a_leader_is_taken_back(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, gone, writer = server.cluster, block(server, "BLPOP a 0"), server.connect()
     writer.ask("DEL b")
@@ -140,6 +144,7 @@ def test_a_push_is_noticed_while_a_slow_script_holds_an_older_value(listeners: l
     assert client.received(3) == [[b"jobs", b"1"]]
 
 
+@pytest.mark.slow
 def test_a_wait_outlasts_a_restart_and_a_move(listeners: list[SimulatedRedis]) -> None:
     cluster, client = listeners[0].cluster, block(listeners[0], "BLPOP a b c d 0")
     cluster.kill(*cluster.groups[100], *cluster.groups[101])
@@ -151,6 +156,7 @@ def test_a_wait_outlasts_a_restart_and_a_move(listeners: list[SimulatedRedis]) -
     assert client.received(3) == [[b"d", b"1"]]
 
 
+@pytest.mark.slow
 def test_a_waiter_without_rights_harms_no_write(server: SimulatedRedis) -> None:
     waiter, writer = [server.log_in("bob", ("{redis:1}",), ("{redis:1}own",)) for _ in range(2)]
     waiter.send("BLMOVE own other LEFT LEFT 0")

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -7,6 +8,7 @@ from tests.redis.simulated_redis import NOW, SimulatedRedis
 from twisted_kv.redis_values.stored_keys import Item, from_stored, to_stored
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([b"", b"\0expires=5\n", b"\0expires=", b"\0expires=0 hash\n"]),
     st.binary(),

@@ -62,6 +62,7 @@ class Stored:
         return self.pages[self.item.pages + number.hex()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patch_bytes", [8, 100, 8000])
 def test_keys(new_seed: int, monkeypatch: pytest.MonkeyPatch, patch_bytes: int) -> None:
     monkeypatch.setattr(trees, "PATCH_BYTES_MAX", patch_bytes)
@@ -83,6 +84,7 @@ def test_keys(new_seed: int, monkeypatch: pytest.MonkeyPatch, patch_bytes: int) 
             assert (stored.tree.get(key), stored.tree.rank(key)) == (twin.get(key), sum(other < key for other in twin))
 
 
+@pytest.mark.slow
 def test_positions(new_seed: int) -> None:
     random, stored, twin = Random(new_seed), Stored(), []
     for number in range(300):
@@ -95,6 +97,7 @@ def test_positions(new_seed: int) -> None:
         assert stored.tree.slice(0, len(twin))[1] == twin and stored.tree.slice(start, stop)[1] == twin[start:stop]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes_max", [2, 24])
 def test_numbered_lists(new_seed: int, monkeypatch: pytest.MonkeyPatch, changes_max: int) -> None:
     """Now and then a change is in the middle, or is made by an older listener, which knows only positions."""

@@ -188,7 +188,7 @@ def test_a_server_that_stops_while_it_waits_asks_nobody(group):
 @pytest.mark.parametrize(
     ("faults", "has_twin"),
     [
-        ((), False),
+        pytest.param((), False, marks=pytest.mark.slow),
         pytest.param(("crash", "wipe"), False, marks=pytest.mark.long),
         pytest.param((), True, marks=pytest.mark.long),
     ],

@@ -54,6 +54,7 @@ def test_a_copy_is_compared_but_has_no_vote() -> None:
     assert compare(digests({1: 5, 3: 5}, (3,)), THREE).result == "skipped"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [(1,), (1, 2), (1, 2, 3), (1, 2, 4), (1, 2, 3, 4), (1, 3, 4, 5), (1, 2, 3, 4, 5)])
 def test_a_member_differs_only_from_a_majority(voters: tuple[int, ...]) -> None:
     """Compared with a plain count, for all answers of five members; the last of them say that they have no vote."""

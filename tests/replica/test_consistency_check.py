@@ -242,6 +242,7 @@ def test_two_of_three_answers_are_no_majority_of_five(groups: Any) -> None:
     assert group.results(1).keys() == {"undecided"}
 
 
+@pytest.mark.slow
 def test_a_single_member_compares_nothing(groups: Any) -> None:
     group = groups()
     group.stopped_nodes |= {2, 3}
@@ -264,6 +265,7 @@ def test_a_group_that_has_grown_is_compared(groups: Any) -> None:
     assert group.results(1)["skipped"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odd", [0, 2])
 def test_under_load_members_are_compared_at_a_later_entry(groups: Any, odd: int) -> None:
     """They apply an entry at different times; hashes at different entries must not be compared."""

@@ -12,6 +12,7 @@ from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import GroupMember, Membership
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("change", ["add", "add_learner"])
 def test_no_checkpoint_passes_a_change_that_is_not_saved(make_group, consensus, change):
@@ -34,6 +35,7 @@ def test_no_checkpoint_passes_a_change_that_is_not_saved(make_group, consensus, 
     assert len(group.digests()) == 1 and group.failures == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_a_snapshot_is_installed_only_with_the_members_of_its_source(make_group, consensus):
     """It may pass over a change. The member would ignore the next one, and apply entries after the end of its epoch."""

@@ -357,6 +357,7 @@ def test_a_shard_is_not_frozen_while_its_new_owner_copies_it():
     assert env.asked_at == {}
 
 
+@pytest.mark.slow
 def test_old_owners_get_requests_for_shards_that_wait_for_others_to_be_copied():
     """Otherwise they would take the new owner for silent, and freeze these shards long before they are copied."""
 

@@ -41,6 +41,7 @@ class Shards:
         return sum(history.bytes for history in self.histories.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(1, MIB), (128, 100 * KIB), (128, 2 * MIB), (1024, 100 * KIB)])
 def test_the_limit_holds_before_any_timer_however_many_shards_are_watched(count, size):
     shards, value = Shards(count), bytes(size)

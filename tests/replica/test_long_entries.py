@@ -81,6 +81,7 @@ def test_the_leader_stays_and_commits_further_entries(deleting):
     assert deleting.results and deleting.replica.is_leader and deleting.replica.standing.term == before.term
 
 
+@pytest.mark.slow
 def test_no_read_sees_a_part_of_the_entry(deleting):
     """Also one whose index was applied before the entry began."""
     answers, follower = [], deleting.group.members[deleting.follower].replica
@@ -90,6 +91,7 @@ def test_no_read_sees_a_part_of_the_entry(deleting):
     assert answers == [(Done(None), Done(None))] * 2
 
 
+@pytest.mark.slow
 def test_a_checkpoint_has_all_of_the_entry_or_nothing(deleting):
     group, node = deleting.group, deleting.follower
     running = group.members[node]._running
@@ -104,6 +106,7 @@ def test_a_checkpoint_has_all_of_the_entry_or_nothing(deleting):
     deleting.check_end()
 
 
+@pytest.mark.slow
 def test_a_member_that_stops_saves_nothing_of_the_entry(deleting):
     group, node = deleting.group, deleting.follower
     running = group.members[node]._running
@@ -117,6 +120,7 @@ def test_a_member_that_stops_saves_nothing_of_the_entry(deleting):
     deleting.check_end()
 
 
+@pytest.mark.slow
 def test_the_leader_changes(deleting):
     deleting.replica.step(TransferLeadership(deleting.follower))
     deleting.group.advance(0.3)
@@ -125,6 +129,7 @@ def test_the_leader_changes(deleting):
     deleting.check_end()
 
 
+@pytest.mark.slow
 def test_the_voters_change_right_after_the_entry(deleting):
     deleting.group.start(4, joins=True)
     assert 4 in deleting.change(deleting.admin.add(4, "e4")).incarnations

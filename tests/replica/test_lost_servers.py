@@ -18,6 +18,7 @@ def check(member):
     return results[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("running", [(1,), (1, 2)])
 def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, running):
     """Only before its first start."""

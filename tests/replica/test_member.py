@@ -101,6 +101,7 @@ def test_the_log_is_compacted_after_checkpoints(make_group):
     assert status.last - status.first < 20
 
 
+@pytest.mark.slow
 def test_the_members_write_checkpoints_at_different_times(make_group):
     """Otherwise all servers of a group would be slow at the same time."""
     group = make_group(log_bytes_max=4000)
@@ -114,6 +115,7 @@ def test_the_members_write_checkpoints_at_different_times(make_group):
     assert max(first.values()) - min(first.values()) > 5
 
 
+@pytest.mark.slow
 def test_hazard_31_a_follower_that_needs_compacted_entries_gets_a_snapshot(make_group):
     """Hazards 31 to 33: the snapshot contains the sessions, and the log continues after it."""
     group = make_group(log_bytes_max=500)
@@ -134,6 +136,7 @@ def test_hazard_31_a_follower_that_needs_compacted_entries_gets_a_snapshot(make_
     assert len(group.digests()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refused", ["append", "commit"])
 def test_hazard_28_a_snapshot_that_meets_a_full_disk_is_requested_again(make_group, refused):
     """The follower does not stop, and catches up when there is disk space again."""
@@ -169,6 +172,7 @@ def test_malformed_messages_of_peers_are_bad_requests(make_group):
     assert seen[0].check(BadRequest)
 
 
+@pytest.mark.slow
 def test_a_lost_connection_to_the_leader_starts_an_earlier_election(make_group):
     """See "Leader failures" in docs/internals/consensus.md."""
 

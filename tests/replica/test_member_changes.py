@@ -20,6 +20,7 @@ def changing(make_group, request):
     return ChangingGroup(make_group(consensus=request.param, raises_level=True))
 
 
+@pytest.mark.slow
 def test_a_working_server_is_replaced(changing):
     """Whether it leads or not. It stops, and says why; the new server has all data and votes."""
     group = changing.group
@@ -86,6 +87,7 @@ def test_a_lost_connection_is_that_of_the_present_server_at_an_endpoint(changing
     assert group.members[follower].replica.status().silent_ticks == ELECTION_TICKS
 
 
+@pytest.mark.slow
 def test_all_restart_in_the_epoch_that_they_have_left(changing):
     group = changing.group
     group.start(4, joins=True)
@@ -100,6 +102,7 @@ def test_all_restart_in_the_epoch_that_they_have_left(changing):
     assert changing.epochs() == {1: 1, 2: 1, 3: 1, 4: 1}
 
 
+@pytest.mark.slow
 def test_a_server_that_missed_changes_learns_of_them(changing):
     """The others drop its messages; it asks them when it has no leader."""
     group = changing.group
@@ -127,6 +130,7 @@ def replace_all(changing, old):
         group.stop(replaced)
 
 
+@pytest.mark.slow
 def test_a_server_that_knows_none_of_the_present_members_learns_of_them(changing):
     """All others were replaced while it was stopped."""
     group = changing.group
@@ -140,6 +144,7 @@ def test_a_server_that_knows_none_of_the_present_members_learns_of_them(changing
     group.put(1)
 
 
+@pytest.mark.slow
 def test_a_server_without_its_directory_finds_the_present_members(changing):
     """All others were replaced, and its options list these. It votes again."""
     group = changing.group
@@ -254,6 +259,7 @@ def test_hazard_37_a_directory_of_another_group_is_refused(make_group):
     group.initialize(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claimed_by", ["itself", "the others", None])
 def test_the_directory_with_the_claim_does_not_yield_to_other_groups(make_group, claimed_by):
     """The others may have been started with empty directories. None: the controllers do not answer."""

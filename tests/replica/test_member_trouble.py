@@ -49,6 +49,7 @@ def delay_snapshots(group, seconds):
     group.network.call = slow
 
 
+@pytest.mark.slow
 @CORES
 def test_an_older_copy_of_a_directory_stops_the_member_for_good(make_group, consensus):
     """etcd 20269: it has acknowledged entries that it lacks, and the leader would never send them again."""
@@ -77,6 +78,7 @@ def test_a_member_stops_for_good_also_if_its_disk_is_broken(make_group):
     assert member.status()["role"] == "stopped"
 
 
+@pytest.mark.slow
 @CORES
 def test_a_restart_is_not_taken_for_an_older_copy(make_group, consensus):
     group = make_group(consensus=consensus, log_bytes_max=300)
@@ -91,6 +93,7 @@ def test_a_restart_is_not_taken_for_an_older_copy(make_group, consensus):
     assert len(group.digests()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_a_non_voter_continues_from_an_older_copy_of_its_directory(make_group):
     """Its acknowledgements did not count. The leader sends it the missing entries once."""
@@ -112,6 +115,7 @@ def test_a_non_voter_continues_from_an_older_copy_of_its_directory(make_group):
     assert len(sent) < 200
 
 
+@pytest.mark.slow
 @CORES
 def test_a_save_on_a_full_disk_abandons_an_installation(make_group, consensus):
     """Otherwise the installation would wait for the save, and the save for disk space."""
@@ -143,6 +147,7 @@ def test_a_save_on_a_full_disk_abandons_an_installation(make_group, consensus):
     assert replica.applied == group.members[group.leader()].replica.applied
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_off", [False, True])
 def test_a_member_with_a_full_disk_enters_the_next_epoch_when_it_has_room(make_group, cut_off):
     """Whether it applies the change of the voters, or learns of it from the others."""
@@ -171,6 +176,7 @@ def test_a_member_with_a_full_disk_enters_the_next_epoch_when_it_has_room(make_g
     assert len(group.digests()) == 1
 
 
+@pytest.mark.slow
 @CORES
 def test_status_contains_the_number_of_missing_entries(make_group, consensus):
     """A rolling restart waits until it is 0: otherwise the next stop could leave no majority."""
@@ -208,6 +214,7 @@ def test_a_non_voter_does_not_commit_from_earlier_acknowledgements():
     assert not ready.lost_index and [type(message) for message in (*ready.early, *ready.messages)] == [HeartbeatAck]
 
 
+@pytest.mark.slow
 def test_disk_space_is_reserved_again_as_soon_as_there_is_room(make_group):
     """A full disk has used the reserve, and the next save succeeded because somebody made room."""
     group = make_group(log_bytes_max=500)

@@ -41,6 +41,7 @@ async def add_learner(lab, is_spare=False):
     return lab.cluster.node_of(name), lab.cluster.peer_endpoint(name)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_without_the_controllers_nothing_changes_and_both_go_on_when_they_meet(lab):
     lab.partition([lab.server(1)], [lab.server(2)], lab.controllers)
@@ -51,6 +52,7 @@ async def test_without_the_controllers_nothing_changes_and_both_go_on_when_they_
     assert lab.epoch(1) == 0
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_a_server_that_has_left_waits_for_the_controllers_also_after_a_restart(lab):
     await lab.recorded(lab.clerk(), "put", "a", "1")
@@ -66,6 +68,7 @@ async def test_a_server_that_has_left_waits_for_the_controllers_also_after_a_res
     assert await lab.recorded(lab.clerk(), "get", "a") == "1"
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_a_restart_of_both_needs_no_decision_and_one_of_them_is_enough(lab):
     await lab.stop_servers()
@@ -82,6 +85,7 @@ async def test_a_restart_of_both_needs_no_decision_and_one_of_them_is_enough(lab
         await lab.expect_both()
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_only_with_the_setting(lab):
     await lab.members.set_replicas(3)
@@ -99,6 +103,7 @@ async def test_only_with_the_setting(lab):
         await lab.members.set_replicas(0)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_an_old_kv_node_at_the_address_of_a_controller_does_not_keep_a_server_from_going_on(lab):
     """The backup reaches only that one at first, and is refused."""
@@ -119,6 +124,7 @@ async def test_an_old_kv_node_at_the_address_of_a_controller_does_not_keep_a_ser
     cluster.strays.stop("old")
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_an_older_copy_does_not_go_on_alone(lab):
     lab.cluster.copy_directory(lab.server(2))
@@ -132,6 +138,7 @@ async def test_an_older_copy_does_not_go_on_alone(lab):
     assert lab.view() is None and not record(lab, 2).has_left
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_without_the_controllers_an_older_copy_does_not_serve_with_a_partner_that_was_away(lab):
     """Neither of the two knows that the group has gone on."""
@@ -150,6 +157,7 @@ async def test_without_the_controllers_an_older_copy_does_not_serve_with_a_partn
     assert lab.view() is None and lab.status(1)["unchecked"]
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_a_change_that_only_the_leader_has_applied_is_carried_out(lab):
     """Else the backup would go on alone, beside the leader and the new voter."""
@@ -166,6 +174,7 @@ async def test_a_change_that_only_the_leader_has_applied_is_carried_out(lab):
     await lab.until(lambda: lab.status(2)["applied"] == lab.status(1)["applied"], 3.0)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_after_a_recovery_of_the_controllers_the_leader_reports_first(lab):
     await lab.stop(GID, 1)
@@ -205,6 +214,7 @@ def roles(lab, node):
     return [*members.incarnations], [spare.node for spare in members.spares]
 
 
+@pytest.mark.slow
 @pair_test(3)
 async def test_a_spare_takes_the_place_of_a_voter_of_three_which_becomes_the_spare(lab):
     await with_three_voters(lab)
@@ -217,6 +227,7 @@ async def test_a_spare_takes_the_place_of_a_voter_of_three_which_becomes_the_spa
     assert await lab.recorded(lab.clerk(), "get", "a") == "1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("replace_seconds", "waits"), [(10.0, 9.0), (-1, 30.0)])
 def test_a_spare_waits_for_the_time_that_is_set(tmp_path, replace_seconds, waits):
     lab = PairLab(tmp_path, 3, "raft", replace_seconds=replace_seconds)
@@ -236,6 +247,7 @@ def test_a_spare_waits_for_the_time_that_is_set(tmp_path, replace_seconds, waits
     lab.run_checked(scenario)
 
 
+@pytest.mark.slow
 @pair_test(3)
 async def test_a_spare_that_does_not_answer_gets_no_place(lab):
     await lab.stop(GID, 3)
@@ -246,6 +258,7 @@ async def test_a_spare_that_does_not_answer_gets_no_place(lab):
     await lab.expect(1, 3, 3.0)
 
 
+@pytest.mark.slow
 @pair_test(3)
 async def test_the_successor_of_a_spare_is_one_and_a_spare_can_replace_a_voter_at_once(lab):
     for node in (2, 3):
@@ -258,6 +271,7 @@ async def test_the_successor_of_a_spare_is_one_and_a_spare_can_replace_a_voter_a
     assert roles(lab, 1) == ([1, 5], [4])
 
 
+@pytest.mark.slow
 @pair_test(3)
 async def test_spares_make_up_for_voters_that_the_setting_asks_for(lab):
     lab.cluster.expect_removal(lab.server(2))
@@ -270,6 +284,7 @@ async def test_spares_make_up_for_voters_that_the_setting_asks_for(lab):
     await lab.until(lambda: roles(lab, 1) == ([1, 3, 4], []), 3.0)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_a_server_that_restarts_alone_knows_the_controllers_that_have_replaced_the_listed_ones(lab):
     admin, listed = lab.member_admin(CONTROLLERS), lab.endpoints(CONTROLLERS)
@@ -285,6 +300,7 @@ async def test_a_server_that_restarts_alone_knows_the_controllers_that_have_repl
     await lab.expect(2, seconds=5.0)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_a_server_that_was_recovered_by_mistake_answers_neither_clients_nor_backups(lab):
     await lab.stop(GID, 1)
@@ -301,6 +317,7 @@ async def test_a_server_that_was_recovered_by_mistake_answers_neither_clients_no
         assert await lab.recorded(lab.clerk(), "get", "a") == "only at 2"
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_a_server_is_alone_until_the_other_one_could_go_on_without_it(lab):
     """A Paxos server accepts entries of the new epoch before it has the one that began it."""
@@ -318,6 +335,7 @@ async def test_a_server_is_alone_until_the_other_one_could_go_on_without_it(lab)
     await lab.expect(2, seconds=3.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("loser", [1, 2], ids=["it led", "it followed"])
 def test_the_server_that_was_left_behind_is_refused_after_a_recovery(tmp_path, monkeypatch, consensus, loser):

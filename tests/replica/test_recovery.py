@@ -57,6 +57,7 @@ def lose_majority(group, survivor=3, joins=False):
     confirm(group)
 
 
+@pytest.mark.slow
 def test_one_of_three_continues_and_the_group_grows(changing):
     group = changing.group
     group.advance(1)
@@ -71,6 +72,7 @@ def test_one_of_three_continues_and_the_group_grows(changing):
     assert len(group.digests()) == 1
 
 
+@pytest.mark.slow
 def test_a_majority_that_comes_back_is_excluded(changing):
     """Its servers ask the others when they start. Their data stay: they may have writes that were lost."""
     group = changing.group
@@ -104,6 +106,7 @@ def test_a_server_with_an_empty_directory_needs_a_new_number(changing):
     group.put(1)
 
 
+@pytest.mark.slow
 def test_a_group_with_other_members_is_recovered_again(changing):
     """From a server that was added after the first recovery."""
     group = changing.group

@@ -35,6 +35,7 @@ def restarted(group, node):
     return keys_of(group, node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("log_bytes_max", [-1, 1])
 def test_a_server_that_only_heard_of_the_next_voters_counts_by_its_log(make_group, consensus, log_bytes_max):
@@ -58,6 +59,7 @@ def test_a_server_that_only_heard_of_the_next_voters_counts_by_its_log(make_grou
     assert restarted(group, 5) >= had
 
 
+@pytest.mark.slow
 def test_a_paxos_server_that_still_copies_the_data_is_not_the_most_advanced(make_group):
     """It has the last slots, but those before are only in the data of the other one."""
     group = make_group(size=5, consensus="paxos", log_bytes_max=1, raises_level=True)
@@ -80,6 +82,7 @@ def test_a_paxos_server_that_still_copies_the_data_is_not_the_most_advanced(make
     assert restarted(group, 4) >= had
 
 
+@pytest.mark.slow
 def test_a_recovered_paxos_server_leads_although_it_knew_of_later_voters(make_group):
     """It would wait for slots that only the lost servers had."""
     group = make_group(consensus="paxos", log_bytes_max=1, raises_level=True)

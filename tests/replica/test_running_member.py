@@ -57,6 +57,7 @@ def test_a_recovered_group_does_not_name_its_members_before_it_has_its_claim(mak
     assert answer().membership == group.members[3].record.membership
 
 
+@pytest.mark.slow
 def test_the_status_of_a_leader_says_that_it_reaches_no_controller():
     with SimulatedCluster(groups=1, controllers=1) as cluster:
         inner = cluster._cluster
@@ -73,6 +74,7 @@ def test_the_status_of_a_leader_says_that_it_reaches_no_controller():
         assert cut_off_after(5) == []
 
 
+@pytest.mark.slow
 def test_without_the_controllers_a_group_survives_restarts_one_by_one_but_not_of_all_at_once():
     with SimulatedCluster(groups=1, controllers=1) as cluster:
         inner, clerk = cluster._cluster, cluster.clerk()
@@ -106,6 +108,7 @@ def test_a_restarted_server_knows_its_cluster_before_it_applies_its_log():
         assert member.replica is None and member.cluster
 
 
+@pytest.mark.slow
 def test_a_restarted_controller_names_its_cluster_without_a_leader():
     """After a power failure, new clients would otherwise hear only an old kv-node that has started by mistake."""
     with SimulatedCluster(groups=1) as cluster:

@@ -47,6 +47,7 @@ def file_sizes(group, name):
     return [os.path.getsize(group.path / str(node) / f"{name}.sqlite3") for node in group.peers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["command", "expiry"])
 def test_both_files_of_each_member_shrink(make_group, trims, way):
     group = filled(make_group, ttl_ms=5000 if way == "expiry" else 0)

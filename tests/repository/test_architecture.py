@@ -195,6 +195,7 @@ def test_the_map_lists_every_package_and_folder() -> None:
     assert (folders | {package_of(module) for module in MODULES}) - {"", "mapreduce/examples"} == set(ORDER)
 
 
+@pytest.mark.slow
 def test_imports_go_down() -> None:
     """``twisted_kv/__init__.py`` is exempt: it imports each public name when it is first used."""
     for module in MODULES.keys() - {"twisted_kv"}:

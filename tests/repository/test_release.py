@@ -67,6 +67,7 @@ def wheel(place: Path, *names: str, metadata: str = METADATA) -> Path:
     return target
 
 
+@pytest.mark.slow
 def test_the_version_has_a_single_source(releasing: ModuleType) -> None:
     """The package, the metadata, the documents and both programs read it from there."""
     assert releasing.version_in((ROOT / "twisted_kv" / "_version.py").read_text()) == __version__

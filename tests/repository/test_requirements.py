@@ -62,6 +62,7 @@ def test_every_requirement_is_locked_in_an_allowed_version(name: str) -> None:
         assert all(version in requirement.specifier for version in versions), f"{name}.lock: {requirement}, {versions}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXTRAS)
 def test_requirements_of_locked_packages_are_locked(name: str) -> None:
     """The requirements of locked packages are locked, too; checked for packages installed in the locked version."""

@@ -28,6 +28,7 @@ def sessions(cluster, gid=100):
     return max([cluster.status(name)["sessions"] for name in cluster.groups[gid]])
 
 
+@pytest.mark.slow
 def test_old_sessions_are_evicted_and_their_clients_go_on(short_period, consensus):
     with limited_cluster(members=3, groups=1, consensus=consensus) as cluster:
         idle, busy = cluster.clerk(), cluster.clerk()
@@ -41,6 +42,7 @@ def test_old_sessions_are_evicted_and_their_clients_go_on(short_period, consensu
         assert cluster.run(idle.get("k")) == "ab"
 
 
+@pytest.mark.slow
 def test_the_age_of_a_session_outlasts_restarts(short_period):
     with limited_cluster(groups=1) as cluster:
         cluster.run(cluster.clerk().put("k", "v"))
@@ -69,6 +71,7 @@ def test_a_session_that_was_used_after_the_leader_chose_it_stays():
             assert cluster.run(replica.submit(command)) == Done(count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows_the_age", [True, False])
 def test_a_lost_answer_after_a_long_pause(short_period, monkeypatch, knows_the_age):
     """In an evicted session its outcome would be unknown, so the Clerk opens a new one first."""
@@ -99,6 +102,7 @@ def test_the_session_of_an_older_client_is_not_evicted_by_its_age(short_period, 
         assert sessions(cluster) == 1
 
 
+@pytest.mark.slow
 def test_killed_programs_do_not_fill_a_group(monkeypatch):
     monkeypatch.setattr(session_eviction, "COMMAND_OBJECTS_MAX", 20)
     with limited_cluster(groups=1) as cluster:

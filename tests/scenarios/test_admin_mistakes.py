@@ -13,6 +13,7 @@ from twisted_kv.state_machine.members import ServerChange
 from twisted_kv.testing import SimulatedCluster
 
 
+@pytest.mark.slow
 def test_a_group_that_never_existed_is_repaired_by_readdress(make_harness: Any) -> None:
     """A group joined with a wrong endpoint and left again: other groups wait for its shards until a group with its gid
     is found.

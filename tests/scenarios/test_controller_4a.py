@@ -9,11 +9,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+import pytest
+
 from tests.scenarios.lab_cluster import CONTROLLERS, NODES, SHARDS, TIMEOUT_SECONDS, LabCluster, gather, simulated
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.state_machine.configuration import Configuration
 
 
+@pytest.mark.slow
 @simulated(gids=())
 async def test_basic(lab: LabCluster) -> None:
     """The six steps of the course's TestBasic on one cluster."""
@@ -122,6 +125,7 @@ async def minimal_transfers(lab: LabCluster) -> None:
     await check(lab, old)
 
 
+@pytest.mark.slow
 @simulated(gids=())
 async def test_multi(lab: LabCluster) -> None:
     """Several groups in one call create one balanced configuration with the fewest moves; a new leader returns the same
@@ -185,6 +189,7 @@ async def same_configuration_on_servers(lab: LabCluster) -> None:
     await lab.start(CONTROLLERS, leader)
 
 
+@pytest.mark.slow
 @simulated(gids=())
 async def test_minimal_again(lab: LabCluster) -> None:
     """A join and a leave move shards only to the new group and from the removed one, at most four each, and as few as

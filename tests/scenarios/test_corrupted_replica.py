@@ -42,6 +42,7 @@ def stopped(harness: ClusterHarness) -> list[str]:
     return [event.actor for event in harness.world.trace.notable_events if event.what == "stops by itself"]
 
 
+@pytest.mark.slow
 def test_equal_replicas_keep_running(make_harness: Any) -> None:
     harness = start_group(make_harness)
     harness.world.run_for(20.0)
@@ -49,6 +50,7 @@ def test_equal_replicas_keep_running(make_harness: Any) -> None:
     assert harness.cluster._running[harness.leader(GID)].member.stats.comparisons["same"] >= 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_corrupted_replica_stops_and_the_others_serve(make_harness: Any, role: str) -> None:
     """Fails if the leader does not check itself, or if a correct replica stops because another one differs."""
@@ -64,6 +66,7 @@ def test_a_corrupted_replica_stops_and_the_others_serve(make_harness: Any, role:
     assert corrupted in harness.cluster.alive
 
 
+@pytest.mark.slow
 def test_a_replica_corrupted_on_disk_stops_again_until_it_is_wiped(make_harness: Any) -> None:
     harness = start_group(make_harness, log_bytes_max=300)
     corrupted = harness.followers(GID)[0]
@@ -82,6 +85,7 @@ def test_a_replica_corrupted_on_disk_stops_again_until_it_is_wiped(make_harness:
     assert harness.wait(harness.clerk.get("k1")) == "v1"
 
 
+@pytest.mark.slow
 def test_without_an_agreeing_majority_no_replica_stops(make_harness: Any) -> None:
     harness = start_group(make_harness)
     down, corrupted = harness.followers(GID)

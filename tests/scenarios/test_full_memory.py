@@ -50,6 +50,7 @@ def test_a_full_group_refuses_growth_until_keys_are_deleted(consensus):
         cluster.run(clerk.put(new, "v"))
 
 
+@pytest.mark.slow
 def test_a_full_group_executes_what_needs_no_more_room(cluster):
     (first, second, *_), clerk, new = cluster.fill(), cluster.clerk(), next(cluster.keys_in(100))
     cluster.limit(capacity=CAPACITY // 2)
@@ -72,6 +73,7 @@ def test_a_full_group_executes_what_needs_no_more_room(cluster):
     assert cluster.status("g100-1")["full"]
 
 
+@pytest.mark.slow
 def test_locks_leases_workers_and_backups_go_on(cluster, tmp_path):
     clerk, name = cluster.clerk(), cluster.name_in(100)
     queue = clerk.queue(name)
@@ -164,6 +166,7 @@ def test_a_transaction_over_two_groups_is_refused_as_a_whole(cluster):
     cluster.run(clerk.transact([], [Delete(keys[0]), Put(there, VALUE)]))
 
 
+@pytest.mark.slow
 def test_a_group_is_still_full_after_all_have_restarted():
     with limited_cluster(members=3) as cluster:
         cluster.limit()
@@ -179,6 +182,7 @@ def test_a_group_is_still_full_after_all_have_restarted():
 # ── members of different sizes ─────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 def test_a_small_member_stays_out_until_the_data_fit(consensus):
     with limited_cluster(members=3, consensus=consensus) as cluster:
         small = cluster.leader(100)
@@ -193,6 +197,7 @@ def test_a_small_member_stays_out_until_the_data_fit(consensus):
         assert cluster.status(small)["keys"] == 1 and "memory_demanded" not in cluster.status(small)
 
 
+@pytest.mark.slow
 def test_a_group_that_depends_on_its_small_member_can_still_delete():
     with limited_cluster(members=3) as cluster:
         small, dead = [name for name in cluster.groups[100] if name != cluster.leader(100)]
@@ -218,6 +223,7 @@ def test_the_controllers_refuse_a_change_that_would_overfill_a_group(cluster):
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_a_shard_that_does_not_fit_waits_and_is_served_meanwhile(cluster):
     clerk, shard = cluster.clerk(), cluster.shards_of(101)[0]
     keys = [*islice((key for key in cluster.keys_in(101) if shard_of(key, SHARDS) == shard), 150)]

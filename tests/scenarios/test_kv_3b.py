@@ -72,6 +72,7 @@ def test_snapshot_unreliable_recover_concurrent_partition_linearizable_3b(tmp_pa
     assert generic(tmp_path, consensus, workload).attempts[PEER_ROWS] > 0
 
 
+@pytest.mark.slow
 def test_snapshot_rpc_3b(tmp_path: Path, consensus: str) -> None:
     """A server that is behind the leader's log gets a snapshot; then it is needed for a majority. Meanwhile the Raft
     state of all servers stays ≤ 8 × maxraftstate.

@@ -99,6 +99,7 @@ def test_a_long_read_holds_only_its_shard(store):
     assert [entry.key for entry in store.run(reading).results] == NAMES
 
 
+@pytest.mark.slow
 def test_calls_on_other_keys_of_its_shards_go_on_during_a_long_transaction(store):
     names = [f"spread{number}" for number in range(200)]
     assert shard_of(OTHER, SHARDS) in {shard_of(name, SHARDS) for name in names}
@@ -120,12 +121,14 @@ def test_a_long_transaction_that_is_refused_in_one_shard_changes_none(store):
     assert store.run(store.light.count("spread")) == 0
 
 
+@pytest.mark.slow
 def test_pieces_give_the_same_results_as_one_entry(monkeypatch):
     whole = results_of_suite(1)
     monkeypatch.setattr(extents, "LONG_KEYS", 1)
     assert results_of_suite(1) == whole == results_of_suite(3)
 
 
+@pytest.mark.slow
 def test_keys_of_many_shards_expire_a_few_shards_at_a_time(store):
     store.run(store.large.put_many({f"brief{number}": "" for number in range(100)}, ttl=5, timeout=30))
     counts = [len(NAMES) + 101]
@@ -135,6 +138,7 @@ def test_keys_of_many_shards_expire_a_few_shards_at_a_time(store):
     assert max(before - after for before, after in pairwise(counts)) <= extents.LONG_KEYS
 
 
+@pytest.mark.slow
 def test_a_large_write_is_executed_once_if_its_leader_fails_between_its_fragments(store, monkeypatch):
     monkeypatch.setattr(work_queue, "SLICE_WORK", slices.SLICE_WORK)
     value = "v" * (2 * proposals.LARGE_BYTES)

@@ -112,6 +112,7 @@ def bytes_held_by(*roots: Any) -> int:
     return total
 
 
+@pytest.mark.slow
 def test_partition(tmp_path: Path) -> None:
     """A majority makes progress and a minority none. Its put completes when its server is in a majority, and its get
     when that one's server is, too.
@@ -186,6 +187,7 @@ async def chain_and_read(lab: KvLab, key: str) -> None:
     await client.read()
 
 
+@pytest.mark.slow
 def test_hole(tmp_path: Path) -> None:
     """The leader is repeatedly separated from the majority during the calls of ten clients. The majority continues
     although some slots are not decided, and every client reads what it wrote.
@@ -219,6 +221,7 @@ def test_hole(tmp_path: Path) -> None:
     lab.run_checked(scenario)
 
 
+@pytest.mark.slow
 def test_many_partition(tmp_path: Path) -> None:
     """For 20 s, five servers on an unreliable network are split into three random sets every 0 to 199 ms while ten
     clients chain ``put_hash`` calls and read; every result is exact, and every call completes.

@@ -265,6 +265,7 @@ def test_partition_one_peer_switches(conditions):
         lab.wait_decided(instance, 5)
 
 
+@pytest.mark.slow
 def test_lots():
     """After 20 s of partitions that change several times a second, a majority has learned every instance."""
     lab, started = Lab(5, conditions=UNRELIABLE), []

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.scenarios.lab_cluster import CONTROLLERS, NODES, TIMEOUT_SECONDS, Settings, SimulatedLabCluster, gather
 from tests.scenarios.test_controller_4a import check, historical_queries, join, minimal_transfers, moves, servers
 from twisted_kv.state_machine.configuration import Configuration
@@ -19,6 +21,7 @@ def shard_master(path: Path) -> SimulatedLabCluster:
     return SimulatedLabCluster(Settings(str(path), log_bytes_max=1000, gids=(), consensus="paxos"))
 
 
+@pytest.mark.slow
 def test_basic(tmp_path: Path) -> None:
     """The parts of the course's TestBasic in sequence.
 
@@ -62,6 +65,7 @@ async def administer(lab: SimulatedLabCluster, gid: int, one: int, other: int) -
     await lab.controller_clerk_of(other).leave([gid + 1000], timeout=TIMEOUT_SECONDS)
 
 
+@pytest.mark.slow
 def test_unreliable(tmp_path: Path) -> None:
     """Twenty administrators at once use two servers, the third receives nothing from its peers, and a tenth of the
     requests and answers is lost: each change is made exactly once.

@@ -27,6 +27,7 @@ from twisted_kv.client.clerk import Clerk
 CLIENTS = 11
 
 
+@pytest.mark.slow
 @simulated()
 async def test_basic(lab: LabCluster) -> None:
     """``put_hash`` returns the old value and stores the hash of both. A key of each shard is correct after each join
@@ -48,6 +49,7 @@ async def test_basic(lab: LabCluster) -> None:
     await check_all(clerk, values)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_move(lab: LabCluster) -> None:
     """A join moves half of the shards. When the group that had all of them fails, exactly these keys are available.
@@ -66,6 +68,7 @@ async def test_move(lab: LabCluster) -> None:
     assert all(values[key] == value for key, value in answers.items())
 
 
+@pytest.mark.slow
 @simulated()
 async def test_limp(lab: LabCluster) -> None:
     """With one server of each group down, all keys stay correct after joins and leaves, also when the other servers of

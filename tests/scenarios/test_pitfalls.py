@@ -96,6 +96,7 @@ def test_scenario_07_a_deposed_leader_answers_no_read(make_harness: Any) -> None
     assert harness.wait(harness.clerk.get("k")) == "new"
 
 
+@pytest.mark.slow
 def test_scenario_10_a_new_leader_makes_progress_without_client_writes(make_harness: Any) -> None:
     """Scenario 10: the leader's log ends in an uncommitted entry of an earlier term, and no client writes. Its no-op
     commits the entry, reads are answered, and the next configuration is applied.
@@ -141,6 +142,7 @@ def test_hazard_17_a_group_of_one_answers_only_after_its_save(make_harness: Any)
     assert harness.wait(harness.clerk.get("k")) == "ab"
 
 
+@pytest.mark.slow
 def test_scenario_19_a_get_sent_to_the_old_owner_is_executed_by_the_new_one(make_harness: Any) -> None:
     """Scenario 19: a Clerk with an old configuration asks the old owner, gets WrongGroup, and reads from the new owner.
 

@@ -29,6 +29,7 @@ async def check(lab, clerk, **values):
     assert {key: await lab.recorded(clerk, "get", key) for key in values} == values
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_basic_fail(lab):
     """Single primary, add a backup, count RPCs to viewserver, primary failure, kill last server."""
@@ -64,6 +65,7 @@ async def test_basic_fail(lab):
     assert answers == []
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_at_most_once(lab):
     clerk, value = lab.clerk(), ""
@@ -75,6 +77,7 @@ async def test_at_most_once(lab):
     await check(lab, clerk, counter=value)
 
 
+@pytest.mark.slow
 @pair_test(3)
 async def test_fail_put(lab):
     clerk = lab.clerk()
@@ -117,12 +120,14 @@ async def test_concurrent_same(lab):
     await concurrent_same(lab)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_concurrent_same_unreliable(lab):
     lab.set_unreliable(True)
     await concurrent_same(lab)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_concurrent_same_append(lab):
     async def appends(clerk, number):
@@ -203,6 +208,7 @@ async def read_at_old_primary(lab, seconds, meanwhile):
     assert isinstance(ANSWERS.decode(await answer), NotLeading)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_partition1(lab):
     """The old primary does not serve gets."""
@@ -215,6 +221,7 @@ async def test_partition1(lab):
     await check(lab, lab.clerk(), a="111")
 
 
+@pytest.mark.slow
 @pair_test(3)
 async def test_partition2(lab):
     """A partitioned old primary does not complete gets, also when the next primary is gone too."""
@@ -229,6 +236,7 @@ async def test_partition2(lab):
     await check(lab, lab.clerk(), a="2")
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_both_ask_and_one_goes_on(lab):
     lab.partition([lab.server(1)], [lab.server(2)])
@@ -252,6 +260,7 @@ def die_before_the_answer(lab):
     lab.cluster.on_crash_point = on_crash_point
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_held", [False, True])
 @pytest.mark.parametrize("second_acts", [False, True])
 def test_primary_fails_just_before_reply(tmp_path, consensus, is_held, second_acts):
@@ -273,6 +282,7 @@ def test_primary_fails_just_before_reply(tmp_path, consensus, is_held, second_ac
     pair_test()(scenario)(consensus, tmp_path)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_concurrent_counts(lab):
     """Two clients lock and unlock while the primary is killed: one more lock than unlocks has succeeded, or none."""

@@ -155,6 +155,7 @@ def test_2b_rejoin():
     assert lab.order == [b"101", b"103", b"104", b"105"]
 
 
+@pytest.mark.slow
 def test_2b_backup():
     """Logs that differ in more than 50 entries, twice, become equal within the time limit of ``one`` and with few
     refusals: the leader skips whole terms, not single entries.

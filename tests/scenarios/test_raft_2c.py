@@ -122,6 +122,7 @@ def submit_until_applied(lab: Lab, command: bytes) -> Iterator[int]:
         yield 50
 
 
+@pytest.mark.slow
 def test_2c_figure8_unreliable():
     """Figure 8 of the Raft paper with disconnected leaders instead of crashes, 1,000 rounds. Messages are lost, and
     from round 200 on replies are reordered by up to seconds. No committed entry changes, and in the end all five
@@ -149,7 +150,9 @@ def test_2c_figure8_unreliable():
 
 
 @pytest.mark.parametrize(
-    "conditions", [pytest.param(RELIABLE, marks=pytest.mark.long), UNRELIABLE], ids=["reliable", "unreliable"]
+    "conditions",
+    [pytest.param(RELIABLE, marks=pytest.mark.long), pytest.param(UNRELIABLE, marks=pytest.mark.slow)],
+    ids=["reliable", "unreliable"],
 )
 def test_2c_churn(conditions):
     """Three clients write while servers are disconnected, crashed and restarted, for 20 rounds of 0.7 s. Afterwards all

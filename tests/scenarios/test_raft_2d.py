@@ -52,6 +52,7 @@ def test_2d_snapshot_basic():
     assert "SnapshotOffer" not in lab.kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conditions", [RELIABLE, UNRELIABLE], ids=["install", "install_unreliable"])
 def test_2d_snapshot_disconnect(conditions):
     """A server that was disconnected for longer than the leader's log reaches catches up by a snapshot.
@@ -63,6 +64,7 @@ def test_2d_snapshot_disconnect(conditions):
     assert "SnapshotOffer" in lab.kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conditions", [RELIABLE, UNRELIABLE], ids=["install_crash", "install_un_crash"])
 def test_2d_snapshot_crash(conditions):
     """A server that crashed and restarted catches up by a snapshot.

@@ -97,6 +97,7 @@ def test_a_recovered_group_that_joined_again_gets_its_former_claim(leaves_again:
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_moving", [False, True])
 def test_lost_servers_that_return_stop(is_moving: bool) -> None:
     """Also if they wait for a shard, and so read no configuration. They went on taking writes."""
@@ -131,6 +132,7 @@ def test_lost_servers_that_return_stop(is_moving: bool) -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 def test_lost_servers_that_return_answer_no_client() -> None:
     """They are a majority, and the recovered server is down for a moment. Before they stopped, they took writes."""
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
@@ -211,6 +213,7 @@ def test_a_group_is_recovered_after_others_got_its_gid() -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 def test_lost_controllers_that_return_first_stop() -> None:
     """They elect a leader before the recovered one starts. Nobody gives claims to controllers."""
     with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
@@ -228,6 +231,7 @@ def test_lost_controllers_that_return_first_stop() -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_a_controller_that_was_recovered_by_mistake_stops_nobody(consensus: str) -> None:
     """The others were only out of sight, and go on. They stopped for good, and what they had changed was lost."""
@@ -247,6 +251,7 @@ def test_a_controller_that_was_recovered_by_mistake_stops_nobody(consensus: str)
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 def test_a_group_gets_its_claim_after_its_shards_were_assigned_twice() -> None:
     """It had left while it was down. No shard of the newest configuration refers to it, but it has their only copy."""
     with SimulatedCluster(seed=5, groups=2, shards=2) as cluster:
@@ -266,6 +271,7 @@ def test_a_group_gets_its_claim_after_its_shards_were_assigned_twice() -> None:
         assert cluster.run(clerk.get(key, timeout=60)) == "value"
 
 
+@pytest.mark.slow
 def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid_calls_gone() -> None:
     """Empty directories had joined, and then the former ones were put back. The only copy was deleted."""
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
@@ -285,6 +291,7 @@ def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid
         assert kept == [shard for shard in range(4) if shards[shard] == 101] != []
 
 
+@pytest.mark.slow
 def test_a_needless_recovery_is_refused_also_while_the_others_are_down() -> None:
     """They had gone on, and the recovered server boots first after a power failure."""
     with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:

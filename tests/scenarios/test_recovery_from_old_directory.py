@@ -42,6 +42,7 @@ def test_only_the_present_owner_serves_a_shard() -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 def test_a_recovered_group_that_has_left_hands_over_nothing_without_its_claim() -> None:
     """Its directory may be that of a server that was replaced, and lack what the others have written since."""
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
@@ -61,6 +62,7 @@ def test_a_recovered_group_that_has_left_hands_over_nothing_without_its_claim() 
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_directory_that_missed_the_last_second_is_refused(consensus: str, is_written: bool) -> None:

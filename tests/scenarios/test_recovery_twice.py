@@ -103,6 +103,7 @@ def test_revisions_of_a_shard_that_other_recovered_groups_have_had() -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 def test_sessions_and_revisions_after_a_recovery_from_a_better_directory() -> None:
     """Both directories had the same numbers, and neither knows what the group of the other has given out."""
     with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:

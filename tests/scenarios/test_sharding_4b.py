@@ -42,6 +42,7 @@ def test_each_key_is_in_another_shard() -> None:
     assert [shard_of(key, SHARDS) for key in KEYS] == list(range(SHARDS))
 
 
+@pytest.mark.slow
 @simulated()
 async def test_static_shards(lab: LabCluster) -> None:
     """With one of two groups stopped, exactly the five keys of the other are available; after its restart all ten are.
@@ -431,6 +432,7 @@ async def test_challenge2_unaffected(lab: LabCluster) -> None:
         assert await clerk.get(key) == "101-1"
 
 
+@pytest.mark.slow
 @simulated(log_bytes_max=100)
 async def test_challenge2_partial(lab: LabCluster) -> None:
     """Group 101 serves shards from group 102 as soon as it has them, although it waits forever for those of group 100,

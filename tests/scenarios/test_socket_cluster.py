@@ -130,6 +130,7 @@ async def test_a_killed_process_does_nothing_more() -> None:
         reserved.close()
 
 
+@pytest.mark.slow
 @pytest_twisted.ensureDeferred
 async def test_a_server_that_stops_by_itself_fails_the_scenario(tmp_path: Path) -> None:
     """With two of three controllers left, the scenario itself would pass."""

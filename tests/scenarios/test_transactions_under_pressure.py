@@ -72,6 +72,7 @@ def leave_a_lock(bank, key):
 # ── a failure stays where it is ────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 def test_callers_that_insist_on_a_dead_group_keep_no_key_of_others_locked(bank):
     bank.cluster.kill(*bank.cluster.groups[102])
     keep_calling(bank, lambda: bank.transfer(bank.ann, bank.eve), callers=3)
@@ -79,6 +80,7 @@ def test_callers_that_insist_on_a_dead_group_keep_no_key_of_others_locked(bank):
     assert longest_of(bank, lambda: bank.transfer(bank.ann, bank.bob)) < 0.2
 
 
+@pytest.mark.slow
 def test_callers_that_insist_on_a_key_of_a_dead_home_keep_no_other_key_from_others(bank):
     stuck = bank.key_in(101, "stuck")
     leave_a_lock(bank, stuck)
@@ -88,6 +90,7 @@ def test_callers_that_insist_on_a_key_of_a_dead_home_keep_no_other_key_from_othe
     assert longest_of(bank, lambda: bank.transfer(bank.ann, bank.bob)) < 0.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", [100, 102])
 def test_transactions_that_wait_for_a_dead_group_leave_room_in_their_home(bank, monkeypatch, dead):
     monkeypatch.setattr(coordinator, "DOUBTING_MAX", 2)
@@ -120,6 +123,7 @@ def test_calls_that_wait_for_a_lock_do_not_make_the_clerk_refuse_others(bank):
     waiting.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds_before", [0.0, 2.0])
 def test_a_backup_that_cannot_succeed_stops_no_transactions(bank, tmp_path, seconds_before):
     leave_a_lock(bank, bank.key_in(101, "stuck"))
@@ -164,6 +168,7 @@ def test_a_loop_over_values_that_never_existed_together_is_repeated(bank):
     assert bank.cluster.run(bank.clerk.transaction(depth, timeout=1.0)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [lambda tx: tx.get("a"), lambda tx: tx.count("{a}")])
 def test_a_function_that_reads_for_ever_ends_with_its_timeout(bank, step):
     async def endless(tx):
@@ -185,6 +190,7 @@ def test_a_function_that_writes_for_ever_ends_at_the_limit(bank, monkeypatch):
         bank.cluster.run(bank.clerk.transaction(endless))
 
 
+@pytest.mark.slow
 def test_a_slow_report_returns_and_delays_no_writer(bank):
     writes = keep_calling(bank, lambda: bank.transfer(bank.ann, bank.bob))
 
@@ -216,6 +222,7 @@ def test_a_slow_report_that_scans_returns_and_delays_no_writer(bank):
     assert max(writes) < 0.3
 
 
+@pytest.mark.slow
 def test_an_attempt_that_leaves_its_snapshot_is_validated(bank):
     """The function follows a pointer that changes all the time, and whose old target is deleted."""
     numbers = count(1)
@@ -236,6 +243,7 @@ def test_an_attempt_that_leaves_its_snapshot_is_validated(bank):
     assert bank.cluster.run(bank.clerk.transaction(follow)) == "here"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["plain", "spanning"])
 def test_a_slow_function_gets_its_turn_among_quick_writers_and_they_get_theirs(bank, writer):
     other = bank.cluster.clerk()
@@ -253,6 +261,7 @@ def test_a_slow_function_gets_its_turn_among_quick_writers_and_they_get_theirs(b
     assert max(writes) < 0.8
 
 
+@pytest.mark.slow
 def test_buyers_of_one_product_wait_for_each_other(bank):
     runs = [0] * 4
 
@@ -271,6 +280,7 @@ def test_buyers_of_one_product_wait_for_each_other(bank):
     assert runs[0] > 12 and runs[3] == 12, "the Clerks have learned that the key is hot"
 
 
+@pytest.mark.slow
 def test_many_callers_that_also_add_to_a_counter_in_an_earlier_group_succeed(bank):
     async def pay(tx):
         await tx.get(bank.bob)
@@ -405,6 +415,7 @@ CHANGES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_scan_is_repeated_after_a_change_that_it_would_have_seen(bank, writes):
     run, clerk = bank.cluster.run, bank.clerk
@@ -448,6 +459,7 @@ def test_a_scan_has_the_writes_of_its_function_on_every_page(bank, monkeypatch):
     assert bank.cluster.run(bank.clerk.transaction(function)) == (len(expected), 2, 0)
 
 
+@pytest.mark.slow
 def test_a_rule_about_a_prefix_holds(bank):
     def book(number):
         async def function(tx):
@@ -496,6 +508,7 @@ def test_transactions_and_atomic_reads_succeed_over_32_groups(delay):
         assert cluster.now - began < 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("in_fragments", [False, True])
 def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(consensus, in_fragments, monkeypatch):

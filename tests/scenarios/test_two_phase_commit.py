@@ -94,6 +94,7 @@ def results_of_suite(groups):
     return results
 
 
+@pytest.mark.slow
 def test_one_group_and_three_give_equal_results():
     results = results_of_suite(3)
     assert results == results_of_suite(1)
@@ -114,6 +115,7 @@ def test_a_dead_client_blocks_nothing(bank):
     assert bank.balances() == [9, 11, 10]
 
 
+@pytest.mark.slow
 def test_no_key_is_locked_before_the_home_has_logged_the_transaction():
     """Otherwise the home would answer "abort" for a lock whose transaction commits later."""
     with opened_bank(members=3) as bank:
@@ -210,6 +212,7 @@ def test_a_session_that_is_lost_after_undecided_means_an_unknown_outcome(monkeyp
         assert bank.balances() == [9, 11, 10]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "down", "home"), [("kill", 102, 100), ("pause", 102, 101), ("pause", 101, 102)])
 def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(bank, fault, down, home):
     getattr(bank.cluster, fault)(*bank.cluster.groups[down])
@@ -266,6 +269,7 @@ def test_transfers_in_opposite_directions_need_no_abort(bank):
     assert bank.state_of(100).aborted == bank.state_of(101).aborted == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gid", [100, 102])
 def test_a_key_that_32_clients_lock_all_the_time_can_be_used_within_a_second(bank, gid):
     hot, transfers = bank.key_in(gid, "hot"), []
@@ -406,6 +410,7 @@ def test_a_lost_request_for_a_snapshot_is_repeated_soon(bank, tmp_path):
     assert bank.cluster.run(backup, timeout=6.0) == [10, 10, 10]
 
 
+@pytest.mark.slow
 def test_snapshots_may_take_longer_than_a_pause_if_nothing_is_locked(bank, tmp_path):
     def call(network, endpoint, verb, body, seconds, *limit):
         answer = network.call(endpoint, verb, body, seconds, *limit)

@@ -6,6 +6,8 @@ lost them is the courses' restarted server.
 
 from __future__ import annotations
 
+import pytest
+
 from tests.scenarios.kv_lab import GID
 from tests.scenarios.pair_lab import PairLab, View, pair_test
 
@@ -13,6 +15,7 @@ RETURN_SECONDS = 3.0
 """A new backup copies the data first, and the leader looks for one twice a second."""
 
 
+@pytest.mark.slow
 def test_first_primary(tmp_path, consensus):
     lab = PairLab(tmp_path, 2, consensus)
 
@@ -26,6 +29,7 @@ def test_first_primary(tmp_path, consensus):
     lab.run(scenario)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_first_backup(lab):
     await lab.sleep(5.0)
@@ -33,6 +37,7 @@ async def test_first_backup(lab):
     assert lab.status(1)["replicas"] == 2 and "alone" not in lab.status(1)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_backup_takes_over_if_primary_fails(lab):
     await lab.stop(GID, 1)
@@ -40,6 +45,7 @@ async def test_backup_takes_over_if_primary_fails(lab):
     assert lab.epoch(2) == 1 and lab.status(2)["alone"]
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_restarted_server_becomes_backup(lab):
     await lab.stop(GID, 1)
@@ -49,6 +55,7 @@ async def test_restarted_server_becomes_backup(lab):
     assert lab.epoch(2) == 2 and "alone" not in lab.status(2)
 
 
+@pytest.mark.slow
 @pair_test(3)
 async def test_idle_third_server_becomes_backup_if_primary_fails(lab):
     assert lab.status(3)["spare"]
@@ -59,6 +66,7 @@ async def test_idle_third_server_becomes_backup_if_primary_fails(lab):
     assert lab.status(1)["spare"] and "spare" not in lab.status(3)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_restarted_primary_treated_as_dead(lab):
     await lab.recorded(lab.clerk(), "put", "a", "1")
@@ -69,12 +77,14 @@ async def test_restarted_primary_treated_as_dead(lab):
     await lab.expect(2, 1, RETURN_SECONDS)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_dead_backup_is_removed_from_view(lab):
     await lab.stop(GID, 2)
     await lab.expect(1)
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_viewserver_waits_for_primary_to_ack_view(lab):
     """The primary gives the other one its vote back, and dies before that has the entry."""
@@ -93,6 +103,7 @@ async def test_viewserver_waits_for_primary_to_ack_view(lab):
     assert lab.view() is None
 
 
+@pytest.mark.slow
 @pair_test()
 async def test_uninitialized_server_cannot_become_primary(lab):
     await lab.stop(GID, 1)

@@ -43,6 +43,7 @@ def settings(kind: Any, data: Path, **changes: Any) -> Settings:
 ASSEMBLE = {"controller": make_controller, "group": make_group_member}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["controller", "group"])
 def test_a_single_member_forms_and_leads(kind: str, tmp_path: Path) -> None:
     """A group may have a single member."""
@@ -120,6 +121,7 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
         group.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "changes", "line"),
     [

@@ -2,9 +2,12 @@
 
 import gc
 
+import pytest
+
 from twisted_kv.server_process.garbage import freeze_gc
 
 
+@pytest.mark.slow
 def test_present_objects_are_not_visited_again() -> None:
     """Counted instead of timed."""
     try:

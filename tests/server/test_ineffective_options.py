@@ -70,6 +70,7 @@ def test_nothing_is_logged_if_the_server_stops_before(tmp_path: Path, warned: li
     assert warned == [] and clock.getDelayedCalls() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_bytes_max", ["-1", "1"], ids=["in the log", "in a checkpoint"])
 def test_a_restart_with_another_number_of_shards_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, warned: list[str], log_bytes_max: str

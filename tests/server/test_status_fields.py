@@ -49,6 +49,7 @@ def keys_written_by(*functions: Callable[..., Any]) -> set[str]:
     return {key.value for key in keys if isinstance(key, ast.Constant)}
 
 
+@pytest.mark.slow
 def test_the_status_of_running_members_has_known_fields_and_types(monkeypatch: pytest.MonkeyPatch) -> None:
     # The simulator wraps the state machines.
     monkeypatch.setattr("twisted_kv.cluster_status.member_status.group_machine", lambda member: member.machine)

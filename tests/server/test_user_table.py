@@ -20,6 +20,7 @@ def table_of(cluster: SimulatedCluster, name: str) -> UserTable:
     return UserTable(SimpleNamespace(replica=opened.replica(name), machine=opened.machine(name)))  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("kind", ["controllers", "group"])
 def test_a_refusal_is_final_only_when_all_committed_users_are_known(new_seed: int, consensus: str, kind: str) -> None:

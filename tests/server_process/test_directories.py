@@ -153,6 +153,7 @@ def a_copy_instead(data: Path) -> None:
     shutil.copytree(data.parent / "elsewhere", data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("happens", "reason"),
     [

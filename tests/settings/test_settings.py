@@ -132,6 +132,7 @@ def test_listening_beyond_loopback_needs_an_option(listen: str) -> None:
     assert controller(listen=listen, insecure=True).listen == listen
 
 
+@pytest.mark.slow
 def test_tls_is_an_authority_a_certificate_and_a_key(tmp_path: Path) -> None:
     """All or none; with them a server may listen beyond loopback."""
     files = {name: tmp_path / f"{name}.pem" for name in ("tls-ca", "tls-cert", "tls-key")}
@@ -152,6 +153,7 @@ def test_tls_is_an_authority_a_certificate_and_a_key(tmp_path: Path) -> None:
             controller(**(given | {name: 300 * "x"}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "line"),
     [

@@ -162,6 +162,7 @@ def test_a_leader_without_a_quorum_is_detected(monkeypatch: pytest.MonkeyPatch) 
     assert violations_after(isolate_the_leader) == {checkers.LEADER_HAS_MAJORITY}
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_a_leader_that_counts_unsaved_entries_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader's own entry counts for the majority only after its save."""

@@ -32,17 +32,20 @@ def after_turns(cluster: CoreCluster, turns: int) -> CoreCluster:
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5])
 def test_without_faults_there_is_one_election_and_requests_are_answered(kind: CoreKind, size: int) -> None:
     cluster = after_turns(make_cluster(kind, size=size), 200)
     assert len(cluster.elections) == 1 and cluster.cluster_checker.done > 100 and cluster.kill_count == 0
 
 
+@pytest.mark.slow
 def test_runs_of_one_seed_are_identical(kind: CoreKind) -> None:
     one, two, other = (after_turns(make_cluster(kind, seed), 80).world.trace.digest() for seed in (1, 1, 2))
     assert one == two != other
 
 
+@pytest.mark.slow
 def test_a_killed_member_restarts_and_catches_up(kind: CoreKind) -> None:
     cluster = after_turns(make_cluster(kind), 60)
     cluster.restart_delays = (5,)
@@ -53,6 +56,7 @@ def test_a_killed_member_restarts_and_catches_up(kind: CoreKind) -> None:
     assert len(cluster.leaders) == 1 and all(member.up for member in cluster.members)
 
 
+@pytest.mark.slow
 def test_a_wiped_member_returns_as_a_non_voting_copy(kind: CoreKind) -> None:
     cluster = after_turns(make_cluster(kind), 60)
     follower = next(member for member in cluster.members if not member.is_leader)
@@ -64,6 +68,7 @@ def test_a_wiped_member_returns_as_a_non_voting_copy(kind: CoreKind) -> None:
     assert follower.status.role is Role.LEARNER and follower.machine.index > 60
 
 
+@pytest.mark.slow
 def test_a_paused_member_gets_no_messages(kind: CoreKind) -> None:
     cluster = after_turns(make_cluster(kind), 60)
     follower = next(member for member in cluster.members if not member.is_leader)
@@ -76,6 +81,7 @@ def test_a_paused_member_gets_no_messages(kind: CoreKind) -> None:
     assert follower.status.last > last
 
 
+@pytest.mark.slow
 def test_members_are_killed_at_crash_points(kind: CoreKind) -> None:
     cluster = after_turns(make_cluster(kind), 60)
     cluster.crash_points = {"after commit": 0.2}
@@ -87,6 +93,7 @@ def test_members_are_killed_at_crash_points(kind: CoreKind) -> None:
     assert len(cluster.leaders) == 1
 
 
+@pytest.mark.slow
 def test_all_members_are_down_and_restart(kind: CoreKind) -> None:
     cluster = after_turns(make_cluster(kind), 60)
     done = cluster.cluster_checker.done
@@ -97,6 +104,7 @@ def test_all_members_are_down_and_restart(kind: CoreKind) -> None:
     assert cluster.cluster_checker.done > done and len(cluster.leaders) == 1
 
 
+@pytest.mark.slow
 def test_an_outdated_copy_of_a_directory_is_detected_and_no_violation(kind: CoreKind) -> None:
     cluster = after_turns(make_cluster(kind), 20)
     follower = next(member for member in cluster.members if not member.is_leader)

@@ -115,6 +115,7 @@ def test_a_full_disk_saves_nothing_until_there_is_space(kind: CoreKind) -> None:
     assert (leader.is_stalled, len({member.machine for member in cluster.members})) == (False, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lag", "left"), [(False, 0), (True, 2)])
 def test_the_log_is_truncated_at_the_newest_checkpoint_or_the_one_before(kind: CoreKind, lag: bool, left: int) -> None:
     cluster = make_cluster(kind)

@@ -52,6 +52,7 @@ def test_a_slow_isolated_leader_has_a_successor(kind: CoreKind, size: int) -> No
     assert turns_with_two_leaders > 8
 
 
+@pytest.mark.slow
 def test_the_only_follower_with_new_entries_loses_its_disk(kind: CoreKind) -> None:
     cluster = working_cluster(3, 5, kind)
     script = OneFollowerAhead(cluster, cluster.leaders[0])
@@ -60,6 +61,7 @@ def test_the_only_follower_with_new_entries_loses_its_disk(kind: CoreKind) -> No
     assert cluster.violations == () and len(cluster.wiped) == 1
 
 
+@pytest.mark.slow
 def test_a_failed_leadership_transfer_leads_to_a_newer_term(kind: CoreKind) -> None:
     """The leader learns of the newer term, and the group elects a leader again."""
     ahead = 0
@@ -95,6 +97,7 @@ def violations_after(make_script: type[SlowIsolatedLeader] | type[SlowSavingLead
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_reads_that_join_a_round_in_progress_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answers to that round were sent before the read began, so they do not confirm it."""
@@ -111,6 +114,7 @@ def test_reads_that_join_a_round_in_progress_are_detected(monkeypatch: pytest.Mo
     assert checkers.LINEARIZABLE in violations_after(SlowIsolatedLeader, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_a_log_truncated_only_in_memory_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The deleted entries would exist again after a restart."""

@@ -32,6 +32,7 @@ def test_shards_agree(key: str, shards: int) -> None:
     assert shard_of_key(key, shards) == shard_of(key, shards)
 
 
+@pytest.mark.slow
 @given(USERS, st.sampled_from(["user:bob", "user:eve", "user:none", "admin:bob", ""]), KEYS)
 def test_rights_for_single_keys_agree(users: Users, caller: str, key: str) -> None:
     assert is_permitted(users, caller, "r", key) == users.may_read(caller, key)
@@ -39,6 +40,7 @@ def test_rights_for_single_keys_agree(users: Users, caller: str, key: str) -> No
     assert has_all_permissions(users, caller) == users.has_all_rights(caller)
 
 
+@pytest.mark.slow
 @given(USERS, KEYS, KEYS)
 def test_a_permitted_range_contains_no_forbidden_key(users: Users, start: str, end: str) -> None:
     if start < end and is_permitted(users, "user:bob", "r", start, end):
@@ -46,6 +48,7 @@ def test_a_permitted_range_contains_no_forbidden_key(users: Users, start: str, e
         assert all(users.may_read("user:bob", key) for key in within)
 
 
+@pytest.mark.slow
 @given(USERS, KEYS.filter(bool), KEYS)
 def test_rights_for_ranges_agree(users: Users, start: str, end: str) -> None:
     """Servers decide by the longest prefix that all keys of a range have."""

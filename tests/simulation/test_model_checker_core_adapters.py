@@ -108,6 +108,7 @@ def test_the_visible_state_contains_the_whole_log() -> None:
     assert view.is_leader and view.commit == 2 and [entry.commands for entry in view.entries] == [(), (b"1",)]
 
 
+@pytest.mark.slow
 def test_proposals_in_flight_affect_only_what_is_sent_again() -> None:
     """With other proposals in flight, a leader changes in the same way, and sends no new proposals."""
     model = RecordingCluster(PaxosAdapter(), {"elections": 1, "proposals": 1})

@@ -109,6 +109,7 @@ def test_without_a_connection_the_message_can_only_be_lost() -> None:
     assert after.net == frozenset()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "depth"), [(PingPong(), 15), (PingPong(True), 11), (PingPong(answers=2), 13)])
 def test_explore_visits_all_states_up_to_a_depth(model: PingPong, depth: int) -> None:
     """Each state is counted once."""
@@ -155,6 +156,7 @@ def test_exhaust_leaves_out_covered_states_and_misses_no_violation() -> None:
         assert shorter is None or not shorter.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("walks", "depth"), [(1000, 20), (500, 26)])
 def test_random_walks(walks: int, depth: int) -> None:
     """They find a seeded error, and are the same for the same seed."""

@@ -17,7 +17,9 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize("core", CORE_ADAPTERS)
-@pytest.mark.parametrize("change", ["additions", pytest.param("removals", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "change", [pytest.param("additions", marks=pytest.mark.slow), pytest.param("removals", marks=pytest.mark.long)]
+)
 def test_every_order_of_events_with_one_election(core: str, change: str) -> None:
     search = exhaust(ClusterModel(CORE_ADAPTERS[core], {"elections": 1, change: 1}), clock=time.process_time)
     assert search.exhausted and search.path is None
@@ -37,6 +39,7 @@ def test_a_node_leads_after_the_change(core: str) -> None:
     assert search.path is not None and search.path.text == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("core", CORE_ADAPTERS)
 def test_a_wiped_node_votes_again_in_the_plan_of_replacements(core: str) -> None:
     """So it covers both changes of the voters, and the election after each."""
@@ -85,6 +88,7 @@ def test_a_node_that_accepts_messages_of_the_other_epoch_is_found(monkeypatch: p
     assert any("in epoch" in step for step in search.path.descriptions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("core", CORE_ADAPTERS)
 def test_every_order_of_events_when_both_servers_of_two_leave(core: str) -> None:
     budgets = {"elections": 1, "proposals": 1, "departures": 2}
@@ -92,6 +96,7 @@ def test_every_order_of_events_when_both_servers_of_two_leave(core: str) -> None
     assert search.exhausted and search.path is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("core", CORE_ADAPTERS)
 def test_a_decision_that_is_given_twice_is_found(core: str, monkeypatch: pytest.MonkeyPatch) -> None:
     class Twice(EpochRunner):

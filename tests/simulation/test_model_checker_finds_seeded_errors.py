@@ -165,6 +165,7 @@ def both_lead_or_none(model: ClusterModel, goal: Callable[[bytes], bool], state:
     return goal(state) and sum(view.is_leader for view in model.views(state)) == len(model.history(state).leaders)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["no quorum asked", "an older answer counted"])
 def test_a_read_without_confirmation(monkeypatch: pytest.MonkeyPatch, fault: str, deposed: Sequence[Any]) -> None:
     """An answer that was sent before the read began does not confirm it."""
@@ -205,6 +206,7 @@ def test_a_proposer_that_adopts_no_values(monkeypatch: pytest.MonkeyPatch) -> No
     assert path.text.startswith(("state machine safety: ", "leader completeness: ", "committed never lost: "))
 
 
+@pytest.mark.slow
 def test_an_acceptor_that_accepts_lower_ballots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Paxos Made Simple §2.2, P1a."""
     original = paxos_dispatch._apply_ballot_rules

@@ -97,6 +97,7 @@ def test_without_events_there_is_one_state() -> None:
     assert (search.states, search.exhausted) == (1, True)
 
 
+@pytest.mark.slow
 def test_one_timeout_elects_one_leader() -> None:
     model = RecordingCluster({"elections": 1})
     search = exhaust(model, clock=time.process_time)
@@ -105,6 +106,7 @@ def test_one_timeout_elects_one_leader() -> None:
     assert any(past.committed for _, past in model.judged)  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("budgets", "goal"),
     [
@@ -155,6 +157,7 @@ def test_random_walks_with_larger_budgets(core: str) -> None:
     assert walks.path is None and walks.steps > 150
 
 
+@pytest.mark.slow
 def test_a_node_can_follow_each_start_of_an_epoch() -> None:
     """Paxos nodes can have the entry that began it with different ballots."""
     model, found = ClusterModel(CORE_ADAPTERS["paxos"], {"elections": 1, "removals": 1}), []
@@ -173,6 +176,7 @@ def test_a_node_can_follow_each_start_of_an_epoch() -> None:
     assert {step.event[1].start for step in steps if step.event[0] == "follow"} == {start, later.start}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "is_reached"), [("crashes", False), ("interruptions", True)])
 def test_only_an_interruption_loses_an_entry_that_the_leader_has_sent(kind: str, is_reached: bool) -> None:
     model = ClusterModel(RaftAdapter(), {"elections": 1, kind: 1})

@@ -124,6 +124,7 @@ def test_unit() -> None:
     assert () in following and (Entry(1, 0),) in following
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_basic(seed: int) -> None:
     """TestBasic, TestBasic2: consensus within 10,000 random steps."""
@@ -136,6 +137,7 @@ def is_agreed(model: PaxosCluster, state: bytes) -> bool:
     return model.chosen(state) != []
 
 
+@pytest.mark.slow
 def test_bfs_1() -> None:
     """TestBfs1: consensus within 10 steps."""
     model = PaxosCluster(ONE_COMMAND)
@@ -180,6 +182,7 @@ def test_invariant_at_random() -> None:
     assert walks.path is None and walks.walks == 5000
 
 
+@pytest.mark.slow
 def test_one_acceptor_is_no_majority() -> None:
     """If only one acceptor has v3, v1 may be chosen. So the test above could fail."""
     disks = {**TWO_HAVE_V3, 2: Disk()}
@@ -196,6 +199,7 @@ def test_partition_1() -> None:
     assert model.views(agreed.last)[2].entries == ()
 
 
+@pytest.mark.slow
 def test_partition_2() -> None:
     """TestPartition2: S1 and S3 have no connection. S3 chooses the value that S1 has chosen, and no other."""
     model = PaxosCluster(
@@ -209,6 +213,7 @@ def test_partition_2() -> None:
     )
 
 
+@pytest.mark.slow
 def test_case_5_failures() -> None:
     """TestCase5Failures: A2 refuses the proposals of P1, and S3 still reaches consensus."""
     model = PaxosCluster({"elections": 2, "proposals": 1})
@@ -222,6 +227,7 @@ def test_case_5_failures() -> None:
     )
 
 
+@pytest.mark.slow
 def test_not_terminate() -> None:
     """TestNotTerminate: two proposers refuse each other three times, and nothing is chosen."""
     model = PaxosCluster({"elections": 4})
@@ -237,6 +243,7 @@ def test_not_terminate() -> None:
     assert model.history(paths[-1].last).committed == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("winner", [b"1", b"2"])
 def test_concurrent_proposer(winner: bytes) -> None:
     """TestConcurrentProposer: P1 and P3 propose at the same time, and the value of either may be chosen first."""
@@ -254,6 +261,7 @@ def test_concurrent_proposer(winner: bytes) -> None:
     assert model.leads(paths[-1].last, 3)
 
 
+@pytest.mark.slow
 def test_fail_checks() -> None:
     """TestFailChecks: a search through several goals, with at most 5 steps between them, fails if there is no path."""
     model = PaxosCluster({"elections": 2})

@@ -43,12 +43,14 @@ def test_every_recovery_with_the_entries_of_a_former_leader(core: str) -> None:
     assert find_violation(core, FORMER_LEADER[core]) == ""
 
 
+@pytest.mark.slow
 def test_raft_logs_ranked_by_their_length(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft §5.4.1."""
     monkeypatch.setattr(recovery, "_rank", lambda survivor: (survivor.last.index, 0))
     assert find_violation("raft", FORMER_LEADER["raft"]).startswith("recovery keeps committed entries: ")
 
 
+@pytest.mark.slow
 def test_paxos_slots_taken_from_one_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Paxos Made Simple §2.2: its value may have been replaced in a higher ballot."""
     monkeypatch.setattr(recovery, "_with_slots_for", lambda chosen, survivors: [chosen])
@@ -66,6 +68,7 @@ def test_a_majority_without_a_committed_entry() -> None:
     assert found.startswith("recovery from a majority loses nothing: ") and found.endswith("directories 1, 2)")
 
 
+@pytest.mark.slow
 def test_a_recovery_in_two_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first one deletes the slots that the second one replaces."""
 

@@ -19,6 +19,7 @@ def run_explore(*arguments: str) -> tuple[int, str]:
     return result.return_value if result.exception is None else 2, result.output + str(result.exception or "")
 
 
+@pytest.mark.slow
 def test_a_search_prints_its_progress_and_its_result() -> None:
     status, output = run_explore("--budget", "elections=1")
     assert status == 0
@@ -26,6 +27,7 @@ def test_a_search_prints_its_progress_and_its_result() -> None:
     assert "1 events" in output and "states visited, depth 1, exhausted (" in output and "node states" in output
 
 
+@pytest.mark.slow
 def test_a_search_to_a_depth_with_random_walks() -> None:
     status, output = run_explore("--budget", "elections=2", "--depth", "4", "--walks", "3", "--walk-depth", "20")
     assert status == 0
@@ -54,6 +56,7 @@ def test_budgets_are_parsed() -> None:
             budgets_from(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PLANS)
 def test_every_plan_has_a_first_step(name: str) -> None:
     model = ClusterModel(CORE_ADAPTERS["raft"], PLANS[name])

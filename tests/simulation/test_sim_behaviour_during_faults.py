@@ -9,6 +9,7 @@ from twisted_kv.simulation.checkers.behaviour_during_faults import SaveCheckedDi
 from twisted_kv.transport.protocol import NotLeading, Unsettled
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("checker", SEEDED_ERRORS)
 def test_each_checker_reports_its_violation(checker, monkeypatch):

@@ -72,6 +72,7 @@ def setup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Setup]:
     found.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_connected", [False, True])
 def test_a_clerk_writes_through_a_follower_until_the_link_heals(setup: Setup, was_connected: bool) -> None:
     if was_connected:
@@ -97,6 +98,7 @@ def test_a_write_whose_answer_was_lost_is_executed_once(setup: Setup) -> None:
     assert setup.result(setup.clerk.get(setup.key)) == "x"
 
 
+@pytest.mark.slow
 def test_a_watch_goes_on_through_a_follower(setup: Setup) -> None:
     watch = setup.clerk.watch(setup.key)
     event = watch.next()
@@ -107,6 +109,7 @@ def test_a_watch_goes_on_through_a_follower(setup: Setup) -> None:
     watch.close()
 
 
+@pytest.mark.slow
 def test_transactions_and_moves_go_on_between_leaders_that_cannot_reach_each_other(setup: Setup) -> None:
     other = setup.cluster.wait_for_leader(101)
     values = {setup.key: "a", setup.key_of(101): "b"}
@@ -139,6 +142,7 @@ def test_a_client_names_the_leader_that_it_does_not_reach(setup: Setup) -> None:
     assert [setup.hub.host_of(endpoint) for endpoint in client.unreached] == [setup.leader]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["leader", "relay"])
 def test_a_clerk_that_uses_a_follower_survives_a_failure(setup: Setup, victim: str) -> None:
     setup.hub.partition(["clerk"], [setup.leader])
@@ -194,6 +198,7 @@ def test_a_member_limits_what_it_passes_on(
     assert type(setup.result(setup.relay(follower, request))) is Outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("directions", ["both", "to the leader", "from the leader"])
 def test_a_follower_that_cannot_reach_its_leader_disturbs_nobody(

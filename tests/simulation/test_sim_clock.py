@@ -115,6 +115,7 @@ def test_twisted_functions_accept_a_host_clock():
     assert fired == ["x"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3)), max_size=30))
 def test_calls_run_as_with_the_clock_of_twisted(plan):
     """Each call requests another one; ``twisted.internet.task.Clock`` is the model."""

@@ -44,6 +44,7 @@ def harness(tmp_path):
     harness.end()
 
 
+@pytest.mark.slow
 def test_all_operations_of_clerks_and_administrators_work(tmp_path):
     harness = ClusterSetup(tmp_path)
     wait, clerk = harness.wait, harness.clerk
@@ -197,6 +198,7 @@ def test_members_restart_after_a_power_failure_during_a_write(harness: ClusterSe
     assert harness.world.reached["whole group down"] == 2
 
 
+@pytest.mark.slow
 def test_a_member_with_flipped_bits_serves_no_damaged_data(tmp_path):
     """It refuses to start and returns with a new directory, or the bit was unused."""
     harness = ClusterSetup(tmp_path, groups={100: 3}, controllers=1, log_bytes_max=2_000)

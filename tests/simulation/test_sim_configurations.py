@@ -89,6 +89,7 @@ def some_change(random):
             return Readdress(gids[0], (f"sim:{int(random.random() * 3)}",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_the_real_controller_violates_nothing(seed):
     """Includes refused changes, changes without effect, and retries."""
@@ -173,6 +174,7 @@ def test_the_number_of_configurations_of_a_change():
     assert "1 configurations" in find_error(Readdress(1, ("sim:1",)), known, moved)
 
 
+@pytest.mark.slow
 def test_the_numbers_of_shards_need_the_fewest_moves():
     """Compared with all balanced assignments of five shards to three groups."""
     spreads = [owners for owners in product((1, 2, 3), repeat=5) if sorted(map(owners.count, (1, 2, 3))) == [1, 2, 2]]

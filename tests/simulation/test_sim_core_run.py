@@ -99,6 +99,7 @@ def test_a_snapshot_that_is_requested_only_once_is_detected(monkeypatch: pytest.
     assert first_failed(range(1, 60)).violations[0].checker == checkers.SETTLES
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_equal_election_timeouts_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def set_equal_timeout(state: State) -> None:

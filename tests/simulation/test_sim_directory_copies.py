@@ -12,6 +12,7 @@ from twisted_kv.simulation.world.directory_copies import DirectoryCopies
 from twisted_kv.testing import SimulatedCluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_an_outdated_directory_is_detected_and_replaced(tmp_path, consensus):
     harness = ClusterSetup(tmp_path, groups={100: 3}, controllers=1, consensus={100: consensus})
@@ -125,6 +126,7 @@ def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_p
     cluster.kill("ctl-1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("is_leader_paused", [False, True])
 def test_an_older_copy_makes_no_majority_with_a_member_that_was_paused(consensus: str, is_leader_paused: bool) -> None:

@@ -43,6 +43,7 @@ def read_all(path):
         directory.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_committed_data_survives_a_power_failure_and_a_torn_write(tmp_path, seed):
     """The rest of a transaction that was never acknowledged is dropped."""
@@ -64,6 +65,7 @@ def test_a_power_failure_leaves_the_write_ahead_log(tmp_path):
     assert all(os.path.getsize(tmp_path / name) for name in disk_corruption.FILES)
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_is_detected_or_harmless(tmp_path):
     """Some are detected by checksums, others are in unused bytes."""
     outcomes = set()

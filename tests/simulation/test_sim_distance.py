@@ -11,6 +11,7 @@ from twisted_kv.simulation.world.links import Conditions
 FAR = Conditions(request_seconds=(0.2, 0.22), reply_seconds=(0.2, 0.22))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize(("settings", "is_stable"), [(DEFAULTS, False), (settings_for(0.44), True)])
 def test_a_leader_stays_if_the_round_trip_is_set(tmp_path, consensus, settings, is_stable):
@@ -26,6 +27,7 @@ def test_a_leader_stays_if_the_round_trip_is_set(tmp_path, consensus, settings, 
         harness.end()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_entries_that_take_longer_than_a_heartbeat_do_not_flood_a_slow_link(tmp_path, consensus):
     """With parts of 400 bytes, a link carries about 130 kB a second, so each value needs four heartbeats."""

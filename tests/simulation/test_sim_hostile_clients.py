@@ -9,6 +9,7 @@ from twisted_kv.simulation.workloads.hostile_clients import PARTS, wrong_order
 from twisted_kv.transport.banana import Decoder
 
 
+@pytest.mark.slow
 def test_hostile_clients_are_refused_and_leave_no_connections():
     attacked = AttackedServer()
     assert not attacked.found
@@ -20,6 +21,7 @@ def test_hostile_clients_are_refused_and_leave_no_connections():
     assert not [end for end in attacked.hub.streams._sockets if end.host.name == "hostile-client"]
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_a_size_limit_for_each_argument_alone_is_detected(monkeypatch):
 
@@ -41,6 +43,7 @@ def test_parts_are_never_in_the_correct_order(count):
         assert set(order) <= set(range(count))
 
 
+@pytest.mark.slow
 def test_a_stopped_client_makes_no_more_calls():
     attacked = AttackedServer()
     before = attacked.client.refusals

@@ -223,6 +223,7 @@ def small_histories(draw):
     return sorted(calls_made, key=lambda call: call.invoked)
 
 
+@pytest.mark.slow
 @settings(max_examples=600, deadline=None)
 @given(small_histories())
 def test_the_search_agrees_with_trying_every_order(calls_made):

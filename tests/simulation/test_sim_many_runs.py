@@ -55,6 +55,7 @@ def test_plans_can_be_used_with_other_cores(order):
             plan_of(unknown, 7)
 
 
+@pytest.mark.slow
 def test_the_plan_for_cores_runs_cores_alone():
     assert isinstance(plan_of("cores", 1), CorePlan)
     report = run_seed(3, PLANS["cores"])

@@ -128,6 +128,7 @@ class Both:
         assert self.shard.keys.revision == self.model.revision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_both_answer_alike(seed: int) -> None:
     """Some operations come before there are revisions."""

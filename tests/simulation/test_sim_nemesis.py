@@ -73,6 +73,7 @@ def test_no_fault_begins_during_a_sequence():
     assert nemesis.faults == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PLANS)
 def test_calm_undoes_all_faults_and_ends_them(name):
     for seed in range(5):

@@ -206,6 +206,7 @@ def test_a_silent_server_ends_long_calls():
     assert results[0][1].check(LostAnswer)
 
 
+@pytest.mark.slow
 def test_delayed_answers_arrive_out_of_order():
     harness = NetworkSetup(LONG_REORDERING)
     results = [harness.ask(b"%d" % i) for i in range(30)]
@@ -320,6 +321,7 @@ def test_concurrent_calls_of_one_client_get_their_own_answers():
     assert [one[0][1] for one in results] == [b"%d!" % i for i in range(20)]
 
 
+@pytest.mark.slow
 def test_ten_thousand_calls_are_all_answered_once():
     harness = NetworkSetup()
     for number in range(10_000):

@@ -89,6 +89,7 @@ def test_crash_points_before_and_after_a_step_alternate(reached_points):
             assert steps == ["before", "after"] * (len(steps) // 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before vote", "after append", "before lead", "after commit", "before configure"])
 def test_a_member_killed_at_a_crash_point_does_nothing_more(tmp_path, moment):
     world = World(2)

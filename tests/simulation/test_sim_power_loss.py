@@ -33,6 +33,7 @@ def opened(path):
     return open_directory(str(path), ballast_bytes=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_the_next_start_completes_a_new_directory(tmp_path, seed):
     path = tmp_path / "r"
@@ -41,6 +42,7 @@ def test_the_next_start_completes_a_new_directory(tmp_path, seed):
     assert {"log.sqlite3", "data.sqlite3"} <= set(os.listdir(path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_an_existing_directory_keeps_its_data(tmp_path, seed):
     first = opened(tmp_path)
@@ -74,6 +76,7 @@ def test_without_a_power_failure_the_directory_is_opened_normally(tmp_path):
     opened(tmp_path).close()
 
 
+@pytest.mark.slow
 def test_a_program_that_syncs_no_names_is_detected(tmp_path, monkeypatch):
     """Some of its directories cannot be opened any more."""
     sync = directory._sync

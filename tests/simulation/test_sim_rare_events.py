@@ -35,6 +35,7 @@ def reached_names():
                         yield argument.value
 
 
+@pytest.mark.slow
 def test_exactly_the_listed_events_are_counted():
     assert set(reached_names()) == COUNTED_EVENTS
 

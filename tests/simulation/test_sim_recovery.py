@@ -68,6 +68,7 @@ def test_wiped_members_are_no_part_of_a_majority(tmp_path):
     env.end()
 
 
+@pytest.mark.slow
 def test_without_a_majority_there_is_no_recovery(env: RecoverySetup, monkeypatch):
     monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 2.0)
     for name in env.cluster.groups[100][:2]:
@@ -121,6 +122,7 @@ def test_an_idle_cluster_sends_few_messages(env: RecoverySetup, monkeypatch, rat
     assert [violation.checker for violation in env.wrong] == [LITTLE_IDLE_TRAFFIC] * is_violation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stops", "is_violation"), [(True, False), (False, True)])
 def test_a_server_that_is_still_stopping_may_cause_an_election(env: RecoverySetup, stops, is_violation):
     """It may stop a few seconds after the last fault."""

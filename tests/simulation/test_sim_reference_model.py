@@ -78,6 +78,7 @@ def small_tables(monkeypatch):
     monkeypatch.setattr(shard, "RESULTS_MAX", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_a_real_group_agrees_with_the_model(seed, small_tables):
     """Includes retries, late requests, reused sequence numbers, and forgotten and full sessions."""
@@ -104,6 +105,7 @@ CALLERS = ("user:bob", "user:eve", "user:root", "admin:al", "")
 PREFIXES = ("", "a", "{", "{}", "b", "}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_real_group_with_users_agrees_with_the_model(seed, small_tables):
     """Includes changing permissions, sessions of other callers, and the eviction of sessions."""

@@ -5,10 +5,13 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
+import pytest
+
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 
 
+@pytest.mark.slow
 def test_a_group_continues_with_the_chosen_member_and_may_lack_writes() -> None:
     with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
         inner: Any = cluster._cluster

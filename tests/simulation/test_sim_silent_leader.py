@@ -13,6 +13,7 @@ import pytest
 from tests.simulation.one_group import one_group
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_a_watch_does_not_wait_for_a_silent_leader(tmp_path: Path, is_cut: bool) -> None:
     with one_group(tmp_path, members=3, wire=True) as setup:

@@ -114,6 +114,7 @@ def run_ok(monkeypatch, plan, **shape):
     return events
 
 
+@pytest.mark.slow
 def test_calls_return_although_all_groups_have_left(monkeypatch):
     """The last change of the last administrator was that all groups leave."""
 
@@ -126,6 +127,7 @@ def test_calls_return_although_all_groups_have_left(monkeypatch):
     run_ok(monkeypatch, "churn")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "warm", "why"), [(0.1, 0.5, "during the faults"), (3.0, 0.0, "before the faults")])
 def test_a_run_with_too_little_load_is_void(seconds, warm, why, small_runs, monkeypatch):
     monkeypatch.setattr(single_run, "WARMUP_SECONDS", warm)
@@ -137,6 +139,7 @@ def test_a_run_with_too_little_load_is_void(seconds, warm, why, small_runs, monk
     assert why in report.void
 
 
+@pytest.mark.slow
 def test_notable_events_are_readable(small_runs):
     """Log events are included as formatted text."""
     events = []
@@ -164,6 +167,7 @@ def test_log_events_of_a_killed_process_are_ignored(tmp_path):
     run.close()
 
 
+@pytest.mark.slow
 def test_faults_begin_after_some_writes(small_runs, monkeypatch):
     """Otherwise a run with few clients would be void."""
     monkeypatch.setattr(single_run, "WARMUP_SECONDS", 0.0)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS
 from twisted_kv.testing import SimulatedCluster
 
@@ -20,6 +22,7 @@ def test_a_stray_server_runs_on_a_copy_until_it_is_stopped() -> None:
         assert not inner.strays.running and not any(map(inner.hub.is_listening, inner.listening("g100-3")))
 
 
+@pytest.mark.slow
 def test_a_group_that_reaches_only_an_old_node_at_the_address_of_a_controller_waits_for_its_own() -> None:
     with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
         inner, clerk = cluster._cluster, cluster.clerk()

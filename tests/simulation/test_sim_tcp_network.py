@@ -139,6 +139,7 @@ def test_a_timer_that_is_not_cancelled_is_reported(harness: NetworkSetup, monkey
     assert all(line.startswith("the transport of c waits until") for line in left)
 
 
+@pytest.mark.slow
 def test_a_cluster_works_on_the_production_transport(tmp_path):
     """Values are larger than a single message."""
     world = World(3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -24,6 +25,7 @@ def restarted(change_log: ChangeLog) -> ChangeLog:
     return again
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(NAMES, NAMES, st.integers(0, 130))
 def test_changes_after_a_number_are_returned_once_in_order(before, after, number):

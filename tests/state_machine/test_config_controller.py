@@ -190,6 +190,7 @@ def test_move() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_concurrent_leave_and_join() -> None:
     """Ten and twenty administrators, whose changes are interleaved."""
     for workers in (10, 20):
@@ -826,6 +827,7 @@ class ControllerComparison(RuleBasedStateMachine):
             assert member.endpoints == lists[-1]
 
 
+@pytest.mark.slow
 def test_the_controller_equals_a_model() -> None:
     """Any changes in any order; a second machine is restarted after each."""
     run_state_machine_as_test(

@@ -28,6 +28,7 @@ def expected_hash(data: dict[str, Any]) -> int:
     return sum(hash_item(*item) for item in data.items()) & MASK
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.dictionaries(st.sampled_from(KEYS), st.text(max_size=3)),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ EVENTS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(EVENTS, min_size=5))
 def test_the_order_follows_every_change(events: list[Any]) -> None:
     with patch.multiple(creation_order, SHORT_KEYS=1, STEP_KEYS=1):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,6 +20,7 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transactio
 VALUES = st.builds(bytes.__mul__, st.binary(max_size=30), st.sampled_from([1, 20, 1000]))
 
 
+@pytest.mark.slow
 @given(VALUES, VALUES, st.integers(0, 60), st.binary(max_size=2))
 def test_edits_and_damaged_ones_follow_the_independent_rule(old: bytes, new: bytes, place: int, damage: bytes) -> None:
     made = make_edit(old, new)

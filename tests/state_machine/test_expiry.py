@@ -200,6 +200,7 @@ actions = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.lists(actions, max_size=30))
 def test_as_the_model(steps: list[tuple[str, int, int]]) -> None:

@@ -58,6 +58,7 @@ class Queue:
         return outcome
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["waits", "runs", "runs", "runs", "abandoned"]), max_size=40), st.data())
 def test_any_queue_is_worked_off_as_in_the_model(states: list[str], data: st.DataObject) -> None:
     queue, names = Queue(), data.draw(st.permutations(range(len(states))))

@@ -17,6 +17,7 @@ from twisted_kv.state_machine.keys.key_order import CHANGES_MIN, RUN_KEYS, STEP_
 KEYS = st.sampled_from(["", "a", "ab", "b", "é", "\ud7ff", "\ue000", "\U0010ffff", "z"])
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.sets(KEYS),

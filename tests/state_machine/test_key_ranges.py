@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def test_all_keys_of_a_range_have_the_common_prefix(start: str, end: str, key: s
     assert longer == prefix or (following is not None and end > following), "it is the longest"
 
 
+@pytest.mark.slow
 @given(RANGES, TEXT)
 def test_merged_ranges_contain_the_same_keys(ranges: list[tuple[str, str | None]], key: str) -> None:
     merged = merge_ranges(ranges)

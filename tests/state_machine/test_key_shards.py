@@ -43,6 +43,7 @@ def test_the_shards_of_several_keys_are_those_of_each(prefix: str, ends: list[st
     assert shards_of(keys, 4096) == [shard_of(key, 4096) for key in keys]
 
 
+@pytest.mark.slow
 def test_the_shard_of_a_key_is_the_same_in_every_process() -> None:
     """Python's ``hash()`` would differ."""
     code = "from twisted_kv.state_machine.configuration import shard_of; print(shard_of('key', 128))"

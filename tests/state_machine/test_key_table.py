@@ -58,6 +58,7 @@ def check(table: KeyTable, model: Model) -> None:
     assert table.bytes == sum(size(key) + size(value) for key, (value, *_) in model.entries.items())
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.tuples(KEYS, VALUES) | st.just(SAVE), max_size=30))
 def test_every_change_gets_the_next_revision_and_checkpoints_restore_all(steps: list[Any]) -> None:

@@ -6,6 +6,7 @@ from collections import deque
 from sys import getsizeof
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ from twisted_kv.state_machine.large_dict import LARGE_KEYS, LargeDict, free_some
 KEYS = st.text("abc", max_size=3)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(KEYS, st.integers())), KEYS)
 def test_it_has_the_keys_and_the_order_of_a_dict(items, asked):
     expected, mapping = {}, {}
@@ -26,6 +28,7 @@ def test_it_has_the_keys_and_the_order_of_a_dict(items, asked):
     assert (asked in mapping, mapping.get(asked)) == (asked in expected, expected.get(asked))
 
 
+@pytest.mark.slow
 @given(st.lists(st.dictionaries(KEYS, st.integers(), max_size=3)), st.sampled_from([list, sorted]))
 def test_it_is_updated_as_a_dict_is(updates, order):
     expected, mapping = {"b": 0}, LargeDict({"b": 0})

@@ -152,6 +152,7 @@ DATA: dict[str, tuple[Callable[[Client], None], float]] = {
 """How to write the data, and how far the estimate may be above the real need."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", DATA)
 def test_the_estimate_is_at_least_the_real_need_and_not_far_above(kind: str, allocated: Callable[[], int]) -> None:
     (write, factor_max), client = DATA[kind], Client()
@@ -169,6 +170,7 @@ def test_values_of_4_kib_need_little_more_than_their_size() -> None:
     assert memory_need(client.shard) < 1.12 * 100 * 4 * KIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["keys with an emoji", "different deadlines", "one lease", "a queue"])
 def test_nothing_stays_of_deleted_keys(kind: str, allocated: Callable[[], int]) -> None:
     """Neither dicts of their former size, nor names in an order that nobody reads any more."""
@@ -181,6 +183,7 @@ def test_nothing_stays_of_deleted_keys(kind: str, allocated: Callable[[], int]) 
     assert allocated() < 12 * KIB and memory_need(client.shard) < 3 * KIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["an emoji", "keys with an emoji", "watched", "long keys that expire"])
 def test_loaded_rows_need_what_they_needed_before(kind: str, allocated: Callable[[], int]) -> None:
     """In service, several tables have the same objects."""

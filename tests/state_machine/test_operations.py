@@ -25,6 +25,7 @@ def execute(old, operation, limit):
 NUMBERS = st.sampled_from(["1", "-5", "9" * 12])
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.sampled_from([*OPERATIONS]), values, NUMBERS), max_size=12))
 def test_operations_equal_the_rules_of_the_simulator(script):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ from twisted_kv.state_machine.rows import Value
 KEYS = st.sampled_from(["", "a", "é", "\U0010ffff", *map(str, range(10))])
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.lists(

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ BOUNDS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(BOUNDS, st.integers(0, 3), st.booleans()), max_size=12), TEXT)
 def test_it_finds_all_items_whose_ranges_contain_a_key(
     ranges: list[tuple[tuple[str, str | None], int, bool]], key: str

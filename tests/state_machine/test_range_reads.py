@@ -46,6 +46,7 @@ def read_all(copies: ShardTable, query: ReadRange, hidden: str = "-") -> list[Ra
     return pages
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(
     st.sets(KEYS, max_size=40),
@@ -88,6 +89,7 @@ def test_pages_together_have_every_key_once_and_in_order(
     assert sum(page.count for page in read_all(copies, query("count"), hidden)) == len(expected)
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.sets(KEYS, max_size=40),

@@ -37,6 +37,7 @@ def fewest_moves_by_formula(before: Sequence[int], gids: Sequence[int]) -> int:
     return len(before) - sum(min(owned[gid], share) for gid in gids) - min(above, larger)
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 4), min_size=1, max_size=6), st.sets(st.integers(1, 4), min_size=1))
 @settings(max_examples=150, deadline=None)
 def test_fewest_moves_in_all_small_clusters(before: list[int], gids: set[int]) -> None:
@@ -62,6 +63,7 @@ def test_balanced_with_the_fewest_moves(before: list[int], gids: set[int]) -> No
     assert rebalance(after, gids) == after, "a balanced assignment stays"
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=40), st.sets(st.integers(1, 9), min_size=1), st.integers(0, 99))
 @settings(max_examples=100, deadline=None)
 def test_hazard_45_the_order_of_groups_does_not_matter(before: list[int], gids: set[int], seed: int) -> None:

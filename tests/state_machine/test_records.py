@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ from twisted_kv.state_machine.packed_records import pack, unpack
 VALUES = st.text() | st.binary()
 
 
+@pytest.mark.slow
 @given(VALUES, st.integers(1, 1 << 70), st.integers(1, 1 << 70), st.integers(1, 1 << 70))
 def test_a_record_returns_what_was_stored(value: str | bytes, revision: int, created: int, version: int) -> None:
     record = make_record(value, revision, created, version)

@@ -13,6 +13,7 @@ KEYS = st.builds(RowKey, st.integers(-1, 3), st.integers(0, 3), NAMES, NAMES)
 ROWS = st.builds(Row, st.integers(-1, 3), st.integers(0, 3), NAMES, NAMES, st.one_of(st.none(), st.text(), st.binary()))
 
 
+@pytest.mark.slow
 @given(st.lists(KEYS))
 def test_row_keys_are_ordered_by_their_fields(keys: list[RowKey]) -> None:
     fields = sorted((key.shard, key.num, key.space, key.name) for key in keys)
@@ -62,6 +63,7 @@ def test_changed_rows_are_sorted_in_steps(monkeypatch):
     assert list(changed) == sorted(rows) and dict(changed) == rows
 
 
+@pytest.mark.slow
 @given(st.lists(NAMES, unique=True, max_size=40), st.integers(1, 5), st.integers(1, 9))
 def test_merged_names_are_sorted_and_complete(names, list_count, count):
     lists = [sorted(names[number::list_count]) for number in range(list_count)]

@@ -13,6 +13,7 @@ from twisted_kv.state_machine.runs import Run, decode_run, encode_batch
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=9)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(TEXT, st.none() | TEXT | st.binary(max_size=9), min_size=1))
 def test_decoding_returns_the_same_rows(values):
     batch = Batch(3, 7, "key", dict(sorted(values.items())))

@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 
 import msgspec
+import pytest
 
 from tests.state_machine.scripted_groups import Group, History
 from twisted_kv.state_machine.commands import AdvanceClock, KeepHistory, Operation, Write
@@ -88,6 +89,7 @@ class RandomLog:
         self.checksum = zlib.crc32(msgspec.msgpack.encode(value), self.checksum)
 
 
+@pytest.mark.slow
 def test_results_and_rows_are_those_of_an_older_release(monkeypatch: Any) -> None:
     monkeypatch.setattr("twisted_kv.state_machine.large_dict.LARGE_KEYS", 3)
     monkeypatch.setattr("twisted_kv.state_machine.keys.history.PART_CHANGES", 3)

@@ -90,6 +90,7 @@ class EvictionComparison(RuleBasedStateMachine):
         self.shares.remove(number, held.owner)
 
 
+@pytest.mark.slow
 def test_the_evicted_session_agrees_with_a_model() -> None:
     run_state_machine_as_test(
         EvictionComparison, settings=settings(max_examples=40, stateful_step_count=40, deadline=None)

@@ -178,6 +178,7 @@ OUTCOMES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(OUTCOMES, max_size=20))
 @settings(max_examples=60, deadline=None)
 def test_stored_results_keep_their_types(outcomes: list[Done | Refused]) -> None:
@@ -341,6 +342,7 @@ class SessionsComparison(RuleBasedStateMachine):
         assert len(self.sessions) == len(self.used)
 
 
+@pytest.mark.slow
 def test_sessions_equal_a_model() -> None:
     run_state_machine_as_test(
         SessionsComparison, settings=settings(max_examples=60, stateful_step_count=40, deadline=None)

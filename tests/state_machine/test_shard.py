@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ def measured(shard):
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.lists(
@@ -76,6 +78,7 @@ def test_a_refused_operation_stays_refused():
     assert values_of(shard.keys) == {}
 
 
+@pytest.mark.slow
 def test_an_operation_is_refused_if_its_result_cannot_be_stored():
     """This refusal is not stored, so a retry is executed later."""
     shard = opened()

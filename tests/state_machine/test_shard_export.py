@@ -70,6 +70,7 @@ def test_chunks_contain_everything_hazard_41(bytes_max, count):
     assert finish(destination.execute(retry, LIMIT)) == Done(b"\xff\x00"), "the stored result moves with the shard"
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.integers(1, 600), st.lists(st.tuples(st.sampled_from("padho"), st.integers(0, 12)), max_size=40))
 def test_a_shard_that_is_written_to_is_copied_completely(bytes_max, writes):
@@ -145,6 +146,7 @@ def test_a_cursor_is_valid_on_every_replica_of_the_source():
     )
 
 
+@pytest.mark.slow
 def test_many_keys_are_sorted_in_steps():
     shard = Shard()
     names = [f"{number * 7919 % 50_021}" for number in range(2 * RUN_KEYS + 1)]
@@ -159,6 +161,7 @@ def test_many_keys_are_sorted_in_steps():
     assert level and [row.name for row in rows_of(batches) if row.space == KEY_SPACE] == sorted(names)
 
 
+@pytest.mark.slow
 def test_many_keys_that_expire_are_sorted_in_steps() -> None:
     """Their times to live are rows, too."""
     shard = Shard()
@@ -266,6 +269,7 @@ def test_the_largest_changes_are_kept_in_memory_only() -> None:
         assert keys_after(history, deleted) == ["c"]
 
 
+@pytest.mark.slow
 def test_every_stored_result_fits_into_a_command() -> None:
     """Many small entries need more bytes than their keys and values have."""
     source = Shard()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -90,6 +91,7 @@ SHARDS = 3
 STEPS = st.sampled_from(["put", "drop", "serve", "leave", "load", "advance", "scan"])
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.tuples(STEPS, st.sampled_from(KEYS))))
 def test_the_order_of_all_keys_follows_moving_shards(steps):

@@ -49,6 +49,7 @@ def test_every_limit_of_a_read_can_be_executed(table: KeyTable, keys_max: int) -
     assert count == len(entries) == 4
 
 
+@pytest.mark.slow
 def test_the_keys_of_a_range_are_sorted_in_slices() -> None:
     """Every replica executes the transaction. To sort a million keys takes longer than an election timeout."""
     names = [f"{number:05d}" for number in range(5 * RUN_KEYS)]

@@ -37,6 +37,7 @@ ROOT = User("root", admin=True)
 TEXTS = st.text("ab/", max_size=4)
 
 
+@pytest.mark.slow
 @given(st.lists(TEXTS, max_size=4), TEXTS)
 def test_a_prefix_allows_the_keys_that_begin_with_it(reads: list[str], key: str) -> None:
     users = Users(1, (User("bob", reads=tuple(prefixes(reads))),))

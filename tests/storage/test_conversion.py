@@ -61,6 +61,7 @@ def test_keys_get_records_and_commands_are_marked_once(old: Path) -> None:
     assert {file.stat().st_mode & 0o777 for file in old.iterdir()} == {0o600}
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_step_is_harmless(old: Path) -> None:
     expected, found = converted_copy(old), set()
     for step in count():
@@ -109,6 +110,7 @@ def exit_at_call(number: int) -> None:
     conversion.write_state = counted(conversion.write_state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [DATA.file, LOG.file, "sync"])
 def test_a_full_disk_changes_nothing(old: Path, where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     expected, connect, fsync = converted_copy(old), conversion.connect, os.fsync

@@ -314,6 +314,7 @@ class LogStoreComparison(RuleBasedStateMachine):
         assert self.log.restore() == Restored(self.hard_state, self.boundary, above)
 
 
+@pytest.mark.slow
 def test_hazard_30_a_log_equals_a_dict_after_any_crash():
     run_state_machine_as_test(
         LogStoreComparison, settings=settings(max_examples=40, stateful_step_count=20, deadline=None)

@@ -53,6 +53,7 @@ def test_reading_leaves_no_files(tmp_path: Path) -> None:
     assert file_sizes(str(tmp_path)) == before
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="no list of open files")
 def test_sorting_needs_no_temporary_files(tmp_path: Path) -> None:
     """The directory for them may be read-only."""

@@ -34,6 +34,7 @@ def stored(data):
     return data.file.connection.execute("SELECT coalesce(sum(row_count), 0) FROM runs").fetchone()[0]
 
 
+@pytest.mark.slow
 def test_a_checkpoint_writes_only_changed_rows(data):
     """For 10 of 100,000 keys one run, its entry in the index, and the position."""
     write_checkpoint(data, [key_row(f"user:{number:06}", "v" * 20) for number in range(100_000)])
@@ -128,6 +129,7 @@ def test_new_keys_are_not_merged(data):
         assert merge(data) == 0
 
 
+@pytest.mark.slow
 def test_many_small_generations_are_merged(data):
     """Otherwise a key that changes all the time would leave a run in every checkpoint."""
     write_checkpoint(data, [key_row(f"{number:04}", "v") for number in range(1000)])
@@ -149,6 +151,7 @@ def test_shards_that_change_alike_are_written_again_by_different_checkpoints(dat
     assert sum(counts) == 20 and max(counts) <= 6
 
 
+@pytest.mark.slow
 def test_a_large_place_is_merged_in_several_transactions(data, monkeypatch):
     """After each of them all rows are right, and an interrupted merge is continued later."""
     monkeypatch.setattr(run_table, "MERGED_BYTES", 20_000)
@@ -172,6 +175,7 @@ def test_a_large_place_is_merged_in_several_transactions(data, monkeypatch):
     assert len(sizes) > 2 and sizes == sorted(sizes, reverse=True) and sizes[-1] < 2 * len(expected)
 
 
+@pytest.mark.slow
 def test_a_merge_continues_between_checkpoints(data, monkeypatch, new_seed):
     """Their runs have names before and after the one at which it continues."""
     monkeypatch.setattr(run_table, "MERGED_BYTES", 3000)
@@ -192,6 +196,7 @@ def test_a_merge_continues_between_checkpoints(data, monkeypatch, new_seed):
     assert sizes[GENERATIONS_MIN - 1] > 1000 > min(sizes[GENERATIONS_MIN:]) and max(sizes[20:]) < 1000, new_seed
 
 
+@pytest.mark.slow
 def test_a_merge_is_written_in_small_steps(data):
     """Otherwise it would block the reactor."""
     for number in range(GENERATIONS_MIN):
@@ -199,6 +204,7 @@ def test_a_merge_is_written_in_small_steps(data):
     assert merge(data) >= 20_000 / BATCH_ROWS / 2
 
 
+@pytest.mark.slow
 def test_large_values_are_merged_in_transactions_of_limited_size(data, path):
     """Their number alone says nothing about the memory and the room on the disk that a merge needs."""
     for number in range(GENERATIONS_MIN):

@@ -68,6 +68,7 @@ def test_the_view_of_copies_includes_empty_ones(path: Path) -> None:
         assert json.loads(copy["facts"])["num"] == copy["named"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["hello", "größe\n", b"\x00\xff", b"\n", b"KKCCoo", b"", b"\xff" * 600_000])
 def test_the_views_of_keys_with_revisions(tmp_path: Path, value: Any) -> None:
     """The numbers before a value do not count to its size, wherever they end in base64."""
@@ -127,6 +128,7 @@ def test_the_view_of_the_log(path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 127, 128, 255, 256, 65_535, 65_536, (1 << 32) - 1, 1 << 32, (1 << 62)])
 @pytest.mark.parametrize("count", [1, 15, 16, 300, 70_000])
 def test_the_log_view_decodes_numbers_and_lists_of_any_length(tmp_path: Path, number: int, count: int) -> None:

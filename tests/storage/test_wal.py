@@ -73,6 +73,7 @@ def test_an_intact_log(written):
     assert find_damage(written[:HEADER]) is None
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())
 def test_the_check_may_start_at_a_later_frame(written, data):
@@ -93,6 +94,7 @@ def test_the_number_of_accepted_frames_in_the_shm_file(tmp_path):
     connection.close()
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())
 def test_hazard_34_a_flipped_bit_before_the_last_commit_is_detected(written, data):
@@ -109,6 +111,7 @@ def test_hazard_34_a_changed_checksum_is_detected(written):
         assert find_damage(flipped(written, HEADER + number * FRAME + 16)) is not None
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
 def test_an_incomplete_last_transaction_is_no_damage(written, data):

@@ -30,6 +30,7 @@ def decoded(data, budget=WIDE, pieces=None):
     return got
 
 
+@pytest.mark.slow
 @given(st.lists(expressions, min_size=1, max_size=4), st.lists(st.integers(1, 40), max_size=30))
 def test_decodes_twisteds_encoding_in_any_pieces(sent, pieces):
     """Compared with Twisted's own encoder."""
@@ -46,6 +47,7 @@ def stock(expression, dialect):
     return b"".join(pieces)
 
 
+@pytest.mark.slow
 @given(expressions | st.sampled_from([*Banana.outgoingVocabulary]) | st.tuples(st.integers(), st.just(b"message")))
 def test_encodes_like_twisted(expression):
     """With and without the vocabulary."""

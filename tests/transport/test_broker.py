@@ -28,6 +28,7 @@ def limited(**limits):
 # ── attacks (hazard S3) ────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("greeted", [True, False])
 @pytest.mark.parametrize(
     ("attack", "taken_max"),
@@ -164,6 +165,7 @@ jelly_like = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(jelly_like, min_size=6, max_size=6), st.sampled_from([b"message", b"version", b"answer"]))
 def test_no_expression_raises_an_exception(parts, command):
     """Random expressions, and calls with wrong types."""
@@ -181,6 +183,7 @@ def test_a_call_to_an_unknown_object_is_a_bad_request():
     assert type(fired[0]) is BadRequest and not wire.aborted
 
 
+@pytest.mark.slow
 def test_large_valid_calls_are_within_the_limits():
     """Such as large strings, and a configuration with many groups."""
     wire = Wire(plain={"get": succeed}, stock=True)
@@ -202,6 +205,7 @@ def test_an_argument_that_is_too_large_fails_the_call():
     assert wire.call("echo", b"still there") == [b"still there"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deferred", [False, True])
 @pytest.mark.parametrize("reply", [b"x" * 700_000, "x" * 700_000, [1] * 655_360])
 def test_an_answer_that_is_too_large_is_an_error(reply, deferred):
@@ -261,6 +265,7 @@ def test_expected_errors_are_not_logged():
     assert events == []
 
 
+@pytest.mark.slow
 def test_many_bad_calls_and_connections_leave_few_log_lines():
     """Hazard S13."""
     events = []

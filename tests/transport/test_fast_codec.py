@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -67,6 +68,7 @@ def test_calls_and_answers_are_decoded(number, name, answered, body):
         assert fast_codec.decode_frequent(stream, 6, BUDGET) == (len(stream) - 6, message(number, name, answered, body))
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.builds(message, NUMBERS, NAMES, st.booleans(), BODIES)

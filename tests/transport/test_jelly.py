@@ -33,6 +33,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(values)
 def test_plain_values_are_encoded_compatibly_with_twisted(value):
     """Twisted's own jelly can read our encoding, and we can read its encoding."""
@@ -178,6 +179,7 @@ jelly_like = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(jelly_like)
 def test_any_expression_is_decoded_or_a_kv_error(expression):
     with contextlib.suppress(KVError):
@@ -205,6 +207,7 @@ def test_references_cannot_expand_a_message_without_limit():
     assert VALUES_MAX < 1_000_000
 
 
+@pytest.mark.slow
 def test_importing_the_transport_does_not_change_twisteds_globals():
     """Hazard S1: another library in the process may use Perspective Broker too."""
     program = """

@@ -102,6 +102,7 @@ def test_a_large_unread_answer_ends_the_connection_in_time():
     assert wire.aborted
 
 
+@pytest.mark.slow
 def test_large_unread_answers_of_all_connections_together_are_limited():
     clock = Clock()
     first = Wire(plain={"items": lambda: [b"x" * 600_000] * 60}, raw=True, clock=clock)
@@ -181,6 +182,7 @@ def test_a_new_connection_replaces_the_one_idle_for_longest():
     assert factory.connections == 3
 
 
+@pytest.mark.slow
 def test_five_thousand_idle_sockets_do_not_stop_a_peer():
     """Hazard S6."""
     clock = Clock()

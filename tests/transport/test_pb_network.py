@@ -171,6 +171,7 @@ async def test_calls_fail_after_close():
         await served.network.close()
 
 
+@pytest.mark.slow
 @reactor_test()
 async def test_an_idle_connection_is_closed_and_reopened():
     async with LoopbackServer({"echo": echo}, timeouts=TIMEOUTS._replace(idle=0.0)) as served:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Hashable
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.address import HostnameAddress, IPv4Address, UNIXAddress
@@ -14,6 +15,7 @@ from twisted.internet.task import Clock
 from twisted_kv.transport.rate_limit import KEPT, SLOTS_KEY_BYTES, HashedKeys, TokenBuckets, client_network
 
 
+@pytest.mark.slow
 @given(
     st.integers(1, 5),
     st.sampled_from([0.25, 1.0, 8.0]),

@@ -212,6 +212,7 @@ def test_ip_addresses_need_no_look_up(server: NameServer) -> None:
     assert server.lookups == []
 
 
+@pytest.mark.slow
 def test_the_number_of_remembered_names_is_limited(server: NameServer) -> None:
     clock = ThreadedClock()
     resolver = Resolver(clock)

@@ -116,6 +116,7 @@ async def test_large_bodies_over_tls(certificates: Certificates) -> None:
         await network.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["authority", "expired", "host", "client's", "plain", "unknown authority"])
 @reactor_test()
 async def test_refused_certificates(certificates: Certificates, tmp_path: Path, case: str) -> None:

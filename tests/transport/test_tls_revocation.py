@@ -18,6 +18,7 @@ from twisted_kv.transport.protocol import PEER_HELLO
 from twisted_kv.transport.tls import Identity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("host_id", "owner"), [("a", "a"), ("", "group/1/1")], ids=["present", "older"])
 @pytest_twisted.ensureDeferred
 async def test_the_connection_to_a_removed_host_is_closed_and_not_made_again(

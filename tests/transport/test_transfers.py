@@ -219,6 +219,7 @@ def test_a_small_call_waits_for_about_one_part(request_, part_bytes):
     assert max(call.seconds for call in seconds) < 1.1 * part_bytes / 500_000
 
 
+@pytest.mark.slow
 def test_many_uploads_end_one_after_the_other():
     """If they shared the link evenly, none would end within its limit."""
     link = Link(20_000_000)

@@ -71,6 +71,7 @@ def test_an_example_prints_what_it_says(example: str, node: str) -> None:
     assert result.stdout.splitlines() == (promised or ["hello, world"] * example.count("print("))
 
 
+@pytest.mark.slow
 def test_the_example_of_a_simulated_cluster_runs() -> None:
     names: dict[str, Any] = {}
     for example in PAGES["docs/testing.md"]:

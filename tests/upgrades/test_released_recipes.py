@@ -77,6 +77,7 @@ def stop(running: Deferred[Any]) -> None:
 # ── examples ───────────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LINES)
 def test_lines_print_what_they_say(name: str, cluster: SimulatedCluster, capsys: pytest.CaptureFixture[str]) -> None:
     text = EXAMPLES[name].replace("Clerk(controllers, reactor)", "clerk")
@@ -131,6 +132,7 @@ def test_an_example_that_checks_itself(name: str) -> None:
 # ── recipes ────────────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NOTED)
 def test_a_line_is_noted_once_whenever_the_connection_is_lost(name: str, cluster: SimulatedCluster) -> None:
     recipe, clerk = defined(name), cluster.clerk("writer")
@@ -145,6 +147,7 @@ def test_a_line_is_noted_once_whenever_the_connection_is_lost(name: str, cluster
     assert cluster.run(clerk.get("log")) == "0;1;2;3;"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*NOTED, "dca04edc recipes.md 2", *SERVICES[1:]])
 def test_with_the_line_of_the_news_a_loop_ends_when_its_clerk_is_closed(name: str, cluster: SimulatedCluster) -> None:
     recipe, clerk = with_line_of_news(name), cluster.clerk("closed")
@@ -162,6 +165,7 @@ def test_with_the_line_of_the_news_a_loop_ends_when_its_clerk_is_closed(name: st
     assert cluster.run(ended) is Closed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SERVICES)
 def test_one_instance_is_active_after_a_partition_and_a_stop(name: str, cluster: SimulatedCluster) -> None:
     recipe, active = defined(name), list[str]()
@@ -214,6 +218,7 @@ def test_a_service_for_asyncio_stands_again_after_it_has_lost_its_term(name: str
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_claimed_job_is_done_by_another_worker_after_a_partition(cluster: SimulatedCluster) -> None:
     recipe, begun = defined("dca04edc recipes.md 2"), list[str]()
 
@@ -279,6 +284,7 @@ def test_requests_are_limited_in_each_period(cluster: SimulatedCluster) -> None:
         cluster.pass_time(7)
 
 
+@pytest.mark.slow
 def test_settings_follow_the_store_after_a_partition(cluster: SimulatedCluster) -> None:
     clerk, settings = cluster.clerk(), dict[str, str]()
     cluster.run(clerk.put_many({"config/a": "1", "config/b": "2"}))

@@ -139,6 +139,7 @@ console.log(texts("plan-lines"));
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
 def test_a_late_answer_is_not_shown_in_the_dialog_of_another_change(tmp_path: Path) -> None:
     """Otherwise an administrator could confirm a change under the title of another one."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
 import yaml
 from twisted.internet.task import Clock
 
@@ -142,6 +143,7 @@ def test_requests_by_verb_and_outcome(tmp_path: Path) -> None:
     assert outcomes == {(KV_WRITE, outcome): count for outcome, count in expected.items()}
 
 
+@pytest.mark.slow
 def test_series_with_alerts_start_at_0(tmp_path: Path) -> None:
     """Prometheus sees no growth in a series that starts at 1: the first error would cause no alert."""
     found = values(group_view(tmp_path, Replica()))
