@@ -68,6 +68,7 @@ def test_the_fixture_needs_no_setup(tmp_path: Path) -> None:
     assert (ended.returncode, "4 passed" in ended.stdout) == (0, True), ended.stdout + ended.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("importer", ["conftest.py", "test_a.py"])
 @pytest.mark.parametrize("fixture", ["kv_store", "tmp_path"])
 def test_calls_at_import_do_not_reach_the_real_store_if_fixtures_are_used(

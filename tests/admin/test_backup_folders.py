@@ -353,6 +353,7 @@ class FailingWorld:
             self.violations.append(f"one of the newest {self.keep} backups is deleted: {lost}")
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(st.integers(0, 2**32))
 def test_no_fault_loses_one_of_the_newest_backups_or_restores_an_older_one(seed):

@@ -40,6 +40,7 @@ def dumped(cluster: SimulatedCluster, prefix: str = "") -> list[str]:
     return "".join(texts).splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["backup", "dump", "directory"])
 def test_jobs_keep_their_order(tmp_path: Path, monkeypatch, way: str) -> None:
     """Also if a leader dies meanwhile. The names of the jobs of older clients are random."""
@@ -75,6 +76,7 @@ def test_jobs_keep_their_order(tmp_path: Path, monkeypatch, way: str) -> None:
         assert len(new.dead) == 1
 
 
+@pytest.mark.slow
 def test_the_memory_of_a_backup_does_not_grow_with_jobs_and_times_to_live(tmp_path: Path) -> None:
     def peak(pages: int) -> int:
         archive = ArchiveWriter(tmp_path / str(pages))

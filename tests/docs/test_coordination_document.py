@@ -143,6 +143,7 @@ def test_a_job_that_fails_is_done_again(cluster: SimulatedCluster) -> None:
     assert cluster.run(queue.count()) == 0
 
 
+@pytest.mark.slow
 def test_a_worker_continues_after_errors_and_stops(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
     """The recipe is for threads: here each of its calls lets the simulated time pass."""
     queue, attempts, begun = cluster.clerk().queue("mixed", attempts_max=5), [], cluster.now

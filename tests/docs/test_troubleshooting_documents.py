@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from tests.docs.page_runner import DOCS
 from tests.support.manual_pages import page_text
 
@@ -27,6 +29,7 @@ def texts_of(module: Path) -> Iterator[str]:
                 yield node.value
 
 
+@pytest.mark.slow
 def test_the_symptoms_quote_messages() -> None:
     """An operator searches the page for the text of a message, so a reworded message needs a new heading or row."""
     modules = [module for module in PACKAGE.rglob("*.py") if "simulation" not in module.relative_to(PACKAGE).parts]
