@@ -11,15 +11,15 @@ from random import Random
 
 import pytest
 from click.testing import CliRunner
-from fake_s3 import CLUSTER, FakeS3, key_of, write_backup
 from fsspec.implementations.memory import MemoryFileSystem
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_backup_directory import written
-from test_backup_targets import folder as folder
-from test_backup_targets import s3 as s3
-from test_restore import take_backup
 
+from tests.admin.fake_s3 import CLUSTER, FakeS3, key_of, write_backup
+from tests.admin.test_backup_directory import written
+from tests.admin.test_backup_targets import folder as folder
+from tests.admin.test_backup_targets import s3 as s3
+from tests.admin.test_restore import take_backup
 from twisted_kv.admin import backup_targets
 from twisted_kv.admin.backup_directory import MANIFEST
 from twisted_kv.admin.backup_folders import GIVEN_UP, RegularBackup, find_backups, try_folder
@@ -353,6 +353,7 @@ class FailingWorld:
             self.violations.append(f"one of the newest {self.keep} backups is deleted: {lost}")
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(st.integers(0, 2**32))
 def test_no_fault_loses_one_of_the_newest_backups_or_restores_an_older_one(seed):

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from single_calls import SingleCalls
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
+from tests.support.single_calls import SingleCalls
 from twisted_kv.admin import key_pages
 from twisted_kv.admin.import_export import dump, load
 from twisted_kv.admin.import_formats import parse_line
@@ -78,6 +78,7 @@ def into(lines: list[str]) -> Callable[[str], None]:
     return lambda text: lines.extend(io.StringIO(text))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(min_size=1), st.text() | st.binary(), max_size=30))
 def test_load_restores_what_dump_has_written(data: dict[str, Any]) -> None:
     """Text stays text, and bytes stay bytes."""

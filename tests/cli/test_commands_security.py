@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 import pytest
-from certificates import Certificates
-from fake_command_line import CommandLine
 
+from tests.cli.fake_command_line import CommandLine
+from tests.support.certificates import Certificates
 from twisted_kv.state_machine.audit import Record, encode_record, record_hash
 from twisted_kv.state_machine.controller_commands import Audited
 from twisted_kv.state_machine.users import User, Users
@@ -121,6 +121,7 @@ def test_an_administrator_has_no_prefixes(command_line: CommandLine, option: str
     assert (status, errors.count("\n"), command_line.calls) == (2, 1, []) and "excludes --reads and --writes" in errors
 
 
+@pytest.mark.slow
 def test_a_new_secret_is_printed_once_and_never_sent(command_line: CommandLine) -> None:
     status, out, _ = command_line.run("user", "set", "bob", "--new-secret")
     secret, call = out.decode().strip(), user_call(command_line)

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from terminal import CTRL_C, Terminal
 
+from tests.cli.terminal import CTRL_C, Terminal
 from twisted_kv.cli import process_group
 from twisted_kv.cli.process_group import REQUEST
 
@@ -58,6 +58,7 @@ def requests() -> Iterator[Requests]:
     requests.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "ended"),
     [("exit 7", (7, "")), ("kill -KILL $$", (137, "")), ("(sleep 0.1; echo ended) & exit 3", (3, "ended\n"))],

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 import pytest
-from fake_command_line import CommandLine
 
+from tests.cli.fake_command_line import CommandLine
 from twisted_kv._version import __version__
 from twisted_kv.cli import all_commands
 from twisted_kv.cli.command_groups import COMMANDS_OF_OTHER_STORES
@@ -95,6 +95,7 @@ def parse_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Command, "invoke", lambda self, ctx: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", list(helps(all_commands.cli)), ids=lambda path: " ".join(path) or "twisted-kv")
 def test_every_help_has_valid_examples(
     command_line: CommandLine, path: tuple[str, ...], monkeypatch: pytest.MonkeyPatch

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.batching.batcher import BATCH_BYTES, BATCH_CALLS_MAX, BATCHES_IN_FLIGHT_MAX, REST_CALLS_MAX
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import Overloaded
@@ -201,6 +201,7 @@ def limit_rate(cluster: FakeCluster) -> None:
     cluster.nemesis = lambda: limited
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 4])
 def test_overload_keeps_throughput_and_refuses_the_other_calls_at_once(cluster: FakeCluster, clerk: Clerk, times):
     """Refused calls get Overloaded with retry_after instead of a timeout."""
@@ -221,6 +222,7 @@ def test_overload_keeps_throughput_and_refuses_the_other_calls_at_once(cluster: 
     assert bool(failures) == (times > 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tags", [50, 1])
 def test_under_overload_leases_are_renewed_before_other_calls(cluster: FakeCluster, clerk: Clerk, tags: int):
     """Otherwise a busy program would lose its locks."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 
-import fake_cluster as fake
 import pytest
-from fake_cluster import FakeCluster, warm
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.internet.defer import CancelledError, ensureDeferred, succeed
 
+from tests.client import fake_cluster as fake
+from tests.client.fake_cluster import FakeCluster, warm
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
@@ -733,6 +733,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     kinds=st.lists(st.sampled_from(FAULTS), min_size=1, max_size=5, unique=True),
@@ -830,6 +831,7 @@ def test_the_clerk_of_a_server_uses_no_other_cluster_than_its_own(cluster: FakeC
     assert cluster.result(clerk.get("k")) == ""
 
 
+@pytest.mark.slow
 def test_a_new_clerk_waits_while_its_controllers_disagree(cluster: FakeCluster):
     def vote(endpoint, body):
         return succeed(ANSWERS.encode(WrongCluster(1, endpoint, "?")))

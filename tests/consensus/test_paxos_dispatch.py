@@ -4,10 +4,10 @@ import typing
 
 import msgspec
 import pytest
-from message_examples import PAXOS as ONE_OF_EACH
-from paxos_single_node import Node, restored
-from single_node import nodes_in_every_role
 
+from tests.consensus.message_examples import PAXOS as ONE_OF_EACH
+from tests.consensus.paxos_single_node import Node, restored
+from tests.consensus.single_node import nodes_in_every_role
 from twisted_kv.consensus.paxos.dispatch import EVENT_HANDLERS, ROUTES, BallotPolicy, _ignore
 from twisted_kv.consensus.paxos.messages import (
     Accept,
@@ -55,6 +55,7 @@ def test_messages_of_non_members_and_for_other_nodes_change_nothing_in_paxos(mes
         assert node.status == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
 def test_no_message_of_any_ballot_raises_in_any_role(message):
     for ballot in (0, 7, 1002, 1003, 50_002):

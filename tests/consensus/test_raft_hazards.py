@@ -7,15 +7,15 @@ import ast
 from pathlib import Path
 
 import pytest
-from group_hazards import (
+
+from tests.consensus.group_hazards import (
     check_paused_leader,
     check_quick_transfer,
     check_random_source,
     check_returning_node,
 )
-from raft_single_node import VOTERS, Node, restored, select
-from scripted_group import RaftGroup
-
+from tests.consensus.raft_single_node import VOTERS, Node, restored, select
+from tests.consensus.scripted_group import RaftGroup
 from twisted_kv.consensus.raft import node as node_module
 from twisted_kv.consensus.raft.messages import (
     Append,
@@ -499,6 +499,7 @@ def test_hazard_22_one_round_serves_all_reads_of_a_turn():
     assert len(node.readies[-1].reads) == 50
 
 
+@pytest.mark.slow
 def test_hazard_23_there_are_no_lease_reads():
     """Although a quorum has just answered, a read waits for its own round. No module of the core imports a clock."""
     node = leading()

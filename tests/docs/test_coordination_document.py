@@ -13,11 +13,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from manual_pages import page_text
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
 import twisted_kv.asyncio
+from tests.support.manual_pages import page_text
 from twisted_kv import Closed, OutcomeUnknown, Overloaded, Unavailable, blocking
 from twisted_kv.testing import RealStore, SimulatedClerk, SimulatedCluster
 
@@ -57,6 +57,7 @@ async def run_on_reactor(clerk: SimulatedClerk, name: str, work: Any, clock: Any
             await deferLater(clock, 1)
 
 
+@pytest.mark.slow
 def test_one_active_instance(cluster: SimulatedCluster) -> None:
     active: list[str] = []
 
@@ -100,6 +101,7 @@ def test_one_active_instance(cluster: SimulatedCluster) -> None:
     assert active == []
 
 
+@pytest.mark.slow
 def test_job_queue(cluster: SimulatedCluster) -> None:
     done: list[tuple[str, str]] = []
 
@@ -141,6 +143,7 @@ def test_a_job_that_fails_is_done_again(cluster: SimulatedCluster) -> None:
     assert cluster.run(queue.count()) == 0
 
 
+@pytest.mark.slow
 def test_a_worker_continues_after_errors_and_stops(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
     """The recipe is for threads: here each of its calls lets the simulated time pass."""
     queue, attempts, begun = cluster.clerk().queue("mixed", attempts_max=5), [], cluster.now
@@ -171,6 +174,7 @@ def test_a_worker_continues_after_errors_and_stops(cluster: SimulatedCluster, re
     assert [(job.state, job.error[:10]) for job in cluster.run(queue.jobs())] == [("failed", "ValueError")]
 
 
+@pytest.mark.slow
 def test_rate_limit(cluster: SimulatedCluster, recipes: dict[str, Any]) -> None:
     clerk = cluster.clerk()
     blocking = SimpleNamespace(increment=lambda key, ttl: cluster.run(clerk.increment(key, ttl=ttl)))

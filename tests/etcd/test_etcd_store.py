@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 import pytest
-from etcd_server import EtcdTestServer, b64
 
+from tests.etcd.etcd_server import EtcdTestServer, b64
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 
 
@@ -25,6 +25,7 @@ def test_a_large_transaction_that_reads_is_executed(server: EtcdTestServer) -> N
     assert server.ask("/v3/kv/txn", compare=[{"key": "YQ==", "target": "VALUE", "value": value}])["succeeded"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 8])
 def test_a_request_that_is_too_large_does_not_harm_others(server: EtcdTestServer, count: int) -> None:
     """It would be refused together with all others that travel with it."""

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from growth_meter import Meter
 
+from tests.growth.growth_meter import Meter
 from twisted_kv.state_machine import large_dict, rows, slices
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -195,6 +195,7 @@ def group(monkeypatch: pytest.MonkeyPatch) -> Filled:
     return Filled()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_slice_has_much_of_the_work(group: Filled, kind: str) -> None:
     work, meter, left = KINDS[kind](group), Meter(), SMALL_SLICE

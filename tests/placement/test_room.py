@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from placement_model import ModelCluster
 
+from tests.placement.placement_model import ModelCluster
 from twisted_kv.constants import MIB
 from twisted_kv.placement.layout import Action
 from twisted_kv.placement.room import RECEIVING_SHARE
@@ -64,6 +65,7 @@ def test_no_group_leaves_if_the_others_cannot_hold_its_shards():
     assert cluster.settle() == [] and len(cluster.configuration.groups) == 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(0, 60), min_size=SHARDS, max_size=SHARDS),
     st.lists(st.integers(20, 300), min_size=2, max_size=4),

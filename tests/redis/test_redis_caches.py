@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.execution import caches
 
 
@@ -55,6 +55,7 @@ def test_new_keys_are_guessed_until_another_listener_changes_a_key(listeners: li
     assert client.ask("HSET job3 state taken") == 1 and verbs.count("kv_write") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "request_", "reply"),
     [

@@ -3,9 +3,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 from twisted.logger import capturedLogs
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis import connection
 from twisted_kv.redis.store import RedisStore
 
@@ -125,6 +125,7 @@ def test_an_xread_that_cannot_wait_does_not_end_the_commands_of_such_a_client(cl
     assert client.replies() == ["no array", 1, "no array", 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patience", [0.0, 0.3, 5.0])
 @pytest.mark.parametrize(
     ("database", "command"), [(1, "INCR a"), (1, "SET a 1"), (1, "MULTI,SET a 1,EXEC"), (0, "MSET a 1 b 1 c 1 d 1")]

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import redis
-from simulated_redis import SimulatedRedis
 
+from tests.redis.simulated_redis import SimulatedRedis
 from twisted_kv.admin import redis_copy
 from twisted_kv.admin.redis_copy import RedisCopied, RedisCopy
 from twisted_kv.errors import CommandRefused
@@ -104,6 +104,7 @@ def test_a_field_that_expires_does_not_become_permanent(server: SimulatedRedis, 
     assert server.connect(TARGET).ask("EXISTS tokens") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("add", "read"),
     [

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from limited_cluster import CAPACITY, limited_cluster
 
+from tests.support.limited_cluster import CAPACITY, limited_cluster
 from twisted_kv.redis.commands import sorted_set_commands
 from twisted_kv.redis.execution import pages
 
@@ -56,6 +56,7 @@ def test_commands_that_remove_or_move_data_go_on(client):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_large_ranges_are_removed(client, monkeypatch):
     monkeypatch.setattr(pages, "DELETED_MAX", 0)

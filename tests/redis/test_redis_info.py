@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from simulated_redis import SHARDS, Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted_kv.client.calls.range_reader import RangeReader
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.keys.key_order import KeyOrder
@@ -32,6 +32,7 @@ def keyspace(client: Connection, request: str = "INFO ALL") -> list[tuple[int, .
     return [(int(number), int(keys), int(expires), round(int(ms) / 20_000) * 20) for number, keys, expires, ms in found]
 
 
+@pytest.mark.slow
 def test_the_counters_follow_time_moves_and_restarts(cluster: SimulatedCluster, server: SimulatedRedis) -> None:
     client = server.connect()
     fill(client)

@@ -7,8 +7,8 @@ import time
 from typing import Any
 
 import pytest
-from simulated_redis import Connection, SimulatedRedis
 
+from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.arguments import double
 from twisted_kv.redis.commands import containers, streams
 from twisted_kv.redis.execution import view
@@ -54,6 +54,7 @@ def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monk
     assert client.ask(["PFCOUNT", *[*range(20)] * 5]) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "option", "end"),
     [

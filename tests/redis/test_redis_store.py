@@ -1,9 +1,11 @@
 from __future__ import annotations
 
 import pytest
-from simulated_redis import SimulatedRedis
+
+from tests.redis.simulated_redis import SimulatedRedis
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.usefixtures("keys_max")
 @pytest.mark.parametrize(("database", "count"), [(0, 20), (1, 1800)])

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from simulated_redis import NOW, Connection
+
+from tests.redis.simulated_redis import NOW, Connection
 
 
 def words(text: str) -> list[bytes]:
@@ -102,6 +103,7 @@ TRANSCRIPTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSCRIPTS)
 def test_transcript(client: Connection, name: str) -> None:
     for request, expected in TRANSCRIPTS[name]:

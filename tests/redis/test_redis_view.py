@@ -3,8 +3,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from request_checks import check_transaction
 
+from tests.support.request_checks import check_transaction
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis.execution.view import BATCH_KEYS, HANDLED_BYTES_MAX, View
@@ -16,6 +16,7 @@ from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import STEPS_MAX, TRANSACTIONS, Step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "changed"), [(1, 0), (128, 127), (129, 0), (129, 128), (BATCH_KEYS, 300)])
 def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int) -> None:
     keys, table = [*map(str, range(count))], KeyTable()

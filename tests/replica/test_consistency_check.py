@@ -7,14 +7,14 @@ from random import Random
 from typing import Any
 
 import pytest
-from fake_parts import some_parts
-from handler_context import context_of
-from handler_fakes import WorksAtOnce
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
 from twisted.python.failure import Failure
 
+from tests.replica.fake_parts import some_parts
+from tests.replica.handler_fakes import WorksAtOnce
+from tests.support.handler_context import context_of
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
@@ -242,6 +242,7 @@ def test_two_of_three_answers_are_no_majority_of_five(groups: Any) -> None:
     assert group.results(1).keys() == {"undecided"}
 
 
+@pytest.mark.slow
 def test_a_single_member_compares_nothing(groups: Any) -> None:
     group = groups()
     group.stopped_nodes |= {2, 3}
@@ -264,6 +265,7 @@ def test_a_group_that_has_grown_is_compared(groups: Any) -> None:
     assert group.results(1)["skipped"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odd", [0, 2])
 def test_under_load_members_are_compared_at_a_later_entry(groups: Any, odd: int) -> None:
     """They apply an entry at different times; hashes at different entries must not be compared."""

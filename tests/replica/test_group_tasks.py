@@ -4,10 +4,10 @@ from itertools import pairwise
 
 import msgspec
 import pytest
-from task_fakes import INSTALL, LAST, PULL, Env, FakeLeader, chunk_at, configuration, old_owner_at
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 
+from tests.replica.task_fakes import INSTALL, LAST, PULL, Env, FakeLeader, chunk_at, configuration, old_owner_at
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, TASKS_AT_ONCE
@@ -357,6 +357,7 @@ def test_a_shard_is_not_frozen_while_its_new_owner_copies_it():
     assert env.asked_at == {}
 
 
+@pytest.mark.slow
 def test_old_owners_get_requests_for_shards_that_wait_for_others_to_be_copied():
     """Otherwise they would take the new owner for silent, and freeze these shards long before they are copied."""
 

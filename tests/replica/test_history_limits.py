@@ -1,10 +1,10 @@
 """The histories of a member stay within their limit at every moment."""
 
 import pytest
-from handler_context import context_of
-from member_group import CONFIGURATION, GID
 from twisted.internet.task import Clock
 
+from tests.replica.member_group import CONFIGURATION, GID
+from tests.support.handler_context import context_of
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.replica.handlers import history_limits
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS, HistoryLimits, HistoryTrimmer
@@ -41,6 +41,7 @@ class Shards:
         return sum(history.bytes for history in self.histories.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(1, MIB), (128, 100 * KIB), (128, 2 * MIB), (1024, 100 * KIB)])
 def test_the_limit_holds_before_any_timer_however_many_shards_are_watched(count, size):
     shards, value = Shards(count), bytes(size)

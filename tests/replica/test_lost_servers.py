@@ -2,9 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from test_recovery import recover_from
 from twisted.internet.defer import ensureDeferred, succeed
 
+from tests.replica.test_recovery import recover_from
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.membership.lost_servers import check_recovery, lost_endpoints
 from twisted_kv.replica.membership.verdict import RIVAL
@@ -18,6 +18,7 @@ def check(member):
     return results[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("running", [(1,), (1, 2)])
 def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, running):
     """Only before its first start."""

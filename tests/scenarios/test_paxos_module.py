@@ -1,9 +1,9 @@
 """The tests of the Paxos course for the consensus module, on acceptors, proposers and learners in simulated time."""
 
 import pytest
-from paxos_lab import RELIABLE, UNRELIABLE, Lab
-from scripted_group import PaxosGroup
 
+from tests.consensus.scripted_group import PaxosGroup
+from tests.scenarios.paxos_lab import RELIABLE, UNRELIABLE, Lab
 from twisted_kv.consensus.leadership import has_active_leader
 from twisted_kv.consensus.paxos.messages import Accept, Accepted
 from twisted_kv.consensus.types import Role
@@ -265,6 +265,7 @@ def test_partition_one_peer_switches(conditions):
         lab.wait_decided(instance, 5)
 
 
+@pytest.mark.slow
 def test_lots():
     """After 20 s of partitions that change several times a second, a majority has learned every instance."""
     lab, started = Lab(5, conditions=UNRELIABLE), []

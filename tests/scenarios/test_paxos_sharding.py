@@ -6,7 +6,8 @@ They also run with Raft. Every ``put_hash`` must return exactly the previous val
 from __future__ import annotations
 
 import pytest
-from lab_cluster import (
+
+from tests.scenarios.lab_cluster import (
     GIDS,
     KEYS,
     NODES,
@@ -21,12 +22,12 @@ from lab_cluster import (
     random_text,
     simulated,
 )
-
 from twisted_kv.client.clerk import Clerk
 
 CLIENTS = 11
 
 
+@pytest.mark.slow
 @simulated()
 async def test_basic(lab: LabCluster) -> None:
     """``put_hash`` returns the old value and stores the hash of both. A key of each shard is correct after each join
@@ -48,6 +49,7 @@ async def test_basic(lab: LabCluster) -> None:
     await check_all(clerk, values)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_move(lab: LabCluster) -> None:
     """A join moves half of the shards. When the group that had all of them fails, exactly these keys are available.
@@ -66,6 +68,7 @@ async def test_move(lab: LabCluster) -> None:
     assert all(values[key] == value for key, value in answers.items())
 
 
+@pytest.mark.slow
 @simulated()
 async def test_limp(lab: LabCluster) -> None:
     """With one server of each group down, all keys stay correct after joins and leaves, also when the other servers of

@@ -1,7 +1,8 @@
 """The tests of the Raft course, part 2B: log replication."""
 
 import pytest
-from raft_lab import Lab, number
+
+from tests.scenarios.raft_lab import Lab, number
 
 
 def test_2b_basic_agree():
@@ -154,6 +155,7 @@ def test_2b_rejoin():
     assert lab.order == [b"101", b"103", b"104", b"105"]
 
 
+@pytest.mark.slow
 def test_2b_backup():
     """Logs that differ in more than 50 entries, twice, become equal within the time limit of ``one`` and with few
     refusals: the leader skips whole terms, not single entries.

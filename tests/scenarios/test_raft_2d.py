@@ -4,7 +4,8 @@ The Raft state of every server stays below 2,000 bytes, on disk and in memory.
 """
 
 import pytest
-from raft_lab import RELIABLE, UNRELIABLE, Conditions, Lab
+
+from tests.scenarios.raft_lab import RELIABLE, UNRELIABLE, Conditions, Lab
 
 STATE_BYTES_MAX = 2000
 
@@ -51,6 +52,7 @@ def test_2d_snapshot_basic():
     assert "SnapshotOffer" not in lab.kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conditions", [RELIABLE, UNRELIABLE], ids=["install", "install_unreliable"])
 def test_2d_snapshot_disconnect(conditions):
     """A server that was disconnected for longer than the leader's log reaches catches up by a snapshot.
@@ -62,6 +64,7 @@ def test_2d_snapshot_disconnect(conditions):
     assert "SnapshotOffer" in lab.kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conditions", [RELIABLE, UNRELIABLE], ids=["install_crash", "install_un_crash"])
 def test_2d_snapshot_crash(conditions):
     """A server that crashed and restarted catches up by a snapshot.

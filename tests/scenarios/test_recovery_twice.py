@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 
+from tests.scenarios.recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 from twisted_kv.admin.group_changes import verify_readdress
 from twisted_kv.errors import Conflict
 from twisted_kv.state_machine.configuration import shard_of
@@ -103,6 +103,7 @@ def test_revisions_of_a_shard_that_other_recovered_groups_have_had() -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.slow
 def test_sessions_and_revisions_after_a_recovery_from_a_better_directory() -> None:
     """Both directories had the same numbers, and neither knows what the group of the other has given out."""
     with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:

@@ -5,11 +5,11 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-from scripted_network import ScriptedNetwork
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.server import factory
@@ -43,6 +43,7 @@ def settings(kind: Any, data: Path, **changes: Any) -> Settings:
 ASSEMBLE = {"controller": make_controller, "group": make_group_member}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["controller", "group"])
 def test_a_single_member_forms_and_leads(kind: str, tmp_path: Path) -> None:
     """A group may have a single member."""
@@ -120,6 +121,7 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
         group.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "changes", "line"),
     [

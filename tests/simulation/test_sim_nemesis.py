@@ -1,8 +1,8 @@
 """Faults are injected according to the plan, each is undone, and ``calm`` undoes all of them."""
 
 import pytest
-from fault_target import FakeCluster
 
+from tests.simulation.fault_target import FakeCluster
 from twisted_kv.simulation.nemesis.crash_points import CRASH_POINTS
 from twisted_kv.simulation.nemesis.fault_sequences import SEQUENCE_SECONDS
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
@@ -73,6 +73,7 @@ def test_no_fault_begins_during_a_sequence():
     assert nemesis.faults == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PLANS)
 def test_calm_undoes_all_faults_and_ends_them(name):
     for seed in range(5):

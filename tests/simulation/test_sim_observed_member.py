@@ -1,8 +1,8 @@
 """Crash points are reported when they are reached, and a member can be killed at each of them without harm."""
 
 import pytest
-from core_harness import observed
 
+from tests.simulation.core_harness import observed
 from twisted_kv.consensus.types import HardState, Ready, Restored
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
@@ -89,6 +89,7 @@ def test_crash_points_before_and_after_a_step_alternate(reached_points):
             assert steps == ["before", "after"] * (len(steps) // 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before vote", "after append", "before lead", "after commit", "before configure"])
 def test_a_member_killed_at_a_crash_point_does_nothing_more(tmp_path, moment):
     world = World(2)

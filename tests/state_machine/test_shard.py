@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from row_helpers import values_of
-from scripted_groups import filled, opened
 
+from tests.state_machine.scripted_groups import filled, opened
+from tests.support.row_helpers import values_of
 from twisted_kv.constants import SESSION_RESULT_BYTES_MAX
 from twisted_kv.state_machine.commands import Done, Expired, Operation, Refused
 from twisted_kv.state_machine.keys.key_table import REVISION_SPACE
@@ -25,6 +26,7 @@ def measured(shard):
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.lists(
@@ -76,6 +78,7 @@ def test_a_refused_operation_stays_refused():
     assert values_of(shard.keys) == {}
 
 
+@pytest.mark.slow
 def test_an_operation_is_refused_if_its_result_cannot_be_stored():
     """This refusal is not stored, so a retry is executed later."""
     shard = opened()

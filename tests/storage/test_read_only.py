@@ -8,9 +8,9 @@ import sqlite3
 from pathlib import Path
 
 import pytest
-from example_directories import make_group_directory
-from row_helpers import write_rows
 
+from tests.support.example_directories import make_group_directory
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Position
 from twisted_kv.errors import StartRefused
 from twisted_kv.storage import read_only
@@ -53,6 +53,7 @@ def test_reading_leaves_no_files(tmp_path: Path) -> None:
     assert file_sizes(str(tmp_path)) == before
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="no list of open files")
 def test_sorting_needs_no_temporary_files(tmp_path: Path) -> None:
     """The directory for them may be read-only."""

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from example_directories import (
+from sqlite_utils import Database
+
+from tests.support.example_directories import (
     CLUSTER,
     SERVERS,
     SHARDS,
@@ -18,9 +20,7 @@ from example_directories import (
     make_controller_directory,
     make_group_directory,
 )
-from row_helpers import write_rows
-from sqlite_utils import Database
-
+from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, Ready
 from twisted_kv.state_machine.commands import GroupCommand
 from twisted_kv.state_machine.configuration import shard_of
@@ -68,6 +68,7 @@ def test_the_view_of_copies_includes_empty_ones(path: Path) -> None:
         assert json.loads(copy["facts"])["num"] == copy["named"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["hello", "größe\n", b"\x00\xff", b"\n", b"KKCCoo", b"", b"\xff" * 600_000])
 def test_the_views_of_keys_with_revisions(tmp_path: Path, value: Any) -> None:
     """The numbers before a value do not count to its size, wherever they end in base64."""
@@ -127,6 +128,7 @@ def test_the_view_of_the_log(path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 127, 128, 255, 256, 65_535, 65_536, (1 << 32) - 1, 1 << 32, (1 << 62)])
 @pytest.mark.parametrize("count", [1, 15, 16, 300, 70_000])
 def test_the_log_view_decodes_numbers_and_lists_of_any_length(tmp_path: Path, number: int, count: int) -> None:

@@ -3,11 +3,11 @@
 from itertools import pairwise
 
 import pytest
-from pb_testing import MemoryTransport, Wire, echo, encoded, message
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
 
+from tests.transport.pb_testing import MemoryTransport, Wire, echo, encoded, message
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import (
@@ -102,6 +102,7 @@ def test_a_large_unread_answer_ends_the_connection_in_time():
     assert wire.aborted
 
 
+@pytest.mark.slow
 def test_large_unread_answers_of_all_connections_together_are_limited():
     clock = Clock()
     first = Wire(plain={"items": lambda: [b"x" * 600_000] * 60}, raw=True, clock=clock)
@@ -181,6 +182,7 @@ def test_a_new_connection_replaces_the_one_idle_for_longest():
     assert factory.connections == 3
 
 
+@pytest.mark.slow
 def test_five_thousand_idle_sockets_do_not_stop_a_peer():
     """Hazard S6."""
     clock = Clock()

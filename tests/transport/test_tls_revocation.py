@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 import pytest_twisted
-from certificates import Certificates
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, succeed
 
+from tests.support.certificates import Certificates
 from twisted_kv.credentials import load_security
 from twisted_kv.interfaces import NotSent
 from twisted_kv.transport.network import PBNetwork
@@ -18,6 +18,7 @@ from twisted_kv.transport.protocol import PEER_HELLO
 from twisted_kv.transport.tls import Identity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("host_id", "owner"), [("a", "a"), ("", "group/1/1")], ids=["present", "older"])
 @pytest_twisted.ensureDeferred
 async def test_the_connection_to_a_removed_host_is_closed_and_not_made_again(

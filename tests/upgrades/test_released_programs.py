@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from released_contents import HERE
-from released_servers import SECONDS, served
+
+from tests.upgrades.released_contents import HERE
+from tests.upgrades.released_servers import SECONDS, served
 
 PAGES = {
     page: re.findall(r"^```python\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
@@ -70,6 +71,7 @@ def test_an_example_prints_what_it_says(example: str, node: str) -> None:
     assert result.stdout.splitlines() == (promised or ["hello, world"] * example.count("print("))
 
 
+@pytest.mark.slow
 def test_the_example_of_a_simulated_cluster_runs() -> None:
     names: dict[str, Any] = {}
     for example in PAGES["docs/testing.md"]:

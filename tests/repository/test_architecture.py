@@ -1,0 +1,409 @@
+"""Holds the source of the package against its map, docs/internals/packages.md."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cache
+from graphlib import TopologicalSorter
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGE = ROOT / "twisted_kv"
+
+SHARED, PURE, IO, REPLICAS, TOP = range(5)
+_MAP, _, _ = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Code for older versions")
+_SECTIONS = _MAP.split("\n### ")[1:]
+ROWS = [
+    (layer, re.findall(r"`([\w/]+)`", cell))
+    for layer, section in enumerate(_SECTIONS)
+    for cell in re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
+]
+LAYERS = {name: layer for layer, names in ROWS for name in names} | {"": TOP}
+ORDER = [name for _, names in ROWS for name in names]
+PARTS = {
+    part: (int(lines.replace(",", "")), set(re.findall(r"`(\w+)`", packages)))
+    for part, lines, packages in re.findall(r"^\| (\w+).* \| ([\d,]+) \| (.+) \|$", _MAP, re.MULTILINE)
+}
+"""Part → its number of lines, and its packages."""
+CORE = PARTS["core"][1]
+CORE.update(name for name, layer in LAYERS.items() if layer == SHARED)
+MESSAGES = "twisted_kv.transport.protocol"
+"""All that replicas and clients import of storage and transport; the rest is given to them by interface."""
+
+FORMER_NAMES = {
+    "twisted_kv.admin.__main__": "twisted_kv.cli.__main__",
+    "twisted_kv.admin.cli": "twisted_kv.cli.all_commands",
+    "twisted_kv.client.watches": "twisted_kv.client.coordination.watches",
+    "twisted_kv.client_environment": "twisted_kv.settings.client_environment",
+    "twisted_kv.machines": "twisted_kv.state_machine",
+    "twisted_kv.service": "twisted_kv.server",
+    "twisted_kv.transport.wire": MESSAGES,
+}
+"""Modules that only import others under a name of an earlier release."""
+
+PUBLIC_TWICE = ("Entry", "Append")
+"""Names of public classes of the clients that the documented consensus library has, too."""
+
+ENTRY_POINTS = (
+    "twisted_kv",
+    # Imported on first use of a name in ``twisted_kv``.
+    "twisted_kv.adapters.deferred",
+    "twisted_kv.cli.__main__",
+    "twisted_kv.cli.all_commands",
+    "twisted_kv.cli.regular_backup",
+    "twisted_kv.asyncio",
+    "twisted_kv.blocking",
+    "twisted_kv.dask",
+    "twisted_kv.dramatiq",
+    "twisted_kv.redis.script_process",
+    "twisted_kv.server.host",
+    "twisted_kv.server.hosted",
+    "twisted_kv.mapreduce.examples.word_count",
+    "twisted_kv.mapreduce.examples.inverted_index",
+    "twisted_kv.server.controller",
+    "twisted_kv.server.group",
+    "twisted_kv.server.node",
+    "twisted_kv.testing",
+    "twisted_kv.pytest_plugin",
+)
+
+
+OF_PYTHON = {"_replace", "_asdict", "_fields", "_exit", "_getframe", "_xoptions", "_get_running_loop"}
+"""Documented names that begin with an underscore."""
+OF_SORTEDCONTAINERS = {
+    f"twisted_kv.state_machine.{module}": {"_lists"}
+    for module in ("keys.creation_order", "keys.key_order", "large_dict")
+}
+
+
+def module_name(path: Path) -> str:
+    parts = path.relative_to(ROOT).with_suffix("").parts
+    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
+
+
+ALL_MODULES = {module_name(path): path for path in sorted(PACKAGE.rglob("*.py"))}
+MODULES = {
+    name: path
+    for name, path in ALL_MODULES.items()
+    if not any(name == former or name.startswith(f"{former}.") for former in FORMER_NAMES)
+}
+
+
+class Source(NamedTuple):
+    """What the tests need of a module. Its syntax tree would slow down garbage collection in all later tests.
+
+    Attributes:
+        imports: all imported modules, also those imported in functions or for type checkers.
+        classes: names of the classes that it defines.
+        calls: names of called functions, with their lines.
+        names: all names of variables and attributes.
+        defined, private_uses: as ``private_names`` returns them.
+    """
+
+    imports: frozenset[str]
+    classes: tuple[str, ...]
+    calls: tuple[tuple[str, int], ...]
+    names: frozenset[str]
+    defined: set[str]
+    private_uses: set[str]
+
+
+def name_in(called: ast.expr) -> str:
+    """Return ``function`` or ``module.function``, which takes less time than ``ast.unparse``."""
+    if isinstance(called, ast.Attribute) and isinstance(called.value, ast.Name):
+        return f"{called.value.id}.{called.attr}"
+    return called.id if isinstance(called, ast.Name) else ""
+
+
+def private_names(nodes: list[ast.AST]) -> tuple[set[str], set[str]]:
+    """Return the names that a module defines, and the private ones that it uses of other objects than ``self``."""
+    defined, used = set(), set()
+    for node in nodes:
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name) | ast.Name(name, ast.Store()):
+                defined.add(name)
+            case ast.Attribute(ast.Name("self" | "cls") | ast.Call(ast.Name("super")), name, context):
+                defined.update([name] if isinstance(context, ast.Store) else [])
+            case ast.Attribute(_, name) | ast.Call(ast.Name("getattr" | "hasattr"), [_, ast.Constant(str(name)), *_]):
+                used.add(name)
+            case ast.ImportFrom(_, names):
+                used.update(alias.name for alias in names)
+    return defined, {name for name in used if name.startswith("_") and not name.endswith("__")}
+
+
+@cache
+def source_of(module: str) -> Source:
+    tree = ast.parse(MODULES[module].read_text(), str(MODULES[module]))
+    nodes = list(ast.walk(tree))
+    return Source(
+        frozenset(imports_in(tree, module)),
+        tuple(node.name for node in tree.body if isinstance(node, ast.ClassDef)),
+        tuple((name_in(node.func), node.lineno) for node in nodes if isinstance(node, ast.Call)),
+        frozenset(getattr(node, "id", getattr(node, "attr", "")) for node in nodes),
+        *private_names(nodes),
+    )
+
+
+def imports_of(module: str) -> frozenset[str]:
+    return source_of(module).imports
+
+
+def package_of(module: str) -> str:
+    return module.partition(".")[2].partition(".")[0]
+
+
+def imports_in(tree: ast.Module, module: str) -> Iterator[str]:
+    waiting: list[ast.AST] = [tree]
+    while waiting:
+        node = waiting.pop()
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{module} imports relatively"
+            assert node.module is not None
+            yield node.module
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+        else:
+            waiting += ast.iter_child_nodes(node)
+
+
+def modules_of(*layers: int) -> list[str]:
+    return [module for module in MODULES if LAYERS[package_of(module)] in layers]
+
+
+def package_imports_of(module: str) -> set[str]:
+    """Return the imported modules of this package."""
+    return {name for name in imports_of(module) if name in MODULES} - {module}
+
+
+def row_of(module: str) -> str:
+    """Return the name under which the map lists a module: its folder, or else its package."""
+    folder = "/".join(module.split(".")[1:3])
+    return folder if folder in ORDER else package_of(module)
+
+
+def test_the_map_lists_every_package_and_folder() -> None:
+    folders = {"/".join(module.split(".")[1:3]) for module, path in MODULES.items() if path.name == "__init__.py"}
+    assert (folders | {package_of(module) for module in MODULES}) - {"", "mapreduce/examples"} == set(ORDER)
+
+
+@pytest.mark.slow
+def test_imports_go_down() -> None:
+    """``twisted_kv/__init__.py`` is exempt: it imports each public name when it is first used."""
+    for module in MODULES.keys() - {"twisted_kv"}:
+        for imported in package_imports_of(module) - {"twisted_kv"}:
+            own, other = row_of(module), row_of(imported)
+            assert own == package_of(imported) or ORDER.index(other) <= ORDER.index(own), f"{module} imports {imported}"
+            if LAYERS[own] == REPLICAS and LAYERS[other] == IO and other != "interfaces":
+                assert imported in {MESSAGES, f"twisted_kv.{other}"}, f"{module} imports {imported}"
+
+
+def test_each_package_is_in_one_part_whose_size_is_roughly_right() -> None:
+    listed = [package for _, packages in PARTS.values() for package in packages]
+    assert sorted(listed) == sorted({package_of(module) for module in MODULES} - {""})
+    for part, (lines, packages) in PARTS.items():
+        counted = sum(path.read_text().count("\n") for name, path in MODULES.items() if package_of(name) in packages)
+        assert counted == pytest.approx(lines, rel=0.1), part
+
+
+def test_the_core_imports_only_the_core() -> None:
+    for module in (module for module in MODULES if package_of(module) in CORE):
+        assert {package_of(name) for name in package_imports_of(module)} - {""} <= CORE, module
+
+
+PLAIN_GROUP = """
+import sys
+from twisted.internet import reactor
+from twisted.logger import globalLogPublisher
+from twisted.plugins.twisted_kv_plugin import kv_group
+
+def stop_when_listening(event):
+    if event.get("event") == "listening":
+        print("listening")
+        reactor.callLater(0.5, reactor.stop)
+
+globalLogPublisher.addObserver(stop_when_listening)
+options = kv_group.options()
+options.parseOptions(sys.argv[1:])
+service = kv_group.makeService(options)
+service.startService()
+reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+reactor.run()
+print(*sys.modules)
+"""
+
+
+@pytest.mark.process
+def test_a_plain_group_loads_no_optional_part(tmp_path: Path) -> None:
+    options = "--gid 1 --node 1 --data d --listen unix:group --peer 1=unix:group --controller unix:absent"
+    command = [sys.executable, "-c", PLAIN_GROUP, *options.split()]
+    first, *loaded = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120).split()
+    assert first == "listening" and "twisted_kv.replica.member" in loaded
+    unneeded = PARTS["optional"][1] | {"admin", "placement", "hosts", "cli"}
+    assert [name for name in loaded if name in MODULES and package_of(name) in unneeded] == []
+
+
+def test_the_code_and_the_tests_of_the_courses_exist() -> None:
+    rows = re.findall(
+        r"^\| .+ \| (`.+`) \| (`.+`) \|$", _MAP.partition("## The systems of the courses")[2], re.MULTILINE
+    )
+    assert len(rows) == 7
+    for row in rows:
+        for folder, cell in zip((PACKAGE, ROOT / "tests"), row, strict=True):
+            assert all(any(folder.glob(name)) for name in re.findall(r"`(.+?)`", cell)), cell
+
+
+def test_no_imports_form_a_circle() -> None:
+    """``from package import module`` counts as an import of the module only."""
+    packages = {module for module, path in MODULES.items() if path.name == "__init__.py"}
+    TopologicalSorter({module: package_imports_of(module) - packages for module in MODULES}).prepare()
+
+
+def test_no_two_classes_have_the_same_name() -> None:
+    """The exceptions are counterparts: of the client styles, of Raft and Paxos, and of the services for twistd."""
+    modules = defaultdict(list)
+    for module in MODULES:
+        for name in source_of(module).classes:
+            modules[name].append(module)
+    counterparts = ({"client", "adapters"}, {"consensus/raft", "consensus/paxos"})
+    repeated = {
+        name
+        for name, found in modules.items()
+        if len(found) > 1
+        and not any(all({row_of(each), package_of(each)} & kind for each in found) for kind in counterparts)
+    }
+    assert repeated == {"Options", *PUBLIC_TWICE}
+
+
+def test_no_package_uses_a_private_name_of_another_one() -> None:
+    """A subclass may use what it inherits. Types are not inferred, so a name that both packages define passes."""
+    known = {package_of(module): set(OF_PYTHON) for module in MODULES}
+    for module in MODULES:
+        known[package_of(module)] |= source_of(module).defined
+    foreign = {module: source_of(module).private_uses - known[package_of(module)] for module in MODULES}
+    del foreign["twisted_kv.scheduling.twisted_internals"]
+    assert {module: names for module, names in foreign.items() if names} == OF_SORTEDCONTAINERS
+
+
+def test_former_names_only_import() -> None:
+    """A program of the first release finds every public name of the module under its former name."""
+    for former in ALL_MODULES.keys() - MODULES.keys():
+        tree = ast.parse(ALL_MODULES[former].read_text())
+        _, *rest = tree.body
+        assert all(isinstance(step, ast.ImportFrom) or former.endswith("__main__") for step in rest), former
+        assert not any(former in imports_of(module) for module in MODULES), former
+
+
+def test_the_code_for_older_versions_is_listed() -> None:
+    described = ast.get_docstring(ast.parse((PACKAGE / "state_machine" / "feature_level.py").read_text())) or ""
+    names = re.findall(r"``(.+?)``", described.partition("the code for older versions")[2])
+    listed = {f"twisted_kv.{name.replace('/', '.')}" for name in names}
+    assert listed == {*FORMER_NAMES, "twisted_kv.storage.conversion", *(name for name in MODULES if ".older_" in name)}
+
+
+def test_the_command_line_does_not_import_the_servers() -> None:
+    for module in (module for module in MODULES if package_of(module) == "cli"):
+        assert not [name for name in package_imports_of(module) if package_of(name) == "server"], module
+
+
+def test_administration_is_a_library() -> None:
+    """It does not print, read from the terminal or handle signals, so the console and the simulator can call it."""
+    for module in (module for module in MODULES if package_of(module) == "admin"):
+        assert not {name.partition(".")[0] for name in imports_of(module)} & {"click", "rich"}, module
+        assert not {call for call, _ in source_of(module).calls} & {"print", "input", "signal.signal"}, module
+        assert not source_of(module).names & {"stdin", "stdout", "stderr"}, module
+
+
+def test_consensus_cores_do_not_import_each_other() -> None:
+    """Replicas run either of them; what both need is in the package above."""
+    for module in MODULES:
+        for core, other in (("raft", "paxos"), ("paxos", "raft")):
+            if module.startswith(f"twisted_kv.consensus.{core}"):
+                assert not any(
+                    name.startswith(f"twisted_kv.consensus.{other}") for name in package_imports_of(module)
+                ), module
+
+
+def test_consensus_and_state_machine_are_pure() -> None:
+    """No Twisted, no database, no clock; random numbers come from a Random that is passed in."""
+    impure = {"twisted", "sqlite3", "sqlite_utils", "time", "datetime", "os", "secrets", "threading", "socket", "gc"}
+    for module in modules_of(PURE):
+        assert not {name.partition(".")[0] for name in imports_of(module)} & impure, module
+
+
+def test_dependencies_are_passed_in_below_the_top_layer() -> None:
+    """No global reactor, clock, randomness, threads or print, so that the simulator can replace them."""
+    forbidden = {"print", "input", "os.urandom", "Random"}
+    simulated = [f"twisted_kv.admin.{name}" for name in ("group_changes", "group_servers", "member_admin")]
+    for module in [*modules_of(SHARED, PURE, IO, REPLICAS), *simulated]:
+        imported = imports_of(module)
+        random = {name for name in imported if name.partition(".")[0] == "random"}
+        assert not imported & {"twisted.internet.reactor", "time", "threading", "secrets", "uuid", "datetime"}, module
+        assert random in (set(), {"random", "random.Random"}), module
+        assert not [(call, line) for call, line in source_of(module).calls if call in forbidden], module
+
+
+def test_nothing_is_unpickled_or_evaluated() -> None:
+    """Data from a connection or a disk must never run code."""
+    dangerous = {"pickle", "cPickle", "marshal", "shelve", "dill", "yaml"}
+    evaluating = {"eval", "exec", "compile", "__import__"}
+    for module in MODULES:
+        assert not {name.partition(".")[0] for name in imports_of(module)} & dangerous, module
+        assert not [(call, line) for call, line in source_of(module).calls if call in evaluating], module
+
+
+def test_the_login_of_perspective_broker_is_not_used() -> None:
+    """Its challenge comes from ``random``, its answer is MD5, and both are compared by ``==``."""
+    stock = {"respond", "checkMD5Password", "IUsernameMD5Password", "IUsernameHashedPassword", "IUsernamePassword"}
+    for module in MODULES:
+        assert not source_of(module).names & stock, module
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "credentials",
+        "access.broker",
+        "access.control",
+        "access.etcd_tokens",
+        "web.console_auth",
+        "web.console_api",
+        "etcd.user_calls",
+        "admin.certs",
+        "cli.commands.security",
+    ],
+)
+def test_secrets_come_from_the_operating_system(module: str) -> None:
+    """Secrets, nonces, salts and tokens: the numbers of ``random`` can be predicted from those before."""
+    assert "random" not in {name.partition(".")[0] for name in imports_of(f"twisted_kv.{module}")}
+
+
+def test_every_module_is_reachable() -> None:
+    """Directly or indirectly, from an entry point."""
+    reached: set[str] = set()
+    waiting = list(ENTRY_POINTS)
+    while waiting:
+        module = waiting.pop()
+        if module in reached:
+            continue
+        reached.add(module)
+        waiting += package_imports_of(module)
+        if "." in module:
+            waiting.append(module.rpartition(".")[0])
+    assert sorted(MODULES.keys() - reached) == []
+
+
+def test_every_package_has_a_package_of_tests() -> None:
+    """For a folder without ``__init__.py``, pytest would add the folder itself to the import path."""
+    packages = {name for _, names in PARTS.values() for name in names if (PACKAGE / name).is_dir()}
+    folders = {ROOT / "tests" / name for name in packages if f"twisted_kv.{name}" not in FORMER_NAMES}
+    folders |= {path.parent for path in (ROOT / "tests").rglob("test_*.py")}
+    assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []
