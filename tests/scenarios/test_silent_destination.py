@@ -1,8 +1,8 @@
 """A shard that moves to a group that is down is served by its source, to every kind of call."""
 
 import pytest
-from bank_cluster import SHARDS, opened_bank
 
+from tests.scenarios.bank_cluster import SHARDS, opened_bank
 from twisted_kv import Increment, Put, Unavailable
 from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
