@@ -17,7 +17,7 @@ from twisted_kv.scheduling import twisted_internals
 OWNERS = {
     defer: ("_DEFERRED_SUBCLASSES", "_callbacks", "_canceller", "_runCallbacks", "_runningCallbacks"),
     abstract: ("_tempDataBuffer",),
-    tls: ("_aggregator", "_clock"),
+    tls: ("_aggregator", "_clock", "_flushReceiveBIO", "_tlsShutdownFinished"),
     endpoints: ("_wrappedFactory",),
     asyncioreactor: ("_timerHandle",),
     LogBeginner: ("_temporaryObserver",),

@@ -16,6 +16,8 @@ from twisted.logger import globalLogBeginner
 from twisted.python.failure import Failure
 
 _KINDS: Final[list[type]] = getattr(defer, "_DEFERRED_SUBCLASSES", [])
+_APPLICATION_DATA: Final = b"\x17\x03\x03"
+"""The beginning of such a record in TLS 1.2 and 1.3. Its length follows in two bytes."""
 _IS_FAST: Final = bool(_KINDS) and all(
     hasattr(Deferred(), name) for name in ("_callbacks", "_canceller", "_runCallbacks", "_runningCallbacks")
 )
@@ -111,6 +113,37 @@ def _tls_writer(transport: Any) -> Callable[[bytes], None]:
         encrypt(transport, data)
 
     return send
+
+
+def shorten_tls_reads(transport: Any) -> None:
+    """Let a TLS transport whose handshake is complete decrypt a single record with one read. Others are left alone.
+
+    Twisted reads until OpenSSL raises an error for lack of data, and then asks it in vain for data to send. Most
+    messages arrive as exactly one record, for which both calls are needless.
+    """
+    if not hasattr(transport, "_flushReceiveBIO") or not hasattr(transport, "_tlsShutdownFinished"):
+        return
+    from OpenSSL.SSL import Error, WantReadError, ZeroReturnError
+
+    receive_any = transport.dataReceived
+
+    def receive(data: bytes) -> None:
+        # The rest of an earlier record is random, and begins with these five bytes once in 2**40 cases.
+        if len(data) <= 5 or data[:3] != _APPLICATION_DATA or data[3] * 256 + data[4] != len(data) - 5:
+            receive_any(data)
+            return
+        connection = transport.getHandle()
+        connection.bio_write(data)
+        try:
+            decrypted = connection.recv(len(data))
+        except (WantReadError, ZeroReturnError):  # the record was for TLS itself, such as a ticket or the end
+            transport._flushReceiveBIO()
+        except Error:
+            transport._tlsShutdownFinished(Failure())  # type: ignore[no-untyped-call]
+        else:
+            transport.wrappedProtocol.dataReceived(decrypted)
+
+    transport.dataReceived = receive
 
 
 def can_poll(reactor: Any) -> bool:

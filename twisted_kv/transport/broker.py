@@ -31,7 +31,7 @@ from twisted_kv.constants import MIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, Overloaded, ValueTooLarge, WrongType
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.scheduling.twisted_internals import FastDeferred, early_writer
+from twisted_kv.scheduling.twisted_internals import FastDeferred, early_writer, shorten_tls_reads
 from twisted_kv.transport import fast_codec
 from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolViolation, encode
 from twisted_kv.transport.chunks import PING
@@ -262,6 +262,8 @@ class LimitedBroker(pb.Broker):
     def _version(self, version: Expression) -> None:
         if version != self.version:
             raise ProtocolViolation("another version of Perspective Broker")
+        if not self.is_negotiated:
+            shorten_tls_reads(self.transport)
         self.is_negotiated = True
         self._decoder.budget = ANSWER if self.isClient else REQUEST if self.is_authenticated else UNAUTHENTICATED
         if self._welcome is not None:
