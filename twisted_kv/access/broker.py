@@ -117,6 +117,8 @@ class ConnectionPermissions:
         self._accepted_login: Login | None = None
         self._refusal = ""
         self._logged_verbs: set[str] = set()
+        # The rights of a server follow from its certificate alone, so they are looked up once for each verb.
+        self._handlers_for_server: dict[str, Handler] = {}
         try:
             self._accept_certificate()
         except NotAuthorized as error:
@@ -129,6 +131,8 @@ class ConnectionPermissions:
 
     def handler(self, name: str) -> Handler | None:
         """Return the handler of a verb; None if it does not exist."""
+        if (known := self._handlers_for_server.get(name)) is not None:
+            return known
         if self._permissions is None:
             if name in (LOGIN, PROVE):
                 return None
@@ -144,7 +148,10 @@ class ConnectionPermissions:
             return None
         if name == RELAY:
             return self._authenticator.limit(permissions, partial(self._relay, permissions, handler))
-        return self._authenticator.limit(permissions, self._with_logged_refusals(handler))
+        handler = self._with_logged_refusals(handler)
+        if permissions.role in SERVERS:
+            self._handlers_for_server[name] = handler
+        return self._authenticator.limit(permissions, handler)
 
     def plain_function(self, name: str) -> Callable[..., Any] | None:
         """Return the function of a plain name; None if it does not exist."""

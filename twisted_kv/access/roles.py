@@ -279,13 +279,14 @@ def _with_sender_check(
     handler: Handler, claim: Callable[[bytes], tuple[str, str]], identity: Identity, title: str
 ) -> Handler:
     """Return a handler that refuses messages in the name of another server than the one that sent them."""
+    names = _sender_names(identity)
 
     def believed(body: bytes) -> Deferred[bytes]:
         try:
             claimed = claim(body)
         except Malformed as error:
             raise BadRequest(f"{error}; {title} may run another version of twisted-kv") from None
-        if claimed not in _sender_names(identity):
+        if claimed not in names:
             raise NotAuthorized(f"{title} claims to be {' '.join(claimed)}")
         return handler(body)
 
