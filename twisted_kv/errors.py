@@ -210,6 +210,8 @@ LEAVE_OUT_ADVICE: Final = "leave it out"
 """Follows the description of a directory that a recovery cannot use."""
 MOVE_AWAY_ADVICE: Final = "move the whole directory away"
 """Follows the description of a damaged directory. A host and ``recover`` replace it with their own advice."""
+START_AGAIN_ADVICE: Final = "Start the server again"
+"""Follows the description of data that differ. A host replaces it with its own advice."""
 REPLACE_DIRECTORY_ADVICE: Final = (
     "if the other members are a majority, start the server with an empty directory, and it receives the data from "
     "them. Otherwise recover the group, or restore a backup"

@@ -27,7 +27,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger, LogLevel, globalLogPublisher
 from twisted.python.failure import Failure
 
-from twisted_kv.errors import MOVE_AWAY_ADVICE
+from twisted_kv.errors import MOVE_AWAY_ADVICE, START_AGAIN_ADVICE
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.machine import SyncTimer
 from twisted_kv.hosts.memory_shares import divide, memory_for_groups
@@ -57,7 +57,7 @@ ERROR_CHARACTERS_MAX: Final = 500
 FAILURES_MAX: Final = 3
 FAILURES_KEPT_SECONDS: Final = 86400
 """A server is failing if it has ended so often by itself, each time after it ran for less than this time."""
-_MANUAL_ADVICE: Final = re.compile(rf"(: {MOVE_AWAY_ADVICE}|\. Start the server again\. If it stops).*")
+_MANUAL_ADVICE: Final = re.compile(rf"(: {MOVE_AWAY_ADVICE}|\. {START_AGAIN_ADVICE}\.).*")
 _OF_SYSTEMD: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES")
 
 ServerOptions = Callable[[ServerRow, ServerAddresses], Mapping[str, Any] | None]

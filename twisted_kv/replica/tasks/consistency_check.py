@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import START_AGAIN_ADVICE, StartRefused
 from twisted_kv.interfaces import Handler, LostAnswer, NotSent
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
@@ -348,7 +348,7 @@ def _message(verdict: MajorityHashes, own: tuple[CopyDigest, ...]) -> str:
     named = ", ".join(map(str, shards[:8])) + (" and others" if len(shards) > 8 else "")
     return (
         "the data of this server differs from the majority of its group (members "
-        f"{', '.join(map(str, verdict.agreed))}, after entry {verdict.at}): shards {named}. Start the server again. If "
+        f"{', '.join(map(str, verdict.agreed))}, after entry {verdict.at}): shards {named}. {START_AGAIN_ADVICE}. If "
         "it stops with this error again, move its directory away, and start it with an empty one; it then receives the "
         "data from the other members. But if those members were started with older copies of their directories, only "
         "this directory is complete: keep it"
