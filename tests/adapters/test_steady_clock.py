@@ -4,6 +4,7 @@ import gc
 import subprocess
 import sys
 import weakref
+from queue import SimpleQueue
 
 import pytest
 from twisted.internet.task import Clock
@@ -67,6 +68,20 @@ def test_timers_can_be_moved_and_cancelled_and_ignore_a_step_forward(monkeypatch
         assert called == expected
         called.clear()
     assert not reactor.getDelayedCalls() and not any(call.active() for call in calls.values())
+
+
+def test_a_timer_is_on_time_after_a_step_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    reactor, steady, from_thread, called = Clock(), Clock(), SimpleQueue(), []
+    reactor.callFromThread = from_thread.put
+    monkeypatch.setattr(steady_clock, "seconds_since_boot", steady.seconds)
+    monkeypatch.setattr(steady_clock, "STEP_CHECK_SECONDS", 0.01)
+    steady_clock.SteadyTimers(reactor).callLater(5, called.append, "timer")
+    reactor.advance(-3600)
+    from_thread.get(timeout=30)()
+    for seconds, expected in ((4, []), (1, ["timer"])):
+        steady.advance(seconds)
+        reactor.advance(seconds)
+        assert called == expected
 
 
 def test_a_timer_that_was_put_off_can_be_brought_forward(monkeypatch: pytest.MonkeyPatch) -> None:
