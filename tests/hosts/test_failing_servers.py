@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 from contextlib import closing
+from io import StringIO
 from unittest.mock import Mock
 
 import msgspec
@@ -15,8 +16,9 @@ from twisted.python.failure import Failure
 
 from tests.support.real_hosts import RealHosts, wait_until
 from tests.support.row_helpers import read_rows, write_rows
-from twisted_kv.hosts.processes import DIFFERS_LINE, FAILURES_KEPT_SECONDS, REPORT_FD, _ServerProcess
-from twisted_kv.replica.tasks.consistency_check import _message
+from twisted_kv.hosts.processes import FAILURES_KEPT_SECONDS, REPORT_FD, _ServerProcess
+from twisted_kv.replica.tasks.consistency_check import DataDiffers, _message
+from twisted_kv.server.hosted import report_end
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.sqlite_file import damaged
@@ -36,7 +38,8 @@ def ended(times, reason=CRASHED, words="a bug", seconds=3600, listens=True, diff
         child.check(is_paused=False)
         child.childDataReceived(REPORT_FD, b"READY=1\n" * listens)
         clock.advance(seconds)
-        child.childDataReceived(REPORT_FD, f"{DIFFERS_LINE}\n".encode() * differs)
+        report_end(reports := StringIO(), Mock(), Failure(DataDiffers(DIFFERS) if differs else ValueError(words)))
+        child.childDataReceived(REPORT_FD, reports.getvalue().encode())
         child.childDataReceived(2, f"{words}\n".encode())
         child.processEnded(Failure(reason))
     return child

@@ -20,7 +20,7 @@ from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.tasks.consistency_check import FIRST_SECONDS, NEVER, ConsistencyCheck
+from twisted_kv.replica.tasks.consistency_check import FIRST_SECONDS, NEVER, ConsistencyCheck, DataDiffers
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
@@ -68,6 +68,7 @@ class FakeMember(WorksAtOnce):
         return reply
 
     def failed(self, failure: Failure) -> None:
+        assert failure.check(DataDiffers), "a host learns the cause from this class"
         """Stop the check, as ``Member`` does."""
         self.failures.append(failure)
         self.check.stop()

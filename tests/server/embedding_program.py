@@ -3,6 +3,7 @@
 The steps run in a thread, since the timers of the program itself follow the wall clock.
 """
 
+import gc
 import json
 import sys
 import time
@@ -53,10 +54,11 @@ def main(step_seconds, *ports):
         with RealStore():
             names = [name for name, value in replaced().items() if before.get(name) is not value]
         result = {"replaced": names, "seconds_passed_in_step": passed, "has_new_leader": has_new_leader}
+        result["frozen"] = gc.get_freeze_count() > frozen
         Path("result").write_text(json.dumps(result))
 
     Replica.transfer_leadership = lambda self: succeed(None)  # so that only a timer can begin an election
-    before, services = replaced(), {}
+    before, frozen, services = replaced(), gc.get_freeze_count(), {}
     peers = [f"--peer={node}=tcp:127.0.0.1:{port}" for node, port in enumerate(ports, 1)]
     for node, port in enumerate(ports, 1):
         options = controller.Options()

@@ -71,7 +71,7 @@ def output_of(directory, *arguments):
 @pytest.mark.parametrize("step_seconds", [-3600, 3600])
 def test_embedded_servers_change_no_reactor_and_elect_in_time_after_a_step_of_the_clock(tmp_path, step_seconds):
     result = output_of(tmp_path, PROGRAM, str(step_seconds), *map(str, free_ports(3)))
-    assert result == {"replaced": [], "seconds_passed_in_step": 0, "has_new_leader": True}
+    assert result == {"replaced": [], "seconds_passed_in_step": 0, "has_new_leader": True, "frozen": False}
 
 
 @pytest.mark.process

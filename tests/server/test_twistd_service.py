@@ -95,17 +95,15 @@ def test_nothing_is_made_before_the_start() -> None:
     assert service.name == "kv-test"
 
 
-def test_settle_is_called_once_before_anything_is_opened() -> None:
-    done: list[str] = []
+def test_the_server_is_made_once_at_the_start() -> None:
+    made: list[object] = []
 
     def make(failed: object) -> Any:
-        done.append("made")
+        made.append(failed)
         return Server(succeed(None), succeed(None))
 
-    service = ServerService("kv-test", Reactor(), make, lambda status: None, lambda: done.append("settled"))
-    assert done == []
-    service.startService()
-    assert done == ["settled", "made"]
+    ServerService("kv-test", Reactor(), make, lambda status: None).startService()
+    assert len(made) == 1
 
 
 def test_a_failed_start_ends_the_process_with_one_line(capfd: pytest.CaptureFixture[str]) -> None:

@@ -7,15 +7,18 @@ from twisted.application.service import ServiceMaker
 
 
 class _ServerCommand(ServiceMaker):
-    """A command of twistd or twist. Its server has the process to itself, and so may make the reactor faster."""
+    """A command of twistd or twist. Its server owns the process, and so may tune the reactor and the collector."""
 
     def makeService(self, options):
         from twisted.internet import reactor
 
+        from twisted_kv.server_process.garbage import freeze_gc
         from twisted_kv.server_process.reactor_setup import prepare_reactor
 
         prepare_reactor(reactor)
-        return super().makeService(options)
+        service = super().makeService(options)
+        freeze_gc()
+        return service
 
 
 kv_controller = _ServerCommand(

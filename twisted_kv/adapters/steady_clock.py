@@ -13,7 +13,7 @@ from twisted.python.runtime import seconds as wall_clock
 from zope.interface import directlyProvides, providedBy
 
 STEP_CHECK_SECONDS: Final = 0.1
-"""A step of the wall clock delays a timer by at most twice this time."""
+"""A step of the wall clock delays a timer by at most twice this time, unless another step undoes it at once."""
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """Linux stops its CLOCK_MONOTONIC while the machine sleeps; macOS and BSD do not. Windows has neither clock."""
 

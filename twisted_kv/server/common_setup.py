@@ -20,7 +20,6 @@ from twisted_kv.server.server import IMember, IRunnable, ListeningServer, Server
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.directories import Directories
-from twisted_kv.server_process.garbage import freeze_gc
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
@@ -42,7 +41,7 @@ def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, 
     request_memory.memory = ProcessMemory(
         options.settings.memory_max, now=time.monotonic, processor_seconds=time.thread_time
     )
-    return ServerService(f"kv-{options.kind}", reactor, make, before_start=freeze_gc, observer=options.observer())
+    return ServerService(f"kv-{options.kind}", reactor, make, observer=options.observer())
 
 
 class IFrontEnd(Protocol):

@@ -10,10 +10,11 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import LogEvent, LogLevel, globalLogBeginner
@@ -71,6 +72,14 @@ class _MetricsPipe:
         return result
 
 
+def report_end(reports: TextIO, failed: Callable[[Failure], object], failure: Failure) -> None:
+    """Handle the end of a member. A removal is no failure: the server then waits until its host deletes it."""
+    if failure.check(DataDiffers):
+        reports.write(f"{DIFFERS_LINE}\n")
+    if not failure.check(MemberRemoved):
+        failed(failure)
+
+
 def main(command: str) -> None:
     """Run the server until a signal ends it, or its host has ended."""
     from twisted.internet import reactor as installed
@@ -94,15 +103,8 @@ def main(command: str) -> None:
 
     def make(failed: Any) -> ListeningServer:
         make_server = partial(group_server, memory=memory) if kind == "group" else controller_server
-
-        def fail_unless_removed(failure: Failure) -> None:
-            """A removal is the ordinary end of a server, which then waits until its host deletes it."""
-            if failure.check(DataDiffers):
-                reports.write(f"{DIFFERS_LINE}\n")
-            if not failure.check(MemberRemoved):
-                failed(failure)
-
-        servers.append(make_server(replace(given, controllers=controllers), reactor, fail_unless_removed, monitor))
+        on_end = partial(report_end, reports, failed)
+        servers.append(make_server(replace(given, controllers=controllers), reactor, on_end, monitor))
         servers[0].revoke(revoked)
         return servers[0]
 
@@ -137,7 +139,8 @@ def main(command: str) -> None:
 
     globalLogBeginner.beginLoggingTo([pass_on], redirectStandardIO=False)  # type: ignore[list-item]
     notifier = SupervisorNotifier(send, reactor, WATCHDOG_MESSAGES * CHECK_SECONDS)
-    service = ServerService(command, reactor, make, before_start=freeze_gc, notifier=notifier)
+    service = ServerService(command, reactor, make, notifier=notifier)
+    freeze_gc()
     threading.Thread(target=follow_host, daemon=True).start()
     reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
     service.startService()

@@ -78,7 +78,6 @@ class ServerService(Service):
         reactor: stopped when the server fails.
         make: makes the server, given the function to call when it cannot continue.
         set_exit_status: makes the process exit with this status once the reactor has stopped.
-        before_start: called once, after all imports and before anything is opened.
         notifier: notifies the supervisor; the default follows the environment.
         observer: replaces the log of twistd.
     """
@@ -91,7 +90,6 @@ class ServerService(Service):
         reactor: Any,
         make: Callable[[Callable[[Failure], None]], IRunnable],
         set_exit_status: Callable[[int], None] | None = None,
-        before_start: Callable[[], None] = lambda: None,
         notifier: SupervisorNotifier | None = None,
         observer: ILogObserver | None = None,
     ) -> None:
@@ -99,7 +97,6 @@ class ServerService(Service):
         self._reactor = reactor
         self._make = make
         self._set_exit_status = set_exit_status or exit_with
-        self._before_start = before_start
         self._notifier = notifier or notifier_from(os.environ, reactor)
         self._observer = observer
         self._server: IRunnable | None = None
@@ -125,7 +122,6 @@ class ServerService(Service):
         use_one_arena()
         keep_memory_out_of_dumps()
         self.log.info("{service} {version} starts", event="server_started", service=self.name, version=__version__)
-        self._before_start()
         if os.geteuid() == 0:
             self.log.warn(
                 "Running as root, which is not needed: a vulnerability would expose the whole machine. Start it as "

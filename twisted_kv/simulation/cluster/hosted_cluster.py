@@ -25,7 +25,7 @@ from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.messages import Assignment
 from twisted_kv.hosts.supervisor import HostRecord, ProcessState, ServerAddresses, Supervisor
 from twisted_kv.hosts.tokens import JoinToken
-from twisted_kv.replica.membership.removal import REMOVED
+from twisted_kv.replica.membership.removal import MemberRemoved
 from twisted_kv.simulation.checkers.checkers import PLACEMENT
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
@@ -296,7 +296,7 @@ class SimulatedMachine:
         (gid, node), text = id, failure.getErrorMessage()
         # With an empty directory, it learns of the removal when it asks to join.
         is_refused = text.startswith(f"node {node} was removed") and self._cluster.record_of(gid).find(node) is None
-        if not (process.clock.stopped or text == REMOVED or is_refused):
+        if not (process.clock.stopped or failure.check(MemberRemoved) or is_refused):
             self._cluster.checker.report_stopped(f"{process.name} stopped by itself: {failure.getTraceback()}")
 
     def _kill(self, id: ServerID, is_power_cut: bool = False) -> None:
