@@ -3,6 +3,7 @@
 import re
 import sys
 from pathlib import Path
+from traceback import walk_stack
 
 import pytest
 
@@ -54,32 +55,60 @@ class Store:
         self.get()
 
 
-def trace(operation):
-    """Return the name and the file of each function that is called or resumed."""
-    calls = []
+def is_applied_by_follower(frame):
+    applying = (each for each, _ in walk_stack(frame) if each.f_code.co_qualname == "Replica._apply")
+    return any(not each.f_locals["self"].is_leader for each in applying)
+
+
+def trace(store, operation, names):
+    """Return the name and the file of each of these functions when it is called or resumed.
+
+    Calls that the tour does not describe are left out, since any order could be found among them: the followers apply
+    each command again, the leader saves it too, and every chunk of a shard is installed.
+    """
+    calls, leader = [], store.cluster.leader(store.gid)
+    is_meant = {
+        "LogStore.save": lambda variables: leader not in variables["self"]._path,
+        "ShardMoves.install": lambda variables: variables["command"].last,
+    }
 
     def note(frame, event, _):
-        if event == "call":
-            calls.append((frame.f_code.co_qualname, frame.f_code.co_filename.rpartition("/twisted_kv/")[2]))
+        name = frame.f_code.co_qualname
+        if event != "call" or name not in names or is_applied_by_follower(frame):
+            return
+        if name not in is_meant or is_meant[name](frame.f_locals):
+            calls.append((name, frame.f_code.co_filename.rpartition("/twisted_kv/")[2]))
 
     sys.setprofile(note)
     try:
-        operation()
+        operation(store)
     finally:
         sys.setprofile(None)
     return calls
 
 
+def first_out_of_order(named, calls):
+    later_calls = iter(calls)
+    return next((function for function in named if function not in later_calls), None)
+
+
 @pytest.mark.parametrize(
-    ("section", "operation"),
-    [("A put", Store.put), ("A retry", Store.retry), ("A get", Store.get), ("The move of a shard", Store.move)],
+    ("section", "operation", "essential"),
+    [
+        ("A put", Store.put, ("handle_append", "LogStore.save")),
+        ("A retry", Store.retry, ("GroupWrites.check_write", "Sessions.recall")),
+        ("A get", Store.get, ("handle_heartbeat", "ClientRequests.read")),
+        ("The move of a shard", Store.move, ("ShardMoves.freeze", "ShardMoves.install")),
+    ],
 )
-def test_the_named_functions_are_called_in_this_order(tmp_path, section, operation):
+def test_the_named_functions_are_called_in_this_order(tmp_path, section, operation, essential):
+    """The order of the essential functions is also tried the other way round, which must fail."""
     named = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./twisted_kv/([\w/]+\.py)\)", SECTIONS[section])
     store = Store(tmp_path)
-    later_calls = iter(trace(lambda: operation(store)))
+    calls = trace(store, operation, dict(named))
     for name in store.cluster.alive:
         store.cluster.kill(name)
-    assert len(named) > 3
-    for before, function in zip([("the start", ""), *named], named, strict=False):
-        assert function in later_calls, f"{function} is not called after {before[0]}"
+    assert first_out_of_order(named, calls) is None
+    first, second = map([name for name, _ in named].index, essential)
+    named[first], named[second] = named[second], named[first]
+    assert first_out_of_order(named, calls) is not None
