@@ -203,6 +203,7 @@ def test_a_message_is_finished_whether_its_consumer_is_closed_before_or_after(br
     assert (queue.counts().running, queue.count()) == (0, 8)
 
 
+@pytest.mark.pure
 def test_a_full_queue_takes_one_request_for_all_free_places(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     task, sizes = dramatiq.actor(lambda: None, actor_name="task", broker=broker), []
     broker.clerk.transaction(lambda tx: [broker.send_in(tx, task.message()) for _ in range(24)])
