@@ -151,6 +151,7 @@ def test_a_handler_that_hangs_does_not_keep_the_program_alive(node: str, run: Ca
     assert run(SLOW_HANDLER + program, node) == ""
 
 
+@pytest.mark.slow
 def test_a_clean_close_blames_no_server(run, node):
     program = """
 import logging, sys

@@ -70,6 +70,7 @@ def test_a_function_of_atexit_can_still_write(own_node: str, run: Any) -> None:
     assert run(BEGINNING + late + PROGRAMS["blocking"], own_node).split()[-1] == "vw"
 
 
+@pytest.mark.slow
 def test_a_clerk_works_and_ends_after_a_fork_in_c(run: Any, node: str) -> None:
     """uWSGI forks so, and then runs no handlers of os.register_at_fork."""
     program = """

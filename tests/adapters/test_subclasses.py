@@ -101,6 +101,7 @@ def test_every_call_is_in_the_table() -> None:
     assert sorted(CALLS) == sorted(METHODS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [blocking.Clerk, twisted_kv.asyncio.Clerk])
 def test_the_calls_for_threads_and_asyncio_use_no_other_method(node: str, base: type) -> None:
     async def main() -> None:

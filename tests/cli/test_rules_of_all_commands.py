@@ -179,6 +179,7 @@ def test_an_argument_that_begins_with_a_dash_follows_two_dashes(command_line: Co
     assert command_line.calls == [("put", "balance", "-5", {"timeout": 10.0})]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", list(helps(all_commands.cli)), ids=lambda path: " ".join(path) or "twisted-kv")
 def test_no_option_takes_the_last_of_two_values(command_line: CommandLine, path: tuple[str, ...]) -> None:
     command: Any = all_commands.cli

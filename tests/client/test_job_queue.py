@@ -360,6 +360,7 @@ def test_a_job_that_is_taken_after_an_outage_longer_than_its_lease_is_a_first_at
         assert job.attempt == 1 and not job.is_lost
 
 
+@pytest.mark.slow
 def test_a_dead_idle_worker_delays_the_others_briefly_whatever_its_ttl(cluster: SimulatedCluster) -> None:
     dead = cluster.clerk()
     dead.queue("videos", ttl=300).next()
@@ -371,6 +372,7 @@ def test_a_dead_idle_worker_delays_the_others_briefly_whatever_its_ttl(cluster: 
     cluster.run(cluster.run(waiting, timeout=15).finish())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["cancel", "close", "cancel and close"])
 def test_a_wait_that_ends_at_any_moment_uses_no_attempt(cluster: SimulatedCluster, ending: str) -> None:
     queue, unseen = cluster.clerk().queue(ending, attempts_max=1), 0
@@ -405,6 +407,7 @@ def test_a_take_whose_answer_comes_after_its_timeout_uses_no_attempt() -> None:
         assert cluster.run(queue.next(wait=30)).attempt == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["put", "transact", "transaction"])
 def test_jobs_that_are_due_come_before_those_added_later(cluster: SimulatedCluster, monkeypatch: Any, way: str) -> None:
     monkeypatch.setattr(due_jobs, "PAGE_JOBS", 4)

@@ -120,6 +120,7 @@ def test_invalid_times_are_refused(cluster: SimulatedCluster) -> None:
         cluster.clerk().once("x", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work_seconds", [0, 3])
 def test_a_short_period_is_kept(cluster: SimulatedCluster, work_seconds: float) -> None:
     runs: list[float] = []

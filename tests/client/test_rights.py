@@ -34,6 +34,7 @@ def web(cluster: SimulatedCluster, request: pytest.FixtureRequest) -> Any:
     return clerk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 8, 40])
 @pytest.mark.parametrize(
     "forbidden",
@@ -53,6 +54,7 @@ def test_a_call_on_many_keys_changes_none_if_one_is_forbidden(
     assert cluster.run(cluster.clerk().count("shop/")) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("prefix", "groups"), [("app/", 2), ("app/{tag}", 1)])
 def test_a_small_call_needs_no_check_before_it_and_follows_a_change_of_rights(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, prefix: str, groups: int

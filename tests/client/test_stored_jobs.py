@@ -265,6 +265,7 @@ async for job in queue:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["module", "function"])
 @pytest.mark.parametrize(
     ("use", "expected"),

@@ -92,6 +92,7 @@ def first_out_of_order(named, calls):
     return next((function for function in named if function not in later_calls), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("section", "operation", "essential"),
     [

@@ -214,6 +214,7 @@ def test_each_package_is_in_one_part_whose_size_is_roughly_right() -> None:
         assert counted == pytest.approx(lines, rel=0.1), part
 
 
+@pytest.mark.slow
 def test_the_core_imports_only_the_core() -> None:
     for module in (module for module in MODULES if package_of(module) in CORE):
         assert {package_of(name) for name in package_imports_of(module)} - {""} <= CORE, module

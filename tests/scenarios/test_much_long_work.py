@@ -183,6 +183,7 @@ def test_a_group_that_slows_down_writes_begins_no_long_part_of_another_home(stor
     store.run(call)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", [1, 2])
 def test_many_long_transactions_commit_one_after_the_other(store, groups):
     gids = (store.gid, store.other_gid)[:groups]

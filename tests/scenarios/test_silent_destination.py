@@ -22,6 +22,7 @@ def bank(request):
         yield bank
 
 
+@pytest.mark.slow
 def test_a_new_clerk_writes_and_reads(bank):
     cluster, clerk = bank.cluster, bank.cluster.clerk()
     assert cluster.run(clerk.increment(bank.ann)) == 11
@@ -33,6 +34,7 @@ def test_a_new_clerk_writes_and_reads(bank):
     assert cluster.now - began < 28 * 0.4, "the failures of other calls do not send these to the destination again"
 
 
+@pytest.mark.slow
 def test_a_new_clerk_scans_and_watches(bank):
     cluster, key = bank.cluster, bank.tagged + "k"
     cluster.run(cluster.clerk().put(key, "old"))
@@ -43,6 +45,7 @@ def test_a_new_clerk_scans_and_watches(bank):
     assert cluster.run(watch.next()).value == "new"
 
 
+@pytest.mark.slow
 def test_a_third_group_coordinates_a_transaction_on_the_shard(bank):
     cluster, clerk = bank.cluster, bank.cluster.clerk()
     for _ in range(3):
@@ -50,6 +53,7 @@ def test_a_third_group_coordinates_a_transaction_on_the_shard(bank):
     assert [cluster.run(clerk.get(key)) for key in (bank.ann, bank.bob)] == ["13", "7"]
 
 
+@pytest.mark.slow
 def test_clerks_follow_the_shard_when_the_destination_returns(bank):
     cluster, writer, scanner = bank.cluster, bank.cluster.clerk(), bank.cluster.clerk()
     cluster.run(writer.put(bank.tagged + "a", "v"))
@@ -60,6 +64,7 @@ def test_clerks_follow_the_shard_when_the_destination_returns(bank):
     assert cluster.run(scanner.count(prefix=bank.tagged, timeout=2)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_a_source_that_has_been_shut_down_gets_no_call_and_delays_none(fault):
     with opened_bank(members=3) as bank:

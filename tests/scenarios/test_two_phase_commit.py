@@ -459,6 +459,7 @@ def lock_ann(bank):
     bank.wait_until(lambda: bank.is_locked(100))
 
 
+@pytest.mark.slow
 def test_large_values_that_have_waited_for_a_lock_need_a_permit_again():
     """Otherwise all would enter the log at once, and most would end with an unknown outcome."""
     with opened_bank() as bank:
