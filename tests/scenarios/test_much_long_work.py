@@ -8,6 +8,7 @@ from twisted.internet.defer import DeferredList
 from twisted_kv import Increment, Put
 from twisted_kv.client.batching import batcher
 from twisted_kv.errors import KVError, Overloaded, WrongType
+from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commit_commands import HeldRequest
@@ -190,6 +191,28 @@ def test_many_long_transactions_commit_one_after_the_other(store, groups):
     calls = [store.clerk.transact((), store.puts(f"{number}/", *gids), timeout=60) for number in range(25)]
     assert all(succeeded for succeeded, _ in store.run(DeferredList(calls, consumeErrors=True)))
     assert store.machine().spanning.aborted == 0
+
+
+@pytest.mark.parametrize("has_range", [False, True])
+def test_the_long_calls_of_one_batch_do_not_wait_behind_all_later_calls_of_their_clerk(store, monkeypatch, has_range):
+    """A later call may begin while the rest of the batch is sent again, so the two kinds take turns."""
+    monkeypatch.setattr(long_work, "PIECES_MAX", 1)
+    prefixes, finished = [f"{TAG}{number}/" for number in range(9)], []
+
+    def call(prefix):
+        steps = store.puts(prefix, store.gid)
+        writing = store.clerk.delete_prefix(prefix) if has_range else store.clerk.transact((), steps)
+        return writing.addCallback(lambda _: finished.append(prefix))
+
+    for prefix in prefixes:
+        store.run(store.clerk.transact((), store.puts(prefix, store.gid)))
+    store.slow_down_disk(0.1)
+    calls = [call(prefix) for prefix in prefixes[:3]]
+    for prefix in prefixes[3:]:
+        store.cluster.pass_time(0.02)
+        calls.append(call(prefix))
+    store.run(DeferredList(calls, fireOnOneErrback=True))
+    assert {*prefixes[:3]} <= {*finished[:5]}
 
 
 def test_what_cannot_begin_in_time_is_refused_and_has_no_effect(store):

@@ -216,8 +216,16 @@ class GroupWrites(Handlers):
             answer = await self._check_steps(write.part(is_short), proceed)
             if type(answer) is not Outcomes or any(outcome != LOCKED for outcome in answer.outcomes):
                 return _answer_with_locked(answer, is_short)
-        place = is_short.index(False)
-        raise NeedsPermit(sizes[place], write.command.operations[place])
+        raise self._needs_permit(write, {place: size for place, size in enumerate(sizes) if size})
+
+    def _needs_permit(self, write: CheckedWrite, sizes: dict[int, float]) -> NeedsPermit:
+        """Return the error for the first long operation of a batch, given the size of each by its place.
+
+        Only that one waits in this attempt. But the others have arrived too, and go before calls that come later.
+        """
+        for place, size in sizes.items():
+            self.long_work.note_arrival(write.caller, self._id_of(write.command.operations[place]), size)
+        return NeedsPermit(sizes[min(sizes)], write.command.operations[min(sizes)])
 
     def _on_failed_write(self, failure: Any, write: CheckedWrite, proceed: Proceed, patience: Patience | None) -> Any:
         failure.trap(NeedsPermit)
@@ -302,9 +310,9 @@ class GroupWrites(Handlers):
             return self._submit(body, self._outcomes, None, caller, keys)
         if end_permit is not None and not (calls and calls[0].is_behind_turn):
             return self._log_long(write, keys, partial(self._merge_outcomes, write, calls, [0]))
-        passing, keys, long_place = self._find_passing(write, calls)
-        if not passing and long_place is not None:
-            return fail(NeedsPermit(extents[long_place].keys, command.operations[long_place]))
+        passing, keys, long_sizes = self._find_passing(write, calls)
+        if not passing and long_sizes:
+            return fail(self._needs_permit(write, long_sizes))
         answer = partial(self._merge_outcomes, write, calls, passing)
         if not passing:
             return self._answer(answer(()))
@@ -316,22 +324,25 @@ class GroupWrites(Handlers):
             body = GROUP_COMMANDS.encode(command)
         return self._submit(body, answer, None, caller, keys)
 
-    def _find_passing(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> tuple[list[int], int, int | None]:
+    def _find_passing(
+        self, write: CheckedWrite, calls: Sequence[QueuedCall]
+    ) -> tuple[list[int], int, dict[int, float]]:
         """Return the places of the operations that need not wait and are short together, the number of their keys, and
-        the place of a long one."""
+        the sizes of the long ones by their places."""
         held, shards = self._machine.held, len(self._machine.configuration.shards)
         passing: list[int] = []
-        long_place, total = None, 0
+        long_sizes: dict[int, float] = {}
+        total = 0
         for place, operation in enumerate(write.command.operations):
             keys = write.extents[place].keys if place in write.extents else 0
             if calls and calls[place].is_behind_turn:
                 continue
             if is_long(keys):
-                long_place = place if long_place is None else long_place
+                long_sizes[place] = keys
             elif not is_long(total + keys) and (not held or held.isdisjoint(shards_of(keys_of(operation), shards))):
                 passing.append(place)
                 total += keys
-        return passing, total, long_place
+        return passing, total, long_sizes
 
     def _log_long(self, write: CheckedWrite, keys: int, answer: Callable[[Any], Any]) -> Deferred[Any]:
         """Log the operation that has a permit. If it has many keys, it holds its shard, or is only begun if it has

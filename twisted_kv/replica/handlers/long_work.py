@@ -65,6 +65,14 @@ class LongWork:
         self._permitted: list[_LongRequest] = []
         self._waiting: dict[_LongRequest, None] = {}
 
+    def note_arrival(self, caller: Caller | None, name: Hashable, keys: float) -> float:
+        """Remember that a call needs a permit, and return since when it does."""
+        calls = (caller or self._own).long_calls
+        since, _ = calls.setdefault(name, (self._long_polls.clock.seconds(), keys))
+        if len(calls) > REMEMBERED_MAX:
+            del calls[next(iter(calls))]
+        return since
+
     async def begin(self, caller: Caller | None, name: Hashable, keys: float, patience: Patience) -> bool:
         """Wait for a permit, and return whether the request has got one. It must then call ``end``.
 
@@ -74,9 +82,7 @@ class LongWork:
             Overloaded: the call has too little time left.
         """
         clock, caller = self._long_polls.clock, caller or self._own
-        request = _LongRequest(caller, name, keys, caller.long_calls.setdefault(name, (clock.seconds(), keys))[0])
-        if len(caller.long_calls) > REMEMBERED_MAX:
-            del caller.long_calls[next(iter(caller.long_calls))]
+        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys))
         caller.permitted_at = min(caller.permitted_at, clock.seconds())
         latest = request.since + WAITING_SHARE * (patience.deadline - request.since)
         self._waiting[request] = None
