@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from twisted_kv import NotAuthorized
-from twisted_kv.client.calls import bulk
 from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -54,31 +54,12 @@ def test_a_call_on_many_keys_changes_none_if_one_is_forbidden(
     assert cluster.run(cluster.clerk().count("shop/")) == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("prefix", "groups"), [("app/", 2), ("app/{tag}", 1)])
-def test_a_small_call_needs_no_check_before_it_and_follows_a_change_of_rights(
-    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, prefix: str, groups: int
-) -> None:
-    def grant(*prefixes: str) -> None:
-        cluster.run(cluster.controller_clerk().set_user("app", writes=prefixes))
-        cluster.pass_time(5)
-
-    keys, admin, app = [f"{prefix}{number}" for number in range(10)], cluster.clerk(), plain_clerk(cluster)
-    app.router.caller, app.router.may_lack_rights = "user:app", True
-    grant("app/")
-    cluster.run(app.put_many(dict.fromkeys(keys, "0")))
-    assert len({*map(app.router.gid_of, keys)}) == groups
-    monkeypatch.delattr(bulk, "_check_rights")
-    cluster.run(app.put_many(dict.fromkeys(keys, "1"), ttl=1000))
-    assert groups > 1 or len({cluster.run(admin.entry(key)).revision for key in keys}) == 10
-    for revoked in keys:
-        grant(*[key for key in keys if key != revoked])
-        for call in (app.put_many, app.delete_many):
-            with pytest.raises(NotAuthorized) as caught:
-                cluster.run(call(dict.fromkeys(keys, "2")))
-            assert caught.value.definite and cluster.run(admin.get_many(keys)) == dict.fromkeys(keys, "1")
-    assert all(0 < cluster.run(admin.entry(key)).ttl <= 1000 for key in keys) and cluster.run(admin.count("app/")) == 10
-    assert cluster.run(app.delete_many([*keys[:9], keys[0] + "absent"])) == 9 and cluster.run(admin.delete(keys[9]))
+def test_the_keys_of_a_small_call_of_a_user_get_revisions_of_their_own(cluster: SimulatedCluster, web: Any) -> None:
+    keys, admin = [f"drop/{number}" for number in range(10)], cluster.clerk()
+    for value in "01":  # the first call learns the feature level
+        cluster.run(web.put_many(dict.fromkeys(keys, value)))
+    shards, revisions = shards_of(keys, web.router.known_shards), [cluster.run(admin.entry(k)).revision for k in keys]
+    assert len({*shards}) < len({*zip(shards, revisions, strict=True)}) == cluster.run(admin.delete_many(keys))
 
 
 def test_the_right_to_write_is_enough_to_store_keys_and_jobs(cluster: SimulatedCluster, web: Any) -> None:

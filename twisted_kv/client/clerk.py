@@ -283,19 +283,19 @@ class Clerk(KeyCalls):
         def put(key: str) -> Deferred[None]:
             return self.put(key, values[key], ttl=ttl, lease=lease, timeout=timeout)
 
-        if is_checked := self._overrides_keep_arguments or not self._overrides("put"):
+        if self._overrides_keep_arguments or not self._overrides("put"):
             if ttl is not None and values:
                 to_ms(ttl)
             values = await checked_changes(self._router, values, PUT, timeout)
         single = put if lease is not None or self._overrides("put") else None
-        await BulkWriter(self._router, timeout, single).write_all(values, ttl, PUT if is_checked else None)
+        await BulkWriter(self._router, timeout, single).write_all(values, ttl)
 
     async def _delete_many(self, given: Iterable[str], timeout: float | None) -> int:
         keys: dict[str, Any] = dict.fromkeys(listed_keys(given))
-        if is_checked := self._overrides_keep_arguments or not self._overrides("delete"):
+        if self._overrides_keep_arguments or not self._overrides("delete"):
             keys = await checked_changes(self._router, keys, DELETE, timeout)
         single = partial(self.delete, timeout=timeout) if self._overrides("delete") else None
-        return await BulkWriter(self._router, timeout, single).write_all(keys, None, DELETE if is_checked else None)
+        return await BulkWriter(self._router, timeout, single).write_all(keys)
 
     async def _get_together(self, keys: list[str], timeout: float | None) -> dict[str, Any]:
         if not keys:

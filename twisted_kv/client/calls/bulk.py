@@ -6,9 +6,6 @@ send a request with many keys to the leader of each group.
 
 Whatever this short way cannot do is repeated with the calls on single keys. That covers older servers, missing rights
 and full groups, and for reads also locks, moving shards and lost leaders. So these cases have one set of rules.
-
-A call of a user writes no key if one is forbidden. A small call gets that from its one operation for each group. Any
-other call first checks the rights, which takes a logged round trip.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
-from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
+from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key, check_write
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
@@ -59,9 +56,6 @@ PIECE_KEYS_MIN: Final = 3
 KEYS_IN_FLIGHT: Final = 2000
 PROBED_KEYS_MAX: Final = 16
 """The rights for so few keys are checked one by one."""
-GUARDED_STEPS_MAX: Final = 100
-"""Of all transactions of a call that needs no check of rights before it: its keys times their groups."""
-GUARD_SUFFIXES: Final = tuple(f"\0{number}" for number in range(256))
 READ_KEYS: Final = 250
 READS_IN_FLIGHT: Final = 4
 
@@ -93,22 +87,12 @@ class BulkWriter:
         self.written = self.deleted = 0
         self.failed: dict[str, KVError] = {}
 
-    async def write_all(self, changes: Changes, ttl: Seconds | None, verb: str | None) -> int:
+    async def write_all(self, changes: Changes, ttl: Seconds | None = None) -> int:
         """Write any number of valid keys, and return how many were deleted.
 
-        Args:
-            verb: PUT or DELETE: none is written unless the user may do this with all. None: rights are not checked.
         Raises:
             KVError: the text says how many keys were written. It is ``definite`` only if none was, or ever will be.
         """
-        if verb is not None and self._router.may_lack_rights and len(changes) > 1:
-            if guarded := self._guarded_pieces(changes):
-                self._ttls = {} if ttl is None else dict.fromkeys(changes, ttl)
-                await wait_for_all([ensureDeferred(self._write_guarded(*each)) for each in guarded])
-                if self.failed:
-                    raise self._partial_error(len(changes))
-                return self.deleted
-            await _check_rights(self._router, sorted(changes), verb, self._timeout)
         for part in _in_parts(changes, ROUND_KEYS, ROUND_BYTES):
             try:
                 await self.write(part, {} if ttl is None else dict.fromkeys(part, ttl))
@@ -146,47 +130,6 @@ class BulkWriter:
         workers = KEYS_IN_FLIGHT * sum(map(len, lanes)) // len(changes)
         await _side_by_side(lanes, self._write_lane, workers)
 
-    def _guarded_pieces(self, changes: Changes) -> list[tuple[Changes, list[str]]]:
-        """Return the changes of each group, with a *guard* for each other key; none if rights must be checked first.
-
-        A right is a prefix. So a key with a suffix that no right contains needs the same right, and some suffix puts it
-        into any group, unless the key has a tag. With these guards in their transactions, all groups refuse or none.
-        """
-        router, pieces = self._router, defaultdict[int, Changes](dict)
-        if self._single is not None or len(changes) > GUARDED_STEPS_MAX or _size(changes) > PIECE_BYTES:
-            return []
-        shards = _by_shard(changes, router.known_shards)
-        if min(map(self._level_of, shards)) < BULK_LEVEL or (len(shards) > 1 and any(map(has_whole_tag, changes))):
-            return []
-        for key, value in changes.items():
-            pieces[router.gid_of(key)][key] = value
-        if len(changes) * len(pieces) > GUARDED_STEPS_MAX:
-            return []
-        guarded = [(own, [self._guard(key, gid) for key in changes if key not in own]) for gid, own in pieces.items()]
-        return guarded if all(all(guards) for _, guards in guarded) else []
-
-    def _guard(self, key: str, gid: int) -> str:
-        """Return a key of a group that needs the same right as this one; "" if there is none."""
-        guard = next((key + suffix for suffix in GUARD_SUFFIXES if self._router.gid_of(key + suffix) == gid), "")
-        return "" if check_key(guard) else guard
-
-    async def _write_guarded(self, piece: Changes, guards: Sequence[str]) -> None:
-        """Send one operation. The rights are also checked for the branch of a transaction that is not executed."""
-        try:
-            if guards or len(_by_shard(piece, self._router.known_shards)) > 1:
-                steps = [Delete(k) if value is None else Put(k, value, self._ttls.get(k)) for k, value in piece.items()]
-                done = await self._router.transact((), steps, [*map(Delete, guards)], self._timeout)
-                deleted = done.results.count(True)
-            else:
-                deleted = await self._send_bulk(piece)
-        except GroupFull:  # the user has the rights, and some keys may fit
-            await self._write_singly(piece)
-        except KVError as error:
-            self._fail(piece, error)
-        else:
-            self.written += len(piece)
-            self.deleted += deleted
-
     async def _write_lane(self, pieces: Sequence[tuple[int | None, Changes]]) -> None:
         for shard, piece in pieces:
             if shard is not None and not self._level_of(shard):  # each answer of a group contains its level
@@ -203,8 +146,11 @@ class BulkWriter:
 
     async def _write_together(self, piece: Changes) -> bool:
         """Send one operation; return False if it was refused, so that the keys must be written singly."""
+        ttls = self._ttls
+        ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
+        encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
         try:
-            deleted = await self._send_bulk(piece)
+            deleted = await self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
         except KVError as error:
             if isinstance(error, BadRequest | NotAuthorized | GroupFull) or reason_of(error) is Reason.OLD_SERVERS:
                 return False
@@ -213,12 +159,6 @@ class BulkWriter:
             self.written += len(piece)
             self.deleted += deleted
         return True
-
-    def _send_bulk(self, piece: Changes) -> Deferred[int]:
-        ttls = self._ttls
-        ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
-        encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
-        return self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
 
     async def _write_singly(self, piece: Changes) -> None:
         if self._outage is not None:  # each further call would wait for its own timeout
@@ -260,7 +200,7 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
     """Return puts or deletions, by ``verb``, with plain keys and values, if all of them are valid.
 
     Raises:
-        BadRequest: one of them is not.
+        BadRequest, NotAuthorized: one of them is not, or the user may not make it.
     """
     limit, checked, items = router.value_bytes_max, dict[str, Any](), iter(changes.items())
     while some := dict(islice(items, ROUND_KEYS)):
@@ -277,6 +217,8 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         await router.count_shards(router.deadline_after(timeout))
         if max(map(len, filter(None, checked.values())), default=0) > router.value_bytes_max // 4:
             return await checked_changes(router, checked, verb, timeout)
+    if router.may_lack_rights and len(checked) > 1:
+        await _check_rights(router, sorted(checked), verb, timeout)
     return checked
 
 
