@@ -507,14 +507,17 @@ class KeyRouter:
 
     def _reset_routes(self, shards: Iterable[int]) -> None:
         """Route shards to their owners again. A shard stays with a source that answers while its owner does not."""
+        has_stayed = False
         for shard in shards:
             assert self._configuration is not None
             owner, present = self._client_of(self._configuration.shards[shard]), self._group_of_shard[shard]
             source = self._configuration.sources[shard]
             if _is_failing(owner) and present and source and present.gid == source.gid and not _is_failing(present):
-                self._ask_sources()
+                has_stayed = True
             else:
                 self._group_of_shard[shard] = owner
+        if has_stayed:
+            self._ask_sources()
 
     def _route_queued(self) -> None:
         for call in unsettled([call for group in self._groups.values() for call in group.take_queued()]):
