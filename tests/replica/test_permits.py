@@ -22,9 +22,10 @@ class Leader:
         self.polls = LongPolls(self.clock)
         self.work = LongWork(self.polls, lambda: self.leads)
 
-    def ask(self, caller, name, seconds=100.0, deadline=inf, keys=inf):
+    def ask(self, caller, name, seconds=100.0, deadline=inf, keys=inf, blocks_locks=False):
         self.clock.advance(0.001)
-        asking = ensureDeferred(self.work.begin(caller, name, keys, Patience(self.clock.seconds() + seconds, deadline)))
+        patience = Patience(self.clock.seconds() + seconds, deadline, blocks_locks)
+        asking = ensureDeferred(self.work.begin(caller, name, keys, patience))
         return asking.addBoth(lambda result: self.results.update({name: getattr(result, "type", result)}))
 
     def order(self):
@@ -60,6 +61,16 @@ def test_a_few_smaller_requests_run_together():
     for number in range(5):
         leader.ask(Caller(), number, keys=PIECES_MAX * piece_keys() / 3)
     assert leader.results == dict.fromkeys(range(3), True)
+
+
+def test_a_request_that_blocks_locks_waits_only_for_others_of_its_kind():
+    leader = Leader()
+    for name in ("running", "waiting", "blocking", "blocking too"):
+        leader.ask(Caller(), name, blocks_locks=name.startswith("blocking"))
+    assert leader.results == {"running": True, "blocking": True}
+    leader.work.end("blocking")
+    leader.clock.advance(0)
+    assert leader.results == {"running": True, "blocking": True, "blocking too": True}
 
 
 def test_a_call_is_refused_while_it_still_has_time_to_learn_that():

@@ -139,6 +139,17 @@ def test_a_large_value_that_waits_for_a_lock_keeps_no_permit(store):
     store.run(store.clerk.put(free.key, large, timeout=0.3))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("groups", "putters"), [(1, 1), (2, 3)])
+def test_large_values_and_long_transactions_on_one_key_do_not_wait_for_each_other(store, groups, putters):
+    store.gid, store.other_gid = gids = sorted([store.gid, store.other_gid])
+    (shared,) = store.puts("shared", store.gid, number=1)
+    store.keep_busy(*[[shared, *store.puts(f"{n}/", *gids[:groups], number=24 // groups)] for n in range(6)])
+    store.cluster.pass_time(1)
+    puts = [store.cluster.clerk().put(shared.key, "x" * 700_000, timeout=10) for _ in range(putters)]
+    store.run(DeferredList(puts, fireOnOneErrback=True, consumeErrors=True))
+
+
 def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(store):
     steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
     store.run(store.clerk.transact((), [*steps, Put(TAG, "")]))

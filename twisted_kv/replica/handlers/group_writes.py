@@ -238,6 +238,11 @@ class GroupWrites(Handlers):
         )
         return ensureDeferred(writing).addCallback(_answer_with_locked, is_chosen)
 
+    def write_again(self, write: CheckedWrite, proceed: Proceed, patience: Patience) -> Deferred[Any]:
+        """Execute a long operation that has given up its permit, when it has a new one."""
+        keys = self._size_if_long(write.command.operations[0], None) or sum(e.keys for e in write.extents.values())
+        return ensureDeferred(self._write_long(write, keys, proceed, patience))
+
     async def _write_long(self, write: CheckedWrite, keys: float, proceed: Proceed, patience: Patience) -> Any:
         """Execute one long operation when it has a permit. A transaction keeps that until it is decided.
 

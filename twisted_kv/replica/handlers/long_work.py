@@ -41,10 +41,13 @@ class Patience(NamedTuple):
     Attributes:
         until: the time at which the client expects an answer to this attempt.
         deadline: the time at which its call times out.
+        blocks_locks: whether transactions wait for it in the lock queue. They may have permits, so it waits only for
+            other requests of this kind.
     """
 
     until: float = 0.0
     deadline: float = inf
+    blocks_locks: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -53,6 +56,7 @@ class _LongRequest:
     name: Hashable
     keys: float
     since: float
+    blocks_locks: bool
 
 
 class LongWork:
@@ -82,7 +86,7 @@ class LongWork:
             Overloaded: the call has too little time left.
         """
         clock, caller = self._long_polls.clock, caller or self._own
-        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys))
+        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys), patience.blocks_locks)
         caller.permitted_at = min(caller.permitted_at, clock.seconds())
         latest = request.since + WAITING_SHARE * (patience.deadline - request.since)
         self._waiting[request] = None
@@ -121,9 +125,21 @@ class LongWork:
         return bool(self._waiting) and keys < PIECES_MAX * piece_keys()
 
     def _give_permits(self) -> None:
-        while self._waiting and sum([each.keys for each in self._permitted]) < PIECES_MAX * piece_keys():
-            request = min(self._waiting, key=lambda each: (each.caller.permitted_at, each.since))
+        while ready := self._find_ready():
+            request = min(ready, key=lambda each: (each.caller.permitted_at, each.since))
             del self._waiting[request]
             self._permitted.append(request)
             request.caller.long_calls.pop(request.name, None)
             request.caller.permitted_at = self._long_polls.clock.seconds()
+
+    def _find_ready(self) -> list[_LongRequest]:
+        """Return the waiting requests for which there is room."""
+        if _has_room(self._permitted):
+            return [*self._waiting]
+        if _has_room([each for each in self._permitted if each.blocks_locks]):
+            return [each for each in self._waiting if each.blocks_locks]
+        return []
+
+
+def _has_room(permitted: list[_LongRequest]) -> bool:
+    return sum([each.keys for each in permitted]) < PIECES_MAX * piece_keys()

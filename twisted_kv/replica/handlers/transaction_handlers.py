@@ -125,8 +125,8 @@ class TransactionHandlers(Handlers):
         write = replace(decode_write(held.body), caller=held.caller)
         # An older Clerk asks to be held for half of its time, up to the limit.
         seconds_left = held.seconds_left or (2 * seconds if seconds < LOCK_HELD_SECONDS else inf)
-        queue_write = partial(self._queue_write, Patience(now + seconds, now + seconds_left))
         patience = Patience(now + seconds, now + (held.seconds_left or inf))  # a guess must not refuse a call
+        queue_write = partial(self._queue_write, patience, now + seconds_left)
         return self._keys.check_write(write, GROUP_COMMANDS.encode(write), queue_write, patience)
 
     def _queue_scan(self, scan: ScanQuery, until: float, has_permit: bool) -> Deferred[Any]:
@@ -136,15 +136,15 @@ class TransactionHandlers(Handlers):
         call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))
         return self._queue.run([call], until - self._clock.seconds(), partial(self._keys.read_part, scan, has_permit))
 
-    def _queue_write(self, patience: Patience, write: CheckedWrite) -> Deferred[Any]:
+    def _queue_write(self, patience: Patience, deadline: float, write: CheckedWrite) -> Deferred[Any]:
         calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.command.operations]
-        seconds, seconds_left = [each - self._clock.seconds() for each in patience]
+        seconds, seconds_left = [each - self._clock.seconds() for each in (patience.until, deadline)]
         has_given_up, submit = False, partial(self._keys.submit_write, calls=calls)
 
         def execute() -> Deferred[Any]:
-            return (
-                self._keys.check_write(write.command, write.body, submit, patience) if has_given_up else submit(write)
-            )
+            if has_given_up:
+                return self._keys.write_again(write, submit, patience._replace(blocks_locks=calls[0].is_admitted))
+            return submit(write)
 
         done = self._turns.hold(calls, seconds, seconds_left, execute)
         # A write that waits gives up its permit and asks again later, unless it is a transaction behind one that makes
