@@ -10,14 +10,13 @@ import dataclasses
 import logging
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from inspect import currentframe
+from functools import wraps
 from queue import Empty, SimpleQueue
-from traceback import walk_stack
 from typing import Any, Final
 
 try:
@@ -66,6 +65,8 @@ class _Delivery(dramatiq.MessageProxy):
 
 
 _current: Final[ContextVar[_Delivery | None]] = ContextVar("twisted_kv.dramatiq", default=None)
+_depth: Final = ContextVar("twisted_kv.dramatiq.depth", default=0)
+"""The number of actors that have called each other as functions."""
 
 
 class Broker(dramatiq.Broker):
@@ -101,6 +102,10 @@ class Broker(dramatiq.Broker):
         """Close the Clerk, unless the program has given it."""
         if self._owns_clerk:
             self.clerk.close()
+
+    def declare_actor(self, actor: dramatiq.Actor[Any, Any]) -> None:
+        actor.fn = _counting_depth(actor.fn)
+        super().declare_actor(actor)
 
     def declare_queue(self, queue_name: str) -> None:
         if queue_name not in self.queues:
@@ -142,10 +147,10 @@ class Broker(dramatiq.Broker):
         The transaction fails with LeaseLost if another worker may have got the message. After the commit, the task is
         not repeated, even if it raises an exception. Outside a task there is no message, and this does nothing. That is
         also so in a thread that a task starts without copying its context. An actor that a task calls as a function
-        has no message either: the rest of that task would be lost if its worker died.
+        has no message either: the rest of that task would be lost if its worker died. But a GenericActor that is called
+        so cannot be told from a plain function, and finishes the message of that task.
         """
-        calls = sum(frame.f_code is dramatiq.Actor.__call__.__code__ for frame, _ in walk_stack(currentframe()))
-        if (current := _current.get()) is not None and calls <= 1:
+        if (current := _current.get()) is not None and _depth.get() <= 1:
             tx.finish(current.job)
 
     def flush(self, queue_name: str) -> None:
@@ -225,6 +230,8 @@ class _Consumer(dramatiq.Consumer):
             message.job.give_back(delay=message.retry.delay, value=message.retry.value)
         except BadRequest as error:
             message.job.fail(error)
+        except KVError as error:
+            _log.warning("The retry of message %r was not stored, so it may run at once: %s", message.message_id, error)
         finally:
             message.consumer._on_ended(None)
 
@@ -312,6 +319,20 @@ class _Consumer(dramatiq.Consumer):
                 _log.error("A message that follows %r cannot be sent: %s", message.message_id, error)
                 message.job.fail(error)
             del message.followers[0]
+
+
+def _counting_depth(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the function of an actor. One that is declared again, as for another broker, still counts once."""
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        token = _depth.set(_depth.get() + 1)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            _depth.reset(token)
+
+    return function if getattr(function, "__code__", None) is call.__code__ else call
 
 
 def _job_of(message: dramatiq.Message[Any], delay: int | timedelta | None) -> Enqueue:

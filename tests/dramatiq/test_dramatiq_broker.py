@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 import time
@@ -12,10 +13,13 @@ from typing import Any
 
 import dramatiq
 import pytest
+from dramatiq.middleware import AsyncIO
+from twisted.internet.defer import fail
 
-from twisted_kv import Unavailable
+from twisted_kv import GroupFull, Unavailable
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.batching.write_batcher import WriteBatcher
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
 from twisted_kv.state_machine.operations import CHANGE_JOB
@@ -173,6 +177,44 @@ def test_an_actor_that_a_task_calls_as_a_function_finishes_no_message(broker: Br
     join(broker)
     wait_until(lambda: len(counts) == 2 or counts[:1] == [0])
     assert counts == [1, 0]
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_an_actor_that_an_async_task_calls_finishes_no_message(broker: Broker, start: Any, in_thread: bool) -> None:
+    counts: list[int] = []
+
+    def finish() -> None:
+        broker.clerk.transaction(broker.finish_in)
+        counts.append(broker.clerk.queue("default").count())
+
+    async def outer() -> None:
+        await asyncio.to_thread(inner) if in_thread else inner()
+        finish()
+
+    broker.add_middleware(AsyncIO())
+    inner, task = dramatiq.actor(finish, broker=broker), dramatiq.actor(outer, broker=broker)
+    broker.declare_actor(task)  # as a program does that changes its broker
+    task.send()
+    start()
+    wait_until(lambda: len(counts) == 2 or counts[:1] == [0])
+    assert counts == [1, 0]
+
+
+def test_a_retry_that_the_store_refuses_is_logged(broker: Broker, start: Any, monkeypatch: Any, caplog: Any) -> None:
+    runs: list[None] = []
+
+    def fail_once() -> None:
+        runs.append(None)
+        if len(runs) == 1:
+            monkeypatch.setattr(KeyCalls, "transact", lambda *_, **__: fail(GroupFull("there is no room")))
+            raise ValueError
+
+    dramatiq.actor(fail_once, broker=broker).send()
+    start()
+    wait_until(lambda: "was not stored, so it may run at once: there is no room" in caplog.text)
+    monkeypatch.undo()
+    join(broker)
+    assert len(runs) == 2
 
 
 def test_a_worker_holds_few_messages_and_gives_them_back_when_it_stops(broker: Broker, start: Any) -> None:

@@ -121,8 +121,8 @@ class Job:
         """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then.
 
         The attempt counts. If it was the last one, the job has failed, and keeps ``error``: an exception or a text, by
-        default the exception that is being handled. ``value`` replaces that of the job. If the store does not answer,
-        the job waits without a delay, and keeps its value.
+        default the exception that is being handled. If the store refuses or does not answer, the job waits without a
+        delay. ``value`` becomes the job's new value; if it cannot be stored, this call fails with the reason.
         """
         steps: list[Put | Delete] = [] if value is None else [Put(self.key_of("value"), value)]
         try:
@@ -138,8 +138,9 @@ class Job:
             worker, delayed = (self.key_of(kind) for kind in ("worker", "delayed"))
             # The key of the worker is created anew, so that the token of this one is no longer valid.
             steps += [Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay)]
-        timeout = RELEASE_SECONDS if value is None else None
-        return self._give_back_with(*steps, timeout=timeout) if steps else self.lease.revoke()
+        if value is not None and not (self.lease.is_ended or self.is_lost):
+            return ensureDeferred(self._end_with(*steps, timeout=None))
+        return self._give_back_with(*steps) if steps else self.lease.revoke()
 
     def fail(self, error: BaseException | str | JobError, *, value: str | bytes | None = None) -> Deferred[None]:
         """Keep the job as failed with this exception or text, although it may have further attempts.
