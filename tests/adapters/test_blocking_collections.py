@@ -8,9 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from twisted.internet.defer import Deferred
 
-from twisted_kv import BadRequest, Closed, LeaseLost
+from twisted_kv import BadRequest, Closed, LeaseLost, OutcomeUnknown
 from twisted_kv.blocking import Clerk
+from twisted_kv.client.coordination import job_queue
 
 
 @pytest.mark.slow
@@ -122,3 +124,17 @@ def test_an_exchange_names_the_jobs_that_it_cannot_finish(node: str) -> None:
         jobs, errors = queue.exchange([first, second], 5)
         assert ([job.value for job in jobs], errors) == (["c", "d"], {})
         assert [job.value for job in queue.jobs()] == ["c", "d", "b"]
+
+
+@pytest.mark.pure
+@pytest.mark.slow
+def test_an_exchange_does_not_wait_for_ever_for_one_finish(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Clerk(node, timeout=120) as clerk:
+        queue = clerk.queue("blocked")
+        queue.put("blocked")
+        blocked, removals = queue.next(), []
+        monkeypatch.setattr(job_queue.JobQueue, "_remove", lambda *_: removals.append(Deferred()) or removals[0])
+        monkeypatch.setattr(blocked.wrapped._queue._router, "default_timeout", lambda: 0.2)
+        _, errors = queue.exchange([blocked], 0)
+        monkeypatch.undo()
+        assert type(errors[blocked]) is OutcomeUnknown and not removals[0].called

@@ -9,16 +9,18 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from twisted.internet.defer import Deferred, DeferredList, maybeDeferred, succeed
+from twisted.internet.defer import Deferred, DeferredList, TimeoutError, maybeDeferred, succeed
+from twisted.python.failure import Failure
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
 from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_when
 from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
+from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.stored_jobs import describe_error
-from twisted_kv.errors import KVError
+from twisted_kv.errors import KVError, OutcomeUnknown
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -180,13 +182,14 @@ class JobQueue(Iterator[Job]):
         """Finish some jobs, and take up to ``count`` of those that wait now, usually in one request.
 
         Returns the new jobs, and the error of each old one that could not be finished. If the servers do not answer or
-        refuse, there are no new jobs, and ``next`` raises the reason.
+        refuse, there are no new jobs, and ``next`` raises the reason. A finish that outlasts the timeout of the Clerk,
+        as behind the lock of a group that is down, has the error OutcomeUnknown and goes on in the background.
         """
         old, takes, found = [*done], range(count), list[job_queue.Job]()
 
         def begin(client: Any) -> Deferred[Any]:
             finishes = [partial(job._in_own_process, partial(job.wrapped.leave_block, None, None)) for job in old]
-            calls = [maybeDeferred(finish, client) for finish in finishes]
+            calls = [_within_timeout(client._router, maybeDeferred(finish, client)) for finish in finishes]
             return DeferredList(calls + [self._take(0, found, client) for _ in takes], consumeErrors=True)
 
         try:
@@ -213,3 +216,13 @@ class JobQueue(Iterator[Job]):
 
     def __next__(self) -> Job:
         return self.next()
+
+
+def _within_timeout(router: Router, finishing: Deferred[None]) -> Deferred[None]:
+    """Wait for the finish of a job no longer than for any other call."""
+
+    def on_timeout(failure: Failure) -> None:
+        failure.trap(TimeoutError)
+        raise OutcomeUnknown("the job is not finished yet: a group does not answer")
+
+    return router.shield(finishing, lambda _: None, router.deadline_after(None)).addErrback(on_timeout)
