@@ -14,13 +14,13 @@ from twisted_kv.blocking import Clerk
 PAGE = Path(__file__).parents[2] / "docs" / "other-clients" / "perspective-broker.md"
 PROGRAM = Path(__file__).with_name("embedding_program.py")
 WITH_PLUGIN = """
-import json, pathlib, pkgutil
+import gc, json, pathlib, pkgutil
 from twisted.internet import default
 
 def install(install=default.install):
     install()
     from twisted.internet import reactor
-    loop = lambda: type(reactor.callLater.__self__).__name__
+    loop = lambda: [type(reactor.callLater.__self__).__name__, gc.get_freeze_count() > 10_000]
     reactor.callWhenRunning(lambda: pathlib.Path("result").write_text(json.dumps(loop())))
     reactor.callWhenRunning(reactor.stop)
 
@@ -76,7 +76,7 @@ def test_embedded_servers_change_no_reactor_and_elect_in_time_after_a_step_of_th
 
 @pytest.mark.process
 @pytest.mark.parametrize("runner", ["twisted.scripts.twistd:run", "twisted.application.twist._twist:Twist.main"])
-def test_the_plugin_installs_the_faster_loop(tmp_path, runner):
+def test_the_plugin_installs_the_faster_loop_and_freezes_the_objects(tmp_path, runner):
     options = ["-n"] if "twistd" in runner else []
     node = ["kv-node", "--data", "kv", "--listen", "tcp:0:interface=127.0.0.1"]
-    assert output_of(tmp_path, "-c", WITH_PLUGIN.format(runner=runner), *options, *node) == "ServerLoop"
+    assert output_of(tmp_path, "-c", WITH_PLUGIN.format(runner=runner), *options, *node) == ["ServerLoop", True]

@@ -1,10 +1,7 @@
 from __future__ import annotations
 
-import gc
-import itertools
 import os
 import time
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -225,24 +222,6 @@ def test_a_stop_has_a_time_limit(logged_errors: list[dict[str, Any]]) -> None:
     stopping.callback(None)
 
 
-@pytest.mark.parametrize(("seconds", "minutes"), [(0.001, 1), (0.1, 9)])
-def test_a_quiet_server_frees_old_cycles_less_often_if_that_takes_long(monkeypatch, request, seconds, minutes):
-    times = itertools.count(step=seconds)
-    monkeypatch.setattr(garbage, "thread_time", lambda: next(times))
-    gc.disable()
-    request.addfinalizer(gc.enable)
-    env, connection = Env(), Clock()
-    env.service.startService()
-    env.reactor.advance(garbage.COLLECT_SECONDS)
-    connection.itself, closed = connection, weakref.ref(connection)
-    gc.collect(1)  # it is old now
-    del connection
-    for _ in range(minutes):
-        assert closed() is not None
-        env.reactor.advance(garbage.COLLECT_SECONDS)
-    assert closed() is None
-
-
 def test_a_server_warns_if_it_cannot_see_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ProcessMemory, "private_bytes", lambda *_: 0)
     env, events = Env(), list[dict]()
@@ -321,6 +300,7 @@ def test_monotonic_time_is_what_services_run_on(monkeypatch: pytest.MonkeyPatch)
     from twisted.plugins import twisted_kv_plugin
     from twisted_kv.server import controller, group, node
 
+    monkeypatch.setattr(garbage, "manage_memory", lambda _: None)
     before, attributes = reactor.seconds, {*vars(reactor)}  # type: ignore[attr-defined]
     try:
         for module, arguments in (

@@ -30,7 +30,7 @@ from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.server import ListeningServer
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
-from twisted_kv.server_process.garbage import freeze_gc
+from twisted_kv.server_process.garbage import manage_memory
 from twisted_kv.server_process.json_log import format_event
 from twisted_kv.server_process.reactor_setup import prepare_reactor
 from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
@@ -140,7 +140,7 @@ def main(command: str) -> None:
     globalLogBeginner.beginLoggingTo([pass_on], redirectStandardIO=False)  # type: ignore[list-item]
     notifier = SupervisorNotifier(send, reactor, WATCHDOG_MESSAGES * CHECK_SECONDS)
     service = ServerService(command, reactor, make, notifier=notifier)
-    freeze_gc()
+    manage_memory(reactor)
     threading.Thread(target=follow_host, daemon=True).start()
     reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
     service.startService()

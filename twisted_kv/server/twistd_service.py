@@ -20,16 +20,13 @@ from typing import Any, Final
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
-from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver, Logger
 from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
-from twisted_kv.memory.heap import use_one_arena
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.server.server import IRunnable
-from twisted_kv.server_process.garbage import COLLECT_SECONDS, Collector
 from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from
 
 STOP_SECONDS = 8.0
@@ -103,8 +100,6 @@ class ServerService(Service):
         self._starting = False
         self._start_error: Failure | None = None
         self._ended = False
-        self._collections = LoopingCall(Collector().tick)
-        self._collections.clock = reactor
 
     def setServiceParent(self, parent: Any) -> None:
         """Set the log observer of the application, before twistd starts logging."""
@@ -119,7 +114,6 @@ class ServerService(Service):
             StartFailed: it failed at once; the line has been printed.
         """
         super().startService()
-        use_one_arena()
         keep_memory_out_of_dumps()
         self.log.info("{service} {version} starts", event="server_started", service=self.name, version=__version__)
         if os.geteuid() == 0:
@@ -148,7 +142,7 @@ class ServerService(Service):
     def stopService(self) -> Deferred[None] | None:
         """Stop the server; fires when it has stopped, or after STOP_SECONDS."""
         super().stopService()
-        self._end()
+        self._ended = True
         if self._server is None:
             return None
         self._notifier.report_stopping()
@@ -164,12 +158,6 @@ class ServerService(Service):
     def _started(self, server: IRunnable) -> None:
         if not self._ended:
             self._notifier.report_ready(server.describe)
-            self._collections.start(COLLECT_SECONDS, now=False)
-
-    def _end(self) -> None:
-        self._ended = True
-        if self._collections.running:
-            self._collections.stop()
 
     def _stopped(self, _: None) -> None:
         self.log.info("{service} has stopped", event="server_stopped", service=self.name)
@@ -178,13 +166,13 @@ class ServerService(Service):
         if self._starting:
             self._start_error = failure
         elif not self._ended:
-            self._end()
+            self._ended = True
             self._report_error(failure)
             self._set_exit_status(1)
             self._reactor.stop()
 
     def _fail_start(self, failure: Failure) -> None:
-        self._end()
+        self._ended = True
         line = self._report_error(failure)
         if threading.active_count() == 1:
             raise StartFailed(line)

@@ -6,8 +6,11 @@ import gc
 from time import thread_time
 from typing import Final
 
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
+
 from twisted_kv.constants import MIB
-from twisted_kv.memory.heap import return_free_memory
+from twisted_kv.memory.heap import return_free_memory, use_one_arena
 from twisted_kv.memory.process_memory import ProcessMemory
 
 COLLECT_SECONDS: Final = 60.0
@@ -16,6 +19,15 @@ COLLECT_SHARE: Final = 0.0002
 TRIMMED_BYTES_MAX: Final = 128 * MIB
 """A larger process keeps the gaps in its heap: each gap takes a system call, also if it was returned before."""
 _YOUNG_OBJECTS_MAX: Final = 10_000
+
+
+def manage_memory(clock: IReactorTime) -> None:
+    """Take over the collector and the heap of a process that runs nothing but a server."""
+    use_one_arena()
+    freeze_gc()
+    collections = LoopingCall(Collector().tick)
+    collections.clock = clock
+    collections.start(COLLECT_SECONDS, now=False)
 
 
 def freeze_gc() -> None:
