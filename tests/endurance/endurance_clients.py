@@ -1,4 +1,4 @@
-"""The application of a run: ``endurance_clients.py RATE FILLS``. It ends when its standard input is closed.
+"""The application of a run, with the arguments RATE and FILLS. It ends when its standard input is closed.
 
 Each client repeats one step on a fixed number of keys, and checks the answers against what was acknowledged. It keeps
 nothing else, so the memory of this process must be level too. With ``--die``, the process takes a lock, a lease and a

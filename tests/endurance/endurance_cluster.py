@@ -63,7 +63,7 @@ class Cluster:
         self._environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         self._environment |= {
             "PASSWORD": password,
-            "PYTHONPATH": python_path(),
+            "PYTHONPATH": f"{Path.cwd()}{os.pathsep}{python_path()}",
             "TWISTED_KV_CREDENTIALS": str(hosts.credentials()),
         }
         self.start_program("worker", *WORKER.split())

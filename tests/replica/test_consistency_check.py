@@ -68,8 +68,8 @@ class FakeMember(WorksAtOnce):
         return reply
 
     def failed(self, failure: Failure) -> None:
-        assert failure.check(DataDiffers), "a host learns the cause from this class"
         """Stop the check, as ``Member`` does."""
+        assert failure.check(DataDiffers), "a host learns the cause from this class"
         self.failures.append(failure)
         self.check.stop()
 

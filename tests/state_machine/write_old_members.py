@@ -1,4 +1,4 @@
-"""Writes directories of members that have one log and different checkpoints: ``write_old_members.py DIR FIRST COUNT``.
+"""Writes directories of members that have one log and different checkpoints. Its arguments are DIR FIRST COUNT.
 
 It is run with an old version of the package, whose state machines make a random history for each seed: writes, shards
 that move in small chunks, recoveries, and feature levels that rise at any moment. ``DIR/SEED/GID/MEMBER`` are the

@@ -36,6 +36,10 @@ WAITING_SECONDS: Final = 3.0
 """After so long the missing peers are logged, and again each time after ten times as long."""
 
 
+class NumberRemoved(StartRefused):
+    """A server with an empty directory has the number of a member that was removed."""
+
+
 class Admission:
     """The phase of a server whose directory has never been a member."""
 
@@ -175,7 +179,7 @@ class Admission:
         if members.num and node <= members.last_node and members.find(node) is None and not self._has_ended:
             self._has_ended = True
             advice = f"start this server with an empty directory, --join and --node {members.last_node + 1}"
-            self._found.errback(StartRefused(f"node {node} was removed from its group: {advice}"))
+            self._found.errback(NumberRemoved(f"node {node} was removed from its group: {advice}"))
 
     def _found_if_all_wait(self) -> None:
         node = self._parts.node

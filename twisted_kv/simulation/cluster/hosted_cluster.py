@@ -25,6 +25,7 @@ from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.messages import Assignment
 from twisted_kv.hosts.supervisor import HostRecord, ProcessState, ServerAddresses, Supervisor
 from twisted_kv.hosts.tokens import JoinToken
+from twisted_kv.replica.membership.admission import NumberRemoved
 from twisted_kv.replica.membership.removal import MemberRemoved
 from twisted_kv.simulation.checkers.checkers import PLACEMENT
 from twisted_kv.simulation.checkers.event_coverage import Coverage
@@ -293,9 +294,9 @@ class SimulatedMachine:
 
     def _on_stopped(self, id: ServerID, process: Host, failure: Failure) -> None:
         """A server that was removed waits for its deletion, as a real one does. No other may stop by itself."""
-        (gid, node), text = id, failure.getErrorMessage()
+        gid, node = id
         # With an empty directory, it learns of the removal when it asks to join.
-        is_refused = text.startswith(f"node {node} was removed") and self._cluster.record_of(gid).find(node) is None
+        is_refused = failure.check(NumberRemoved) and self._cluster.record_of(gid).find(node) is None
         if not (process.clock.stopped or failure.check(MemberRemoved) or is_refused):
             self._cluster.checker.report_stopped(f"{process.name} stopped by itself: {failure.getTraceback()}")
 
