@@ -276,8 +276,12 @@ def test_the_hash_is_computed_once_for_all_clerks(monkeypatch: pytest.MonkeyPatc
     credentials._hash_once.cache_clear()
     for _ in range(3):
         assert log_in(server) is None
+    login = make_login(Credentials("ca.pem", user="bob", secret="open sesame"))
+    for _ in range(2):
+        assert log_in(server, login=login) is None
+        credentials._hash_once.cache_clear()  # as the logins of many other users do
     assert costs == [COST]
-    assert len({nonce for name, _, nonce, _ in server.calls[::2]}) == 3, "each login has its own nonce"
+    assert len({nonce for name, _, nonce, _ in server.calls[::2]}) == 5, "each login has its own nonce"
 
 
 def test_a_relayed_login_fails() -> None:

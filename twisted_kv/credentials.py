@@ -103,6 +103,7 @@ class _Login:
         self._user = user
         self._secret = secret
         self._bound = bound
+        self._hash = lru_cache(maxsize=1)(_hash_once)  # the shared hashes may be those of other users by now
 
     def log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> Deferred[None]:
         """Log in over ``transport``. Fires when the server has proved that it knows the user, too."""
@@ -137,7 +138,7 @@ class _Login:
                 f"the server asks for a cost of {challenge.cost}, which is too low to protect the password"
             )
         try:
-            return _hash_once(self._secret, challenge.salt, challenge.cost)
+            return self._hash(self._secret, challenge.salt, challenge.cost)
         except ValueError as error:
             raise NotAuthorized(f"the server asks for {error}") from None
 
