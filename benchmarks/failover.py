@@ -37,6 +37,8 @@ QUIET_TIME_SECONDS: Final = 3.0
 """Time before the first signal of a turn."""
 BEGINS_WITHIN_SECONDS: Final = 0.2
 """After a signal, answers may still arrive for this time."""
+ETCD_ATTEMPT_SECONDS: Final = 0.25
+"""A put that etcd has forwarded to a dead leader is never answered. Longer attempts would round its outages up."""
 KEYS: Final = 10_000
 SIGNALS: Final = {"KILL": signal.SIGKILL, "TERM": signal.SIGTERM, "STOP": signal.SIGSTOP}
 PEERS: Final[dict[str, type[Replicated]]] = {
@@ -96,15 +98,15 @@ def outage_of(system: str, number: int, signalled: float, until: float, gaps: It
     Args:
         signalled, until: when it was sent, and when the period ends, in seconds since 1970, as are the gaps.
 
-    >>> outage_of("a", 1, 10.0, 15.0, [(9.0, 9.5), (9.99, 10.5), (12.0, 12.1)])
-    Outage(system='a', round=1, next_ms=500.0, longest_ms=510.0)
+    >>> outage_of("a", 1, 10.0, 15.0, [(9.0, 9.5), (9.98, 10.003), (10.01, 10.5), (12.0, 12.1)])
+    Outage(system='a', round=1, next_ms=500.0, longest_ms=490.0)
     """
     own = [(begins, ends) for begins, ends in gaps if ends > signalled and begins < until]
     first = [ends for begins, ends in own if begins <= signalled + BEGINS_WITHIN_SECONDS]
     return Outage(
         system,
         number,
-        round(1000 * (min(first) - signalled), 1) if first else 0.0,
+        round(1000 * (max(first) - signalled), 1) if first else 0.0,
         round(1000 * max((ends - begins for begins, ends in own), default=0.0), 1),
     )
 
@@ -220,7 +222,7 @@ class Run:
             "put",
             clients=plan.clients,
             seconds=plan.load_seconds,
-            attempt_seconds=ATTEMPT_SECONDS,
+            attempt_seconds=ETCD_ATTEMPT_SECONDS,
             keys=KEYS,
             value_bytes=plan.value_bytes,
             seed=number,
@@ -288,7 +290,8 @@ def description(plan: Plan, peers: Sequence[Replicated]) -> list[str]:
         f"the {plan.role} gets {signal.Signals(plan.signum).name} every {plan.period_seconds:g} s while {plan.clients} "
         f"clients put, and comes back {plan.down_seconds:g} s later",
         f"the election timeout is {elections}",
-        f"the clients repeat a put that has had no answer for {ATTEMPT_SECONDS:g} s",
+        f"a put without an answer is repeated after {ATTEMPT_SECONDS:g} s by a Clerk, and after "
+        f"{ETCD_ATTEMPT_SECONDS:g} s by the load of etcd",
     ]
 
 

@@ -41,7 +41,7 @@ class Task(Argument):
             The others are in loads/data_calls.py.
         warmup_seconds: duration of the same load before the measurement.
         timeout_seconds: for "ready", and for operations in flight at the end.
-        attempt_seconds: the load of etcd gives up a put after so long, as a Clerk does by itself; 0: never.
+        attempt_seconds: the load of etcd gives up a put after so long; 0: never.
     """
 
     endpoints: tuple[str, ...]

@@ -82,7 +82,7 @@ def draw(throughput: Turn, path: Path) -> None:
     """Plot the throughput."""
     titles = {system: f"twisted-kv {title}" if " " in title else title for system, title in SECURED.items()}
     cells = {place: cell for place, cell in _cells(throughput).items() if place[0] in SECURED}
-    plot.draw(cells, ROWS, titles, [path])
+    plot.draw(cells, ROWS, {system: f"{title} (TLS)" for system, title in titles.items()}, [path])
 
 
 def _cells(turn: Turn) -> Cells:
@@ -121,5 +121,5 @@ def _readme(description: Sequence[str], rates: str, killed: Turn, silent: Turn) 
     lines = [("the leader is killed", *medians(killed)), ("its machine falls silent", *medians(silent))]
     return (
         f"The machine had {description[1].partition(',')[0]}. Each store had three replicas, with TLS and a user.\n\n"
-        f"{rates}\n{Table(('median wait of a put in ms, when', 'twisted-kv', 'etcd'), lines).markdown()}"
+        f"{rates}\n{Table(('median ms until a put succeeds again, when', 'twisted-kv', 'etcd'), lines).markdown()}"
     )

@@ -18,7 +18,7 @@ from benchmarks.peers.measured_system import Missing, Peer
 from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.comparison_rows import Row
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
-from benchmarks.shared.machine import busy_cores, cpu_seconds_of
+from benchmarks.shared.machine import busy_cores, cpu_seconds_with_children
 from benchmarks.shared.sample_statistics import Sample, sample_of
 
 FILL_SECONDS: Final = 900.0
@@ -149,7 +149,7 @@ class Run:
             for line in process.stdout:
                 last = line.decode(errors="replace").strip()
                 if last in ("begin", "end"):
-                    marks.append({server: cpu_seconds_of(pid) for server, pid in servers.items()})
+                    marks.append({server: cpu_seconds_with_children([pid]) for server, pid in servers.items()})
         status = self.children.wait(name, TIMEOUT_SECONDS)
         self.children.check()
         if alarm.expired:
