@@ -174,6 +174,7 @@ class Broker(dramatiq.Broker):
         # A middleware of this broker could not be sure to run before all others.
         if signal == "process_message":
             _current.set(args[0])
+            _depth.set(0)  # a time limit can interrupt a task anywhere
         elif signal in ("ack", "nack"):
             _current.set(None)
         super().emit_before(signal, *args, **kwargs)
@@ -228,10 +229,10 @@ class _Consumer(dramatiq.Consumer):
             return
         try:
             message.job.give_back(delay=message.retry.delay, value=message.retry.value)
-        except BadRequest as error:
-            message.job.fail(error)
         except KVError as error:
-            _log.warning("The retry of message %r was not stored, so it may run at once: %s", message.message_id, error)
+            _log.warning("The retry of message %r may not have been stored: %s", message.message_id, error)
+            if isinstance(error, BadRequest):
+                message.job.fail(error)
         finally:
             message.consumer._on_ended(None)
 
@@ -332,7 +333,7 @@ def _counting_depth(function: Callable[..., Any]) -> Callable[..., Any]:
         finally:
             _depth.reset(token)
 
-    return function if getattr(function, "__code__", None) is call.__code__ else call
+    return function if getattr(function, "__code__", None) is getattr(call, "__code__", ()) else call
 
 
 def _job_of(message: dramatiq.Message[Any], delay: int | timedelta | None) -> Enqueue:

@@ -211,7 +211,7 @@ def test_a_retry_that_the_store_refuses_is_logged(broker: Broker, start: Any, mo
 
     dramatiq.actor(fail_once, broker=broker).send()
     start()
-    wait_until(lambda: "was not stored, so it may run at once: there is no room" in caplog.text)
+    wait_until(lambda: "may not have been stored: there is no room" in caplog.text)
     monkeypatch.undo()
     join(broker)
     assert len(runs) == 2

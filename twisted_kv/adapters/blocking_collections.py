@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, maybeDeferred, succeed
-from twisted.python.failure import Failure
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
 from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_when
@@ -221,7 +220,7 @@ class JobQueue(Iterator[Job]):
 def _within_timeout(router: Router, finishing: Deferred[None]) -> Deferred[None]:
     """Wait for the finish of a job no longer than for any other call."""
 
-    def on_timeout(failure: Failure) -> None:
+    def on_timeout(failure: Any) -> None:
         failure.trap(TimeoutError)
         raise OutcomeUnknown("the job is not finished yet: a group does not answer")
 
