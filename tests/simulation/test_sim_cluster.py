@@ -159,6 +159,7 @@ def test_a_leader_that_is_stopped_hands_over_without_failed_calls(harness: Clust
     leader = harness.cluster.leader(100)
     term = harness.cluster.replica(leader).standing.term
     harness.cluster.terminate(leader)
+    assert "has got SIGTERM" in harness.cluster.unfinished_work()
     began = harness.world.clock.seconds()
     assert harness.world.run_until(lambda: leader in harness.cluster.dead, 1)
     assert harness.wait(harness.clerk.put("k", "w", timeout=1)) is None

@@ -204,6 +204,7 @@ class Cluster(ReplaceableMembers):
         """
         for member in self._process_members(name):
             boot = self._running[member]
+            self._stopping.add(member)
             self.world.trace.record_notable(member, "gets SIGTERM")
             ensureDeferred(self._stop(member, boot)).addErrback(
                 lambda failure: self.checker.report_stopped(failure.getTraceback())
@@ -435,6 +436,7 @@ class Cluster(ReplaceableMembers):
 
     def _kill(self, name: str, torn: bool) -> None:
         boot, spec = self._running.pop(name), self._by_name[name]
+        self._stopping.discard(name)
         self.world.trace.record_notable(name, "is killed", torn=torn)
         check_stopped(boot.member.replica, self.checker.add_violation, name)
         self.hub.process_died(boot.host, silent=torn)

@@ -36,6 +36,7 @@ class ClusterState:
         self._specs: dict[int, list[MemberSpec]] = {}
         self._by_name: dict[str, MemberSpec] = {}
         self._running: dict[str, SimulatedMember] = {}
+        self._stopping: set[str] = set()
         self._address_changes: dict[int, int] = {}
         self._leaving: set[str] = set()
         self._lost: set[str] = set()
@@ -183,6 +184,8 @@ class ClusterState:
         """
         members = self.groups if members is None else members
         for gid, names in members.items():
+            if stopping := self._stopping.intersection(names):
+                return f"{min(stopping)} has got SIGTERM, and has not stopped yet"
             if self.leader(gid, names) is None:
                 return f"group {gid} has no leader among {', '.join(names)}"
             applied = {replica.applied if (replica := self.replica(name)) else -1 for name in names}
