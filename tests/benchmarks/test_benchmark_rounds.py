@@ -75,7 +75,7 @@ class FakePeer(Peer):
 def fake_measurements(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ticks = iter(range(1000))
     monkeypatch.setattr(rounds, "busy_cores", lambda: 0.25)
-    monkeypatch.setattr(rounds, "cpu_seconds_of", lambda _: float(next(ticks)))
+    monkeypatch.setattr(rounds, "cpu_seconds_with_children", lambda _: float(next(ticks)))
     yield
 
 

@@ -122,7 +122,8 @@ class Job:
 
         The attempt counts. If it was the last one, the job has failed, and keeps ``error``: an exception or a text, by
         default the exception that is being handled. If the store refuses or does not answer, the job waits without a
-        delay. ``value`` becomes the job's new value. With it, that error is also raised, unless the job has failed.
+        delay. ``value`` becomes the job's new value. If the job is to be repeated, and the store refuses that value
+        or does not answer, this call fails.
         """
         steps: list[Put | Delete] = [] if value is None else [Put(self.key_of("value"), value)]
         try:

@@ -177,7 +177,7 @@ class ClusterState:
         """Return one thing that is still to be done until the cluster has recovered, as text; "" if it has.
 
         Each group has a leader, its members have applied the same index, it uses the newest configuration and users,
-        none of its shards is moving, and no transaction is unfinished.
+        none of its shards is moving, no transaction is unfinished, and no member is stopping.
 
         Args:
             members: gid → members that have to recover; None: all.

@@ -219,8 +219,8 @@ class RecoveryPhase:
     def check_idle(self) -> None:
         """Check that an idle cluster keeps its leaders and sends few messages.
 
-        A server that was asked to stop during the faults may still be leader for a while. After it has stopped, the
-        check begins again.
+        A rival that was asked to stop during the faults may still be stopping. The check begins again after any
+        restart of a server.
         """
         for _ in range(IDLE_CHECKS_MAX):
             begun = self._world.clock.seconds()
