@@ -41,6 +41,7 @@ from twisted_kv.transport.protocol import (
     ADM_PAUSE,
     ANSWERS,
     KV_WAIT,
+    PAUSE_REQUESTS,
     SHARD_ASK,
     SHARD_FINISH,
     SHARD_LOCK,
@@ -430,6 +431,24 @@ def test_transactions_wait_for_the_snapshots_of_a_backup_and_plain_calls_do_not(
     bank.cluster.pass_time(0.5)
     bank.deliver()
     assert bank.cluster.run(backup) == [10, 10, 11] and bank.cluster.run(transfer)
+
+
+@pytest.mark.parametrize("silent_at", [ADM_PAUSE, ADM_CUT])
+def test_a_group_that_falls_silent_during_a_backup_soon_stops_holding_up_the_others(bank, tmp_path, silent_at):
+    cluster, paused = bank.cluster, []
+
+    def call(network, endpoint, verb, body, *limits):
+        is_end = verb == ADM_PAUSE and PAUSE_REQUESTS.decode(body).ends
+        if verb == silent_at and not is_end and cluster.leader(102) in endpoint and not paused:
+            paused.append(cluster.leader(102))
+            cluster.pause(*paused)
+        return network.call(endpoint, verb, body, *limits)
+
+    backup = start_backup(bank, tmp_path, lambda network: SimpleNamespace(call=partial(call, network)))
+    bank.wait_until(lambda: paused)
+    assert cluster.run(bank.transfer(bank.ann, bank.bob, timeout=2.0))
+    cluster.heal()
+    assert cluster.run(backup) == [9, 11, 10]
 
 
 def test_a_backup_is_repeated_if_a_pause_has_not_lasted(bank, tmp_path, monkeypatch):

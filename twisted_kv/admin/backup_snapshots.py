@@ -38,11 +38,14 @@ from twisted_kv.transport.protocol import (
 T = TypeVar("T")
 
 REQUEST_SECONDS: Final = 5.0
+FIRST_SECONDS: Final = 1.25
+"""The first timeout of a request that is made while groups are paused. It is short, because their transactions would
+also wait for a group that has just fallen silent."""
 SNAPSHOT_SECONDS = 60.0
-"""The timeout of a snapshot grows to this after each one that was too short: the group may first have to write a
-checkpoint of all its data. Simulations shorten it."""
+"""That timeout grows to this after each one that was too short: a group may first have to finish its transactions, and
+to write a checkpoint of all its data. Simulations shorten it."""
 RETRY_SECONDS: Final = 0.2
-ATTEMPTS_MIN: Final = 3
+ATTEMPTS_MIN: Final = 4
 """So many attempts are needed to reach SNAPSHOT_SECONDS."""
 
 
@@ -70,7 +73,7 @@ class GroupSnapshots:
         self._random = random
         self._cluster = cluster
         self._seconds = seconds
-        self._snapshot_seconds = REQUEST_SECONDS
+        self._paused_seconds = FIRST_SECONDS
         self.failures: dict[GroupEntry, str] = {}
 
     async def take(self, members: Sequence[GroupEntry]) -> dict[GroupEntry, tuple[str, Cut]]:
@@ -147,8 +150,9 @@ class GroupSnapshots:
         still does not know the request.
         """
         body = PAUSE_REQUESTS.encode(PauseRequest(group.member.gid, group.number, ends, self._cluster))
+        ask = self._ask if ends else self._ask_while_paused
         try:
-            return (await ask_server(self._network, group.endpoints[0], ADM_PAUSE, body, REQUEST_SECONDS, Done)).value
+            return (await ask(group, ADM_PAUSE, body, Done)).value
         except GroupUnreadable as failed:
             if reason_of(failed) is Reason.UNKNOWN_NAME:
                 return None
@@ -158,15 +162,24 @@ class GroupSnapshots:
         """Return the snapshot of a group. The first of its endpoints is then that of the server that has it."""
         body = CUT_REQUEST.encode(CutRequest(group.member.gid, self._cluster))
         while True:
-            began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
             try:
-                return await ask_server(self._network, group.endpoints[0], ADM_CUT, body, seconds, Cut)
+                return await self._ask_while_paused(group, ADM_CUT, body, Cut)
             except GroupUnreadable as failed:
-                if self._clock.seconds() - began > seconds / 2:
-                    self._snapshot_seconds = 4 * seconds
                 if len(group.endpoints) == 1:
                     raise _Interrupted(group.member, str(failed)) from None
                 del group.endpoints[0]
+
+    async def _ask(self, group: _PausedGroup, verb: str, body: bytes, kind: type[T]) -> T:
+        return await ask_server(self._network, group.endpoints[0], verb, body, REQUEST_SECONDS, kind)
+
+    async def _ask_while_paused(self, group: _PausedGroup, verb: str, body: bytes, kind: type[T]) -> T:
+        began, seconds = self._clock.seconds(), min(self._paused_seconds, SNAPSHOT_SECONDS)
+        try:
+            return await ask_server(self._network, group.endpoints[0], verb, body, seconds, kind)
+        except GroupUnreadable:
+            if self._clock.seconds() - began > seconds / 2:
+                self._paused_seconds = 4 * seconds
+            raise
 
 
 class _PausedGroup(NamedTuple):

@@ -212,11 +212,14 @@ class RunClients:
             yield TransferClient(self._context(f"payer-{number}", number + 1), self.transactions)
             yield RandomStepsClient(self._context(f"stepper-{number}", number + 2), self.transactions, self._keys)
             yield RangeClient(self._context(f"booker-{number}", number), self.transactions)
-        if self._plan.shape.bystanders:
-            context = self._context("bystander")
-            yield Bystander(context, self._cluster, lambda: self._world.reach("call beside a group that is down"))
         controllers = partial(self._cluster.endpoints, CONTROLLERS)
-        yield BackupClient(self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup)
+        if self._plan.shape.bystanders:
+            on_checked = partial(self._world.reach, "call beside a group that is down")
+            yield Bystander(self._context("bystander"), self._cluster, on_checked, lambda: backups.is_taking)
+        backups = BackupClient(
+            self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup
+        )
+        yield backups
 
     def _on_backup(self) -> None:
         self._world.reach("backup during transactions")

@@ -23,6 +23,8 @@ from twisted_kv.state_machine.key_shards import shard_of
 
 GRACE_SECONDS: Final = 2.5
 """After a group has gone down, the first transactions that need it keep their other locks until they are aborted."""
+BACKUP_SECONDS: Final = 1.5
+"""A backup that is running at that moment pauses new locks for so long, so those transactions begin later."""
 BOUND_SECONDS: Final = 1.5
 """Enough for one more such transaction, of a leader that had not yet needed the group."""
 INSISTING_CALLS: Final = 6
@@ -36,16 +38,20 @@ class Bystander(ClerkOwner):
 
     Args:
         on_checked: called for each call that had to succeed.
+        has_backup: returns whether a backup is being taken.
     """
 
-    def __init__(self, context: ClientContext, cluster: Cluster, on_checked: Callable[[], None]) -> None:
+    def __init__(
+        self, context: ClientContext, cluster: Cluster, on_checked: Callable[[], None], has_backup: Callable[[], bool]
+    ) -> None:
         super().__init__(context)
         self._clerk = self._make_clerk()
         self._cluster = cluster
         self._on_checked = on_checked
+        self._has_backup = has_backup
         self._insisting = 0
         self._leaders: dict[int, str | None] = {}
-        self._changed_at = 0.0
+        self._changed_at = self._grace_ends_at = 0.0
 
     async def _act(self) -> None:
         await deferLater(self._clock, between(self._random, 0.02, 0.15))
@@ -54,7 +60,7 @@ class Bystander(ClerkOwner):
             return
         free = [key for key in KEYS if self._gid_of(key) != down and not self._is_locked_by(key, down)]
         self._insist(free, [key for key in KEYS if key not in free])
-        if len(free) < 2 or self._clock.seconds() < self._changed_at + GRACE_SECONDS:
+        if len(free) < 2 or self._clock.seconds() < self._grace_ends_at:
             return
         keys, changed_at = shuffled(self._random, free)[:2], self._changed_at
         name, call = one_of(self._random, [*self._calls(keys, down).items()])
@@ -110,6 +116,7 @@ class Bystander(ClerkOwner):
         }
         if leaders != self._leaders:
             self._leaders, self._changed_at = leaders, self._clock.seconds()
+            self._grace_ends_at = self._changed_at + GRACE_SECONDS + BACKUP_SECONDS * self._has_backup()
         down = [gid for gid, leader in leaders.items() if leader is None]
         return down[0] if len(down) == 1 and down[0] > 0 else None
 

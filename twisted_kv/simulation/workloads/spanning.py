@@ -229,15 +229,18 @@ class BackupClient(SpanningClient):
         self._controllers = controllers
         self._path = path
         self._on_backup = on_backup
+        self.is_taking = False
 
     async def _transact(self) -> None:
         await deferLater(self._clock, between(self._random, *BACKUP_PAUSE_SECONDS))
+        self.is_taking = True
         with suppress(CommandRefused):
             async with taking_backup(self._clerk, self._controllers(), self._path, BACKUP_SECONDS) as written:
                 stored = [each for shard in written.manifest.shards for each in written.read_shard(shard)]
             with self._history.transaction(self._name) as recorded:
                 recorded.read_balances(int(each.value) for each in stored if each.key in ACCOUNTS)
             self._on_backup()
+        self.is_taking = False
 
 
 @asynccontextmanager
