@@ -10,7 +10,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.codec import Malformed
@@ -38,14 +38,15 @@ from twisted_kv.transport.protocol import (
 T = TypeVar("T")
 
 REQUEST_SECONDS: Final = 5.0
-FIRST_SECONDS: Final = 1.25
-"""The first timeout of a request that is made while groups are paused. It is short, because their transactions would
-also wait for a group that has just fallen silent."""
 SNAPSHOT_SECONDS = 60.0
-"""That timeout grows to this after each one that was too short: a group may first have to finish its transactions, and
-to write a checkpoint of all its data. Simulations shorten it."""
+"""The timeout of a snapshot grows to this after each one that was too short: the group may first have to write a
+checkpoint of all its data. Simulations shorten it."""
+PROBE_SECONDS: Final = 0.4
+SILENT_SECONDS: Final = 1.0
+"""While groups are paused, each is probed every PROBE_SECONDS. It must answer within this time, which grows with each
+attempt for the sake of slow links."""
 RETRY_SECONDS: Final = 0.2
-ATTEMPTS_MIN: Final = 4
+ATTEMPTS_MIN: Final = 3
 """So many attempts are needed to reach SNAPSHOT_SECONDS."""
 
 
@@ -73,7 +74,7 @@ class GroupSnapshots:
         self._random = random
         self._cluster = cluster
         self._seconds = seconds
-        self._paused_seconds = FIRST_SECONDS
+        self._snapshot_seconds = REQUEST_SECONDS
         self.failures: dict[GroupEntry, str] = {}
 
     async def take(self, members: Sequence[GroupEntry]) -> dict[GroupEntry, tuple[str, Cut]]:
@@ -87,13 +88,17 @@ class GroupSnapshots:
             # In the order in which transactions lock the groups, so that those that have begun can end.
             members = sorted([member for member in members if member not in self.failures], key=lambda each: each.gid)
             found = await wait_for_all([ensureDeferred(self._find_leader(member)) for member in members])
+            groups = [group for group in found if group is not None]
+            watching = ensureDeferred(self._end_pauses_if_silent(groups, (1 + attempts) * SILENT_SECONDS))
             try:
-                return await self._take_together([group for group in found if group is not None])
+                return await self._take_together(groups)
             except _Interrupted as interrupted:
                 attempts += 1
                 if attempts >= ATTEMPTS_MIN and self._clock.seconds() >= deadline:
                     self.failures[interrupted.member] = str(interrupted)
                     return {}
+            finally:
+                watching.addErrback(lambda failure: failure.trap(CancelledError, KVError, _Interrupted)).cancel()
             await deferLater(self._clock, RETRY_SECONDS)
 
     async def _find_leader(self, member: GroupEntry) -> _PausedGroup | None:
@@ -140,19 +145,30 @@ class GroupSnapshots:
                 raise _Interrupted(group.member, "the snapshots took too long, or a shard arrived meanwhile")
         return {group.member: (group.endpoints[0], cut) for group, cut in zip(groups, cuts, strict=True)}
 
+    async def _end_pauses_if_silent(self, groups: Sequence[_PausedGroup], seconds: float) -> None:
+        """Keep a group that fails from holding up the transactions of the others until its request times out.
+
+        A probe ends the pause 0, which nobody begins. The attempt goes on, since the counts decide about it.
+        """
+        with suppress(_Interrupted):
+            while True:
+                await deferLater(self._clock, PROBE_SECONDS)
+                probes = [self._pause(group._replace(number=0), True, seconds) for group in groups]
+                await wait_for_all([*map(ensureDeferred, probes)])
+        await self._end_pauses(groups)
+
     async def _end_pauses(self, groups: Sequence[_PausedGroup]) -> Sequence[Any]:
         return await wait_for_all([ensureDeferred(self._pause(group, ends=True)) for group in groups])
 
-    async def _pause(self, group: _PausedGroup, ends: bool) -> Any:
+    async def _pause(self, group: _PausedGroup, ends: bool, seconds: float = REQUEST_SECONDS) -> Any:
         """Return the answer to a PauseRequest; None if the server does not know that request.
 
         Such a server is too old for locks, or it is starting. It counts as old only if it then takes the snapshot, and
         still does not know the request.
         """
         body = PAUSE_REQUESTS.encode(PauseRequest(group.member.gid, group.number, ends, self._cluster))
-        ask = self._ask if ends else self._ask_while_paused
         try:
-            return (await ask(group, ADM_PAUSE, body, Done)).value
+            return (await ask_server(self._network, group.endpoints[0], ADM_PAUSE, body, seconds, Done)).value
         except GroupUnreadable as failed:
             if reason_of(failed) is Reason.UNKNOWN_NAME:
                 return None
@@ -162,24 +178,15 @@ class GroupSnapshots:
         """Return the snapshot of a group. The first of its endpoints is then that of the server that has it."""
         body = CUT_REQUEST.encode(CutRequest(group.member.gid, self._cluster))
         while True:
+            began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
             try:
-                return await self._ask_while_paused(group, ADM_CUT, body, Cut)
+                return await ask_server(self._network, group.endpoints[0], ADM_CUT, body, seconds, Cut)
             except GroupUnreadable as failed:
+                if self._clock.seconds() - began > seconds / 2:
+                    self._snapshot_seconds = 4 * seconds
                 if len(group.endpoints) == 1:
                     raise _Interrupted(group.member, str(failed)) from None
                 del group.endpoints[0]
-
-    async def _ask(self, group: _PausedGroup, verb: str, body: bytes, kind: type[T]) -> T:
-        return await ask_server(self._network, group.endpoints[0], verb, body, REQUEST_SECONDS, kind)
-
-    async def _ask_while_paused(self, group: _PausedGroup, verb: str, body: bytes, kind: type[T]) -> T:
-        began, seconds = self._clock.seconds(), min(self._paused_seconds, SNAPSHOT_SECONDS)
-        try:
-            return await ask_server(self._network, group.endpoints[0], verb, body, seconds, kind)
-        except GroupUnreadable:
-            if self._clock.seconds() - began > seconds / 2:
-                self._paused_seconds = 4 * seconds
-            raise
 
 
 class _PausedGroup(NamedTuple):

@@ -232,6 +232,7 @@ class BackupClient(SpanningClient):
         self.is_taking = False
 
     async def _transact(self) -> None:
+        self.is_taking = False  # also after a backup that has failed
         await deferLater(self._clock, between(self._random, *BACKUP_PAUSE_SECONDS))
         self.is_taking = True
         with suppress(CommandRefused):
