@@ -451,6 +451,25 @@ def test_a_group_that_falls_silent_during_a_backup_soon_stops_holding_up_the_oth
     assert cluster.run(backup) == [9, 11, 10]
 
 
+def test_a_backup_pauses_no_further_group_once_one_is_silent(bank, tmp_path):
+    cluster, asked = bank.cluster, []
+
+    def call(network, endpoint, verb, body, *limits):
+        answer = network.call(endpoint, verb, body, *limits)
+        if verb == ADM_PAUSE and not PAUSE_REQUESTS.decode(body).ends:
+            asked.append(endpoint)
+            if len(asked) == 1:  # the first group takes long to finish its transactions
+                cluster.pause(cluster.leader(102))
+                answer.addCallback(lambda counts: cluster.sleep(2.0).addCallback(lambda _: counts))
+        return answer
+
+    backup = start_backup(bank, tmp_path, lambda network: SimpleNamespace(call=partial(call, network)))
+    cluster.pass_time(3.0)
+    assert cluster.run(bank.transfer(bank.ann, bank.bob, timeout=1.0)) and len(asked) == 1
+    cluster.heal()
+    assert cluster.run(backup) == [9, 11, 10]
+
+
 def test_a_backup_is_repeated_if_a_pause_has_not_lasted(bank, tmp_path, monkeypatch):
     monkeypatch.setattr(backup_pauses, "PAUSE_SECONDS", 1.0)
     backup = backup_with_one_snapshot(bank, tmp_path)

@@ -1,6 +1,7 @@
 """Has the leaders of all groups take snapshots that contain each transaction completely or not at all.
 
-The leaders pause new locks and the copying of shards until all snapshots exist (replica/handlers/backup_pauses).
+The leaders pause new locks and the copying of shards until all snapshots exist, or until a group stops answering
+(replica/handlers/backup_pauses).
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ SNAPSHOT_SECONDS = 60.0
 """The timeout of a snapshot grows to this after each one that was too short: the group may first have to write a
 checkpoint of all its data. Simulations shorten it."""
 PROBE_SECONDS: Final = 0.4
+"""While groups are paused, each is probed so often."""
 SILENT_SECONDS: Final = 1.0
-"""While groups are paused, each is probed every PROBE_SECONDS. It must answer within this time, which grows with each
-attempt for the sake of slow links."""
+"""The timeout of a probe. It grows with each attempt, for the sake of slow links."""
 RETRY_SECONDS: Final = 0.2
 ATTEMPTS_MIN: Final = 3
 """So many attempts are needed to reach SNAPSHOT_SECONDS."""
@@ -88,10 +89,10 @@ class GroupSnapshots:
             # In the order in which transactions lock the groups, so that those that have begun can end.
             members = sorted([member for member in members if member not in self.failures], key=lambda each: each.gid)
             found = await wait_for_all([ensureDeferred(self._find_leader(member)) for member in members])
-            groups = [group for group in found if group is not None]
-            watching = ensureDeferred(self._end_pauses_if_silent(groups, (1 + attempts) * SILENT_SECONDS))
+            groups, silent = [group for group in found if group is not None], list[_Interrupted]()
+            watching = ensureDeferred(self._watch(groups, (1 + attempts) * SILENT_SECONDS, silent))
             try:
-                return await self._take_together(groups)
+                return await self._take_together(groups, silent)
             except _Interrupted as interrupted:
                 attempts += 1
                 if attempts >= ATTEMPTS_MIN and self._clock.seconds() >= deadline:
@@ -128,10 +129,14 @@ class GroupSnapshots:
                 return None
             await deferLater(self._clock, RETRY_SECONDS)
 
-    async def _take_together(self, groups: Sequence[_PausedGroup]) -> dict[GroupEntry, tuple[str, Cut]]:
+    async def _take_together(
+        self, groups: Sequence[_PausedGroup], silent: Sequence[_Interrupted]
+    ) -> dict[GroupEntry, tuple[str, Cut]]:
         before = []
         try:
             for group in groups:
+                if silent:
+                    raise silent[0]
                 before.append(await self._pause(group, ends=False))
                 if before[-1] is False:
                     raise _Interrupted(group.member, "a transaction keeps keys locked; see twisted-kv status")
@@ -145,16 +150,19 @@ class GroupSnapshots:
                 raise _Interrupted(group.member, "the snapshots took too long, or a shard arrived meanwhile")
         return {group.member: (group.endpoints[0], cut) for group, cut in zip(groups, cuts, strict=True)}
 
-    async def _end_pauses_if_silent(self, groups: Sequence[_PausedGroup], seconds: float) -> None:
-        """Keep a group that fails from holding up the transactions of the others until its request times out.
+    async def _watch(self, groups: Sequence[_PausedGroup], seconds: float, silent: list[_Interrupted]) -> None:
+        """End the pauses when a group fails a probe, and add that failure to ``silent``.
 
-        A probe ends the pause 0, which nobody begins. The attempt goes on, since the counts decide about it.
+        The transactions of the other groups would otherwise wait until a request times out. A probe is a request to
+        end pause number 0, which never exists. Snapshots that are being taken remain valid if no count changes.
         """
-        with suppress(_Interrupted):
+        try:
             while True:
                 await deferLater(self._clock, PROBE_SECONDS)
                 probes = [self._pause(group._replace(number=0), True, seconds) for group in groups]
                 await wait_for_all([*map(ensureDeferred, probes)])
+        except _Interrupted as failed:
+            silent.append(failed)
         await self._end_pauses(groups)
 
     async def _end_pauses(self, groups: Sequence[_PausedGroup]) -> Sequence[Any]:

@@ -23,8 +23,8 @@ from twisted_kv.state_machine.key_shards import shard_of
 
 GRACE_SECONDS: Final = 2.5
 """After a group has gone down, the first transactions that need it keep their other locks until they are aborted."""
-BACKUP_SECONDS: Final = 1.5
-"""A backup that is running at that moment pauses new locks for so long, so those transactions begin later."""
+PAUSED_SECONDS: Final = 1.5
+"""If a backup is running when a group goes down, it pauses new locks for so long. Transactions then begin later."""
 BOUND_SECONDS: Final = 1.5
 """Enough for one more such transaction, of a leader that had not yet needed the group."""
 INSISTING_CALLS: Final = 6
@@ -116,7 +116,7 @@ class Bystander(ClerkOwner):
         }
         if leaders != self._leaders:
             self._leaders, self._changed_at = leaders, self._clock.seconds()
-            self._grace_ends_at = self._changed_at + GRACE_SECONDS + BACKUP_SECONDS * self._has_backup()
+            self._grace_ends_at = self._changed_at + GRACE_SECONDS + PAUSED_SECONDS * self._has_backup()
         down = [gid for gid, leader in leaders.items() if leader is None]
         return down[0] if len(down) == 1 and down[0] > 0 else None
 
