@@ -3,6 +3,7 @@
 import pytest
 
 from tests.simulation.seeded_errors import SEEDED_ERRORS, CheckedCore, FailingDisk, FakeReplica, forwarded, save
+from twisted_kv.consensus.raft.messages import HeartbeatAck
 from twisted_kv.interfaces import LostAnswer, NotSent, SaveRefused
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.behaviour_during_faults import SaveCheckedDisk, check_stopped
@@ -42,6 +43,15 @@ def test_calls_may_wait_at_a_leader_and_only_briefly_at_others():
     assert not core.tick(50, answers=True).found
     core = CheckedCore(FakeReplica(is_leader=False, commands=1))
     assert not core.tick(20).found
+    assert {violation.checker for violation in core.tick(10).found} == {checkers.NO_STUCK_CALLS}
+
+
+def test_calls_may_briefly_wait_at_a_member_that_has_led_between_two_ticks():
+    core = CheckedCore(FakeReplica(is_leader=False)).tick(50).lead()
+    core.replica = FakeReplica(is_leader=False, commands=1)
+    core.core.step(HeartbeatAck(2, 1, core.node.state.term + 1, 0))
+    core.drain()
+    assert core.node.status().role.value != "leader" and not core.tick(20).found
     assert {violation.checker for violation in core.tick(10).found} == {checkers.NO_STUCK_CALLS}
 
 

@@ -77,6 +77,7 @@ class ServiceChecker:
         # Ticks, not seconds: a member that was paused could not answer meanwhile.
         self._not_serving_since: int | None = None
         self._no_follower_reads_at = 0
+        self._led_term: int | None = None
 
     @property
     def term(self) -> int:
@@ -97,6 +98,8 @@ class ServiceChecker:
 
     def before_step(self, message: Any) -> None:
         """Record a message before it is stepped."""
+        if self._state.role.public_role is Role.LEADER and self._led_term != self.term:
+            self._led_term, self._not_serving_since = self.term, None  # it may lose this term before its next tick
         sender = getattr(message, "sender", None)
         if sender is not None:
             self._received_at = self._ticks
