@@ -51,6 +51,16 @@ def test_a_majority_is_enough_for_everything(env: RecoverySetup):
     assert len(digests) == 1
 
 
+def test_the_histories_that_move_with_the_shards_are_counted(env: RecoverySetup):
+    clerk = env.cluster.clerk("watcher")
+    clerk.watch("k")
+    env.world.run_for(1.0)
+    for value in "abc":
+        clerk.put("k", value * 100_000)
+    env.world.run_for(1.0)
+    assert env.cluster.history_bytes(env.cluster.groups) // 100_000 == 5, "three new values, and two previous ones"
+
+
 def test_the_other_members_are_down_or_isolated(env: RecoverySetup):
     healed = env.recovery.isolate_minorities([])
     for gid, names in env.cluster.groups.items():

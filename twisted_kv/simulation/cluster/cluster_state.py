@@ -220,10 +220,18 @@ class ClusterState:
 
     def configurations_left(self, members: Mapping[int, Sequence[str]]) -> int:
         """Return how many configurations the slowest of these groups has still to apply, by its first living member."""
-        newest, alive = self.newest_configuration().num, {*self.alive}
+        newest = self.newest_configuration().num
+        return newest - min([each.status()["configuration"] for each in self._first_machines(members)], default=newest)
+
+    def history_bytes(self, members: Mapping[int, Sequence[str]]) -> int:
+        """Return the size of the histories of all shards of these groups. A history moves with its shard."""
+        copies = [copy for machine in self._first_machines(members) for copy in machine.shard_table]
+        return sum([copy.contents.keys.history.bytes for copy in copies])
+
+    def _first_machines(self, members: Mapping[int, Sequence[str]]) -> list[Any]:
+        alive = {*self.alive}
         groups = [[name for name in names if name in alive] for gid, names in members.items() if gid != CONTROLLERS]
-        applied = [self.machine(names[0]).status()["configuration"] for names in groups if names]
-        return newest - min(applied, default=newest)
+        return [self.machine(names[0]) for names in groups if names]
 
 
 class _Addresses(Mapping[int, Sequence[str]]):

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, ELECTION_TICKS, MIB, TICK_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.checkers import (
     CALLS_RETURN,
@@ -58,6 +58,8 @@ SETTLE_SECONDS: Final = 20.0
 CONFIGURATION_SECONDS: Final = 1.0
 """In addition for each configuration that a group has to apply first. Administrators can have made more than fifty, and
 each can move shards in very small chunks."""
+HISTORY_BYTES_PER_SECOND: Final = 2 * MIB
+"""Each configuration can also move the histories of the shards, which large values fill."""
 SETTLED_CHECK_SECONDS: Final = 0.01
 """How often is checked whether all work is finished: more often, this would take a tenth of the time of a run."""
 IDLE_SECONDS: Final = 3.0
@@ -244,7 +246,8 @@ class RecoveryPhase:
     # ── steps of the recovery ──────────────────────────────────────────────────────────────────────
 
     def _wait_until_settled(self, healed: Mapping[int, Sequence[str]], when: str) -> None:
-        seconds = self._settle_seconds + CONFIGURATION_SECONDS * self._cluster.configurations_left(healed)
+        each_seconds = CONFIGURATION_SECONDS + self._cluster.history_bytes(healed) // HISTORY_BYTES_PER_SECOND
+        seconds = self._settle_seconds + each_seconds * self._cluster.configurations_left(healed)
         if not self._world.run_until(lambda: not self._cluster.unfinished_work(healed), seconds, SETTLED_CHECK_SECONDS):
             unfinished = self._cluster.unfinished_work(healed)
             raise RecoveryTimeout(SETTLES, f"{when}, {seconds} s later: {unfinished}")
