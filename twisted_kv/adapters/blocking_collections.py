@@ -188,7 +188,7 @@ class JobQueue(Iterator[Job]):
 
         def begin(client: Any) -> Deferred[Any]:
             finishes = [partial(job._in_own_process, partial(job.wrapped.leave_block, None, None)) for job in old]
-            calls = [_within_timeout(client._router, maybeDeferred(finish, client)) for finish in finishes]
+            calls = [_within_timeout(client.router, maybeDeferred(finish, client)) for finish in finishes]
             return DeferredList(calls + [self._take(0, found, client) for _ in takes], consumeErrors=True)
 
         try:

@@ -15,8 +15,8 @@ of Redis' collections, and consumer groups; and the memory limit. Level 3 divide
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders.
 
 Apart from small cases that stay with their subject, the code for older versions is in these modules. Each line says
-when its module is used. Two of them also run between present versions. ``keys/older_listeners`` does so because a
-server cannot tell the age of a listener, and ``redis/older_servers`` checks why a write waits.
+when its module is used. Two of them also run between present versions. The module older_listeners does so because a
+server cannot tell the age of a listener, and older_servers of Redis checks why a write waits.
 
 - ``storage/conversion``, ``storage/older_members``: used when a directory is opened, for files of an older format.
 - ``state_machine/group/older_commands``: used until the log has a command of the present format, for the entries in a
