@@ -96,6 +96,16 @@ def test_a_new_client_takes_a_lease_in_a_shard_that_is_nearly_always_held_and_it
     store.wait_until(lambda: not store.machine().count_leased(TAG, lease.number), 5)
 
 
+def test_a_transaction_that_has_its_locks_votes_between_two_holds(store):
+    steps = [*store.puts("home", store.other_gid, number=1), Put(TAG, "")]
+    store.run(store.clerk.transact((), steps))
+    store.slow_down_disk(0.05)
+    store.keep_shard_held()
+    for _ in range(5):
+        store.run(store.clerk.transact((), steps, timeout=10))
+    assert store.machine(store.other_gid).spanning.aborted == 0
+
+
 def test_calls_with_a_range_go_before_the_next_hold(store):
     store.run(store.clerk.put(f"{TAG}small/1", ""))
     store.keep_shard_held()

@@ -161,7 +161,8 @@ class LockQueue:
     def _may_begin(self, call: QueuedCall, running: _Calls, waiting: _Calls) -> bool:
         if call.locks_for is not None:
             if not self._spanning.needs_lock(call.locks_for, call.shards):
-                return True  # it is answered without a log entry
+                # It is answered without a log entry. But its vote cannot read a held shard.
+                return self._spanning.shard_table.held.isdisjoint(call.shards)
             if self._spanning.has_lock(call.locks_for, call.shards):
                 return self._is_free(call, running)  # the waiting calls may wait for the locks that it has
             if self._is_paused():

@@ -319,7 +319,7 @@ class Coordinator:
             voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
             return
         voting.waits_for[gid] = _reason(outcome)
-        # A part does not wait in a queue that is full, nor for the hold of a shard that it has locked already.
+        # A part does not wait in a queue that is full.
         if voting.waits_for[gid] != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
             await deferLater(self._clock, RETRY_SECONDS)
 
