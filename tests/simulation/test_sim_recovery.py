@@ -51,14 +51,19 @@ def test_a_majority_is_enough_for_everything(env: RecoverySetup):
     assert len(digests) == 1
 
 
-def test_the_histories_that_move_with_the_shards_are_counted(env: RecoverySetup):
+@pytest.mark.slow
+def test_each_configuration_gets_time_for_the_histories_that_it_can_move(env: RecoverySetup, monkeypatch):
     clerk = env.cluster.clerk("watcher")
     clerk.watch("k")
     env.world.run_for(1.0)
     for value in "abc":
         clerk.put("k", value * 100_000)
     env.world.run_for(1.0)
-    assert env.cluster.history_bytes(env.cluster.groups) // 100_000 == 5, "three new values, and two previous ones"
+    monkeypatch.setattr(recovery, "HISTORY_BYTES_PER_SECOND", 100_000)  # three new values, and two previous ones
+    monkeypatch.setattr(env.cluster, "configurations_left", lambda _: 2)
+    monkeypatch.setattr(env.cluster, "unfinished_work", lambda _: "a move")
+    with pytest.raises(RecoveryTimeout, match=f" {20 + 2 * (1 + 5)}.0 s later: a move"):
+        env.recovery.check_equal(env.cluster.groups)
 
 
 def test_the_other_members_are_down_or_isolated(env: RecoverySetup):

@@ -45,7 +45,7 @@ checkpoint of all its data. Simulations shorten it."""
 PROBE_SECONDS: Final = 0.4
 """While groups are paused, each is probed so often."""
 SILENT_SECONDS: Final = 1.0
-"""The timeout of a probe. It grows with each attempt, for the sake of slow links."""
+"""The timeout of a probe. It doubles with each attempt, up to REQUEST_SECONDS, for the sake of slow links."""
 RETRY_SECONDS: Final = 0.2
 ATTEMPTS_MIN: Final = 3
 """So many attempts are needed to reach SNAPSHOT_SECONDS."""
@@ -90,7 +90,7 @@ class GroupSnapshots:
             members = sorted([member for member in members if member not in self.failures], key=lambda each: each.gid)
             found = await wait_for_all([ensureDeferred(self._find_leader(member)) for member in members])
             groups, silent = [group for group in found if group is not None], list[_Interrupted]()
-            watching = ensureDeferred(self._watch(groups, (1 + attempts) * SILENT_SECONDS, silent))
+            watching = ensureDeferred(self._watch(groups, min(2**attempts * SILENT_SECONDS, REQUEST_SECONDS), silent))
             try:
                 return await self._take_together(groups, silent)
             except _Interrupted as interrupted:

@@ -225,8 +225,7 @@ class ClusterState:
 
     def history_bytes(self, members: Mapping[int, Sequence[str]]) -> int:
         """Return the size of the histories of all shards of these groups. A history moves with its shard."""
-        copies = [copy for machine in self._first_machines(members) for copy in machine.shard_table]
-        return sum([copy.contents.keys.history.bytes for copy in copies])
+        return sum([each.status()["history_bytes"] for each in self._first_machines(members)])
 
     def _first_machines(self, members: Mapping[int, Sequence[str]]) -> list[Any]:
         alive = {*self.alive}
