@@ -96,6 +96,17 @@ def test_a_new_client_takes_a_lease_in_a_shard_that_is_nearly_always_held_and_it
     store.wait_until(lambda: not store.machine().count_leased(TAG, lease.number), 5)
 
 
+def test_many_keys_of_one_shard_expire_while_another_one_is_nearly_always_held(store):
+    tags = (f"{{other{number}}}" for number in count())
+    shards = {shard for shard, gid in enumerate(store.owners) if gid == store.gid} - {shard_of(TAG, SHARDS)}
+    tag = next(tag for tag in tags if shard_of(tag, SHARDS) in shards)
+    for number in range(20):
+        store.run(store.clerk.put(f"{tag}{number}", "", ttl=3))
+    store.keep_shard_held()
+    store.cluster.pass_time(4.5)
+    assert store.run(store.clerk.count(tag)) == 0
+
+
 def test_a_transaction_that_has_its_locks_votes_between_two_holds(store):
     steps = [*store.puts("home", store.other_gid, number=1), Put(TAG, "")]
     store.run(store.clerk.transact((), steps))

@@ -71,7 +71,6 @@ class ExpiryClock(Periodic):
         shards = sorted(machine.serving - machine.held, key=lambda shard: (shard < self._next_shard, shard))
         if machine.level >= PIECES_LEVEL and shards:
             shards = next(in_pieces(shards, lambda shard: machine.count_due(shard, now)))
-            self._next_shard = shards[-1] + 1
         return shards
 
     def _log(self, now: int) -> None:
@@ -81,6 +80,8 @@ class ExpiryClock(Periodic):
         # The command must not wait for a hold: the times to live of puts that passed it would begin too early.
         if machine.held and (must_hold or not can_divide or not piece):
             return
+        if can_divide and piece:  # not earlier: a piece that has to wait for a hold goes first when that ends
+            self._next_shard = piece[-1] + 1
         has_more = len(piece) < len(machine.serving - machine.held)
         command = AdvanceClock(self._time, now, tuple(piece) if has_more or must_hold or machine.held else ())
         try:
