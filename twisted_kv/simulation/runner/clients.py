@@ -214,8 +214,12 @@ class RunClients:
             yield RangeClient(self._context(f"booker-{number}", number), self.transactions)
         controllers = partial(self._cluster.endpoints, CONTROLLERS)
         if self._plan.shape.bystanders:
-            on_checked = partial(self._world.reach, "call beside a group that is down")
-            yield Bystander(self._context("bystander"), self._cluster, on_checked, lambda: backups.is_taking)
+            yield Bystander(
+                self._context("bystander"),
+                self._cluster,
+                lambda: self._world.reach("call beside a group that is down"),
+                lambda: backups.is_taking,
+            )
         backups = BackupClient(
             self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup
         )
