@@ -96,15 +96,33 @@ def test_a_new_client_takes_a_lease_in_a_shard_that_is_nearly_always_held_and_it
     store.wait_until(lambda: not store.machine().count_leased(TAG, lease.number), 5)
 
 
+def other_tags(store):
+    """Return a tag of each shard of the busy group but that of TAG."""
+    tags = {shard_of(tag := f"{{other{number}}}", SHARDS): tag for number in range(100)}
+    return [tag for shard, tag in tags.items() if store.owners[shard] == store.gid and shard != shard_of(TAG, SHARDS)]
+
+
 def test_many_keys_of_one_shard_expire_while_another_one_is_nearly_always_held(store):
-    tags = (f"{{other{number}}}" for number in count())
-    shards = {shard for shard, gid in enumerate(store.owners) if gid == store.gid} - {shard_of(TAG, SHARDS)}
-    tag = next(tag for tag in tags if shard_of(tag, SHARDS) in shards)
+    tag = other_tags(store)[0]
     for number in range(20):
         store.run(store.clerk.put(f"{tag}{number}", "", ttl=3))
     store.keep_shard_held()
     store.cluster.pass_time(4.5)
     assert store.run(store.clerk.count(tag)) == 0
+
+
+def test_a_key_expires_during_a_long_hold_although_another_shard_waits_with_many_due_keys(store, monkeypatch):
+    crowded, quiet, *_ = other_tags(store)
+    call = store.cluster.start(store.clerk.transact((), store.puts(TAG, store.gid, number=600), timeout=60))
+    store.wait_until(lambda: store.machine().held, 20)
+    monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.05)
+    store.run(DeferredList([store.clerk.put(f"{crowded}{number}", "", ttl=1) for number in range(40)]))
+    store.run(store.clerk.put(quiet, "", ttl=1))
+    store.cluster.pass_time(3)
+    assert store.run(store.clerk.count(quiet)) == 0 and shard_of(TAG, SHARDS) in store.machine().held
+    store.run(call)
+    store.cluster.pass_time(3)
+    assert store.run(store.clerk.count(crowded)) == 0
 
 
 def test_a_transaction_that_has_its_locks_votes_between_two_holds(store):

@@ -65,24 +65,25 @@ class ExpiryClock(Periodic):
     def _now(self) -> int:
         return self._time + int(1000 * (self._clock.seconds() - self._reached))
 
-    def _next_piece(self, now: int) -> list[int]:
-        """Return the shards that the next entry advances."""
+    def _ready_shards(self, now: int) -> list[int]:
+        """Return the shards that can advance now, in their turn. During a hold, those that need one cannot."""
         machine = self._machine
         shards = sorted(machine.serving - machine.held, key=lambda shard: (shard < self._next_shard, shard))
-        if machine.level >= PIECES_LEVEL and shards:
-            shards = next(in_pieces(shards, lambda shard: machine.count_due(shard, now)))
-        return shards
+        return [shard for shard in shards if not is_long(machine.count_due(shard, now))] if machine.held else shards
 
     def _log(self, now: int) -> None:
         machine, began = self._machine, self._clock.seconds()
-        piece, can_divide = self._next_piece(now), machine.level >= PIECES_LEVEL
-        must_hold = can_divide and len(piece) == 1 and is_long(machine.count_due(piece[0], now))
+        ready, can_divide = self._ready_shards(now), machine.level >= PIECES_LEVEL
         # The command must not wait for a hold: the times to live of puts that passed it would begin too early.
-        if machine.held and (must_hold or not can_divide or not piece):
+        if machine.held and not (can_divide and ready):
             return
-        if can_divide and piece:  # not earlier: a piece that has to wait for a hold goes first when that ends
-            self._next_shard = piece[-1] + 1
-        has_more = len(piece) < len(machine.serving - machine.held)
+        piece = ready
+        if can_divide and ready:
+            piece = next(in_pieces(ready, lambda shard: machine.count_due(shard, now)))
+            if not machine.held:  # else the shards that were left out would lose their turn
+                self._next_shard = piece[-1] + 1
+        must_hold = can_divide and len(piece) == 1 and is_long(machine.count_due(piece[0], now))
+        has_more = len(piece) < len(ready)
         command = AdvanceClock(self._time, now, tuple(piece) if has_more or must_hold or machine.held else ())
         try:
             logged = self._replica.submit(
