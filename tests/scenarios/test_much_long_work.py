@@ -111,14 +111,19 @@ def test_many_keys_of_one_shard_expire_while_another_one_is_nearly_always_held(s
     assert store.run(store.clerk.count(tag)) == 0
 
 
-def test_a_key_expires_during_a_long_hold_although_another_shard_waits_with_many_due_keys(store, monkeypatch):
-    crowded, quiet, *_ = other_tags(store)
+@pytest.mark.parametrize("due", [5, 40])
+def test_a_key_expires_during_a_long_hold_beside_a_shard_with_many_due_keys(store, monkeypatch, due):
+    """Five keys are more than one piece, and forty need a hold of their own."""
+    _, crowded, quiet, *_ = sorted(other_tags(store), key=lambda tag: shard_of(tag, SHARDS))
     call = store.cluster.start(store.clerk.transact((), store.puts(TAG, store.gid, number=600), timeout=60))
     store.wait_until(lambda: store.machine().held, 20)
     monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.05)
-    store.run(DeferredList([store.clerk.put(f"{crowded}{number}", "", ttl=1) for number in range(40)]))
+    store.run(DeferredList([store.clerk.put(f"{crowded}{number}", "", ttl=1) for number in range(due)]))
     store.run(store.clerk.put(quiet, "", ttl=1))
+    replica = store.cluster._open_cluster.replica(store.cluster.leader(store.gid))
+    logged = replica.applied
     store.cluster.pass_time(3)
+    assert replica.applied - logged < 20
     assert store.run(store.clerk.count(quiet)) == 0 and shard_of(TAG, SHARDS) in store.machine().held
     store.run(call)
     store.cluster.pass_time(3)

@@ -9,6 +9,7 @@ If many keys are due, each entry advances only some of the shards, in turn. The 
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from twisted.internet.interfaces import IReactorTime
@@ -44,7 +45,8 @@ class ExpiryClock(Periodic):
         self._reached = clock.seconds()
         self._is_logging = False
         self._interval = LOGGED_MS_MIN
-        self._next_shard = 0
+        # Whether a shard is held → whose turn it is. A shard that is left out during holds keeps its turn between them.
+        self._next_shard = {False: 0, True: 0}
 
     def check(self) -> None:
         """Log the time if that is due. Also called when a hold has ended, because the clock leaves held shards out."""
@@ -65,25 +67,28 @@ class ExpiryClock(Periodic):
     def _now(self) -> int:
         return self._time + int(1000 * (self._clock.seconds() - self._reached))
 
-    def _ready_shards(self, now: int) -> list[int]:
-        """Return the shards that can advance now, in their turn. During a hold, those that need one cannot."""
-        machine = self._machine
-        shards = sorted(machine.serving - machine.held, key=lambda shard: (shard < self._next_shard, shard))
-        return [shard for shard in shards if not is_long(machine.count_due(shard, now))] if machine.held else shards
+    def _next_piece(self, now: int) -> tuple[list[int], bool]:
+        """Return the shards that the next entry advances, and whether more can follow at once.
+
+        During a hold, the shards that would need a hold of their own are left out.
+        """
+        machine, is_held = self._machine, bool(self._machine.held)
+        if machine.level < PIECES_LEVEL:
+            return [] if is_held else sorted(machine.serving), False
+        first, count_due = self._next_shard[is_held], partial(machine.count_due, now=now)
+        shards = sorted(machine.serving - machine.held, key=lambda shard: (shard < first, shard))
+        pieces = in_pieces((shard for shard in shards if not (is_held and is_long(count_due(shard)))), count_due)
+        if piece := next(pieces, []):
+            self._next_shard[is_held] = piece[-1] + 1
+        return piece, bool(next(pieces, None))
 
     def _log(self, now: int) -> None:
         machine, began = self._machine, self._clock.seconds()
-        ready, can_divide = self._ready_shards(now), machine.level >= PIECES_LEVEL
+        piece, has_more = self._next_piece(now)
         # The command must not wait for a hold: the times to live of puts that passed it would begin too early.
-        if machine.held and not (can_divide and ready):
+        if machine.held and not piece:
             return
-        piece = ready
-        if can_divide and ready:
-            piece = next(in_pieces(ready, lambda shard: machine.count_due(shard, now)))
-            if not machine.held:  # else the shards that were left out would lose their turn
-                self._next_shard = piece[-1] + 1
-        must_hold = can_divide and len(piece) == 1 and is_long(machine.count_due(piece[0], now))
-        has_more = len(piece) < len(ready)
+        must_hold = machine.level >= PIECES_LEVEL and len(piece) == 1 and is_long(machine.count_due(piece[0], now))
         command = AdvanceClock(self._time, now, tuple(piece) if has_more or must_hold or machine.held else ())
         try:
             logged = self._replica.submit(
