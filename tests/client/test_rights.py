@@ -54,6 +54,26 @@ def test_a_call_on_many_keys_changes_none_if_one_is_forbidden(
     assert cluster.run(cluster.clerk().count("shop/")) == 0
 
 
+@pytest.mark.slow
+def test_a_call_on_many_keys_changes_none_after_the_right_to_one_was_revoked(cluster: SimulatedCluster) -> None:
+    def grant(*prefixes: str) -> None:
+        cluster.run(cluster.controller_clerk().set_user("app", writes=prefixes))
+        cluster.pass_time(5)
+
+    keys, admin, app = [f"app/{number}" for number in range(10)], cluster.clerk(), plain_clerk(cluster)
+    app.router.caller, app.router.may_lack_rights = "user:app", True
+    grant("app/")
+    cluster.run(app.put_many(dict.fromkeys(keys, "1")))
+    key_of_each_group = {app.router.gid_of(key): key for key in keys}
+    assert len(key_of_each_group) == 2
+    for revoked in key_of_each_group.values():
+        grant(*[key for key in keys if key != revoked])
+        for call in (app.put_many, app.delete_many):
+            with pytest.raises(NotAuthorized) as caught:
+                cluster.run(call(dict.fromkeys(keys, "2")))
+            assert caught.value.definite and cluster.run(admin.get_many(keys)) == dict.fromkeys(keys, "1")
+
+
 def test_the_keys_of_a_small_call_of_a_user_get_revisions_of_their_own(cluster: SimulatedCluster, web: Any) -> None:
     keys, admin = [f"drop/{number}" for number in range(10)], cluster.clerk()
     for value in "01":  # the first call learns the feature level
