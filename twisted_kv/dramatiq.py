@@ -147,8 +147,8 @@ class Broker(dramatiq.Broker):
         The transaction fails with LeaseLost if another worker may have got the message. After the commit, the task is
         not repeated, even if it raises an exception. Outside a task there is no message, and this does nothing. That is
         also so in a thread that a task starts without copying its context. An actor that a task calls as a function
-        has no message either: the rest of that task would be lost if its worker died. But a GenericActor that is called
-        so cannot be told from a plain function, and finishes the message of that task.
+        has no message either: the rest of that task would be lost if its worker died. The broker does not notice when a
+        task calls a GenericActor as a function, so this method then finishes the message of the calling task.
         """
         if (current := _current.get()) is not None and _depth.get() <= 1:
             tx.finish(current.job)

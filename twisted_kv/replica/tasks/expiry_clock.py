@@ -45,7 +45,8 @@ class ExpiryClock(Periodic):
         self._reached = clock.seconds()
         self._is_logging = False
         self._interval = LOGGED_MS_MIN
-        # Whether a shard is held → whose turn it is. A shard that is left out during holds keeps its turn between them.
+        # The shard with which the next entry begins, without a hold (False) and during one (True). With only one
+        # position, the entries during holds would move it past the shards that they leave out, again and again.
         self._next_shard = {False: 0, True: 0}
 
     def check(self) -> None:
