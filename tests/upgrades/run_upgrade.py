@@ -1,7 +1,7 @@
 """Upgrades four hosts of each release one at a time, as docs/operate/upgrade.md says.
 
 ``python -m tests.upgrades.run_upgrade [COMMIT]…`` starts from the given releases, or from all that have hosts.
-``--short`` starts from the last one, restarts each host only once, and leaves out the maintenance.
+``--short`` starts from version 0.2.0, restarts each host only once, and leaves out the maintenance.
 
 The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
 returns to the old version on the way, and some are killed instead of stopped. The fourth host is in reserve:
@@ -24,14 +24,15 @@ from pathlib import Path
 from cryptography.x509 import load_pem_x509_certificate
 from redis import ResponseError
 
-from tests.support.old_versions import LEVEL_1, RELEASES, extract
+from tests.support.old_versions import LEVEL_1, LEVEL_2, RELEASES, extract
 from tests.support.programs import ROOT
 from tests.support.real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 from tests.support.real_processes import run_kv
 from tests.upgrades.upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 from twisted_kv.blocking import Clerk
+from twisted_kv.constants import MIB
 from twisted_kv.settings.client_environment import read_credentials_file
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE
 
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
@@ -53,6 +54,9 @@ STORED_MEMBERS = [f"stored-{number}" for number in range(2000)]
 """So many that each collection has several pages."""
 STORED_JOBS = [f"stored-{number}" for number in range(100)]
 CHANGES_PER_STEP = 3 if IS_SHORT else 10
+MAINTENANCE_LEVEL = 3
+LONG_KEYS = [f"long/{number}" for number in range(3000)]
+"""So many that a transaction on them is logged in pieces, from feature level 3 on."""
 
 
 class Application:
@@ -78,8 +82,17 @@ def wait_for_more(applications: list[Application]) -> None:
         wait_until(lambda e=each, k=kind, g=goal: len(e.acknowledged(k)) >= g, what, poll_seconds=0.1)
 
 
+def repeat_long_work(clerk: Clerk) -> None:
+    """Check the last large value and the last long transaction, and write both anew."""
+    count = int(clerk.get("long-count", "0"))
+    assert clerk.get("large", "") == (str(count % 10) * MIB if count else "")
+    assert dict(clerk.items("long/")) == dict.fromkeys(LONG_KEYS if count else (), str(count))
+    clerk.put("large", str((count + 1) % 10) * MIB)
+    clerk.put_many(dict.fromkeys([*LONG_KEYS, "long-count"], str(count + 1)), atomic=True)
+
+
 def main() -> None:
-    for commit in [RELEASES[-1].commit] if IS_SHORT else sys.argv[1:] or LEVELS:
+    for commit in [LEVEL_2] if IS_SHORT else sys.argv[1:] or LEVELS:
         with tempfile.TemporaryDirectory() as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
             run_trial(hosts, commit, {"old": extract(commit, Path(path) / "old"), "new": ROOT}, stack)
 
@@ -99,7 +112,7 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         sys.stdout.write(f"{time.monotonic() - begun:4.0f} s  {text}\n")
         sys.stdout.flush()
 
-    begun = time.monotonic()
+    begun, can_maintain = time.monotonic(), LEVELS[commit] >= MAINTENANCE_LEVEL
     use("old")
     # The host in reserve joins when these have settled, since it might get a controller otherwise.
     token = hosts.found_with(listener, count=len(HOSTS), servers=2)
@@ -127,13 +140,18 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         wait_for_more(applications)
         assert levels() == {LEVELS[commit]}
         use("new")
-        hosts.kv("host", "maintain", hosts.address(number), status=1)  # it waits for the feature level
+        if signum == signal.SIGTERM or not can_maintain:  # otherwise the host would have no leader when it is killed
+            hosts.kv("host", "maintain", hosts.address(number), status=0 if can_maintain else 1)
+        if LEVELS[commit] >= LARGE_LEVEL:
+            repeat_long_work(clerk)
         hosts.kill(number, signum=signum)
         wait_for_more(applications)
         use(version)
         hosts.restart(number, *listener(number))
         hosts.admin = number
         wait_until(lambda: is_serving(hosts), f"host {number} serves")
+        if signum == signal.SIGTERM and can_maintain:
+            hosts.kv("host", "maintain", hosts.address(number), "--end")
         report(f"host {number} got {signum.name}, and runs the {version} version")
     wait_until(lambda: levels() == {FEATURE_LEVEL}, "the feature level has risen")
     report(f"all servers have feature level {FEATURE_LEVEL}")
@@ -141,7 +159,8 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
     refused = change_stream_with_group(file, new=addresses[0], old=addresses[-1])
     assert refused == (3 if commit == LEVEL_1 else 0)
     report(f"the old listener in reserve has kept a consumer group, and {refused} of its changes were refused")
-    wait_until(lambda: TOO_OLD in hosts.kv("host", "list"), "host list warns of the old host")
+    if LEVELS[commit] < FEATURE_LEVEL:
+        wait_until(lambda: TOO_OLD in hosts.kv("host", "list"), "host list warns of the old host")
     hosts.kill(RESERVE, signum=signal.SIGTERM)
     hosts.restart(RESERVE, "--servers", 0, *listener(RESERVE))
     wait_until(lambda: TOO_OLD not in hosts.kv("host", "list", status=None), "the warning has ended")
@@ -159,6 +178,8 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
     for application in applications:
         assert [*clerk.keys(f"lock/{{{application.name}}}/")], "it still holds its lock"
         application.process.communicate(timeout=LIMIT_SECONDS)
+    for _ in range(2):
+        repeat_long_work(clerk)
     counts = check_data(clerk, file, addresses, applications)
     assert hosts.settle(*HOSTS, RESERVE) == placed
     for version in packages:
