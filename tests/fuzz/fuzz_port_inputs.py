@@ -59,7 +59,16 @@ PEER_BODIES: dict[str, Any] = {
 }
 PLAIN_DATA = ("get", *OPERATION_NAMES.values(), "status")
 PLAIN = (*PLAIN_DATA, "join", "leave", "move", "readdress", "query")
-TRANSFERS = (chunks.PART, chunks.TURN, chunks.WHOLE, chunks.CANCEL, chunks.FETCH, chunks.FORGET, chunks.PING)
+TRANSFERS = (
+    chunks.PART,
+    chunks.TURN,
+    chunks.URGENT,
+    chunks.WHOLE,
+    chunks.CANCEL,
+    chunks.FETCH,
+    chunks.FORGET,
+    chunks.PING,
+)
 COMMANDS = (b"version", b"message", b"answer", b"error", b"decref", b"decache", b"cachemessage", b"didNotUnderstand")
 TAGS = (
     b"None", b"boolean", b"unicode", b"list", b"tuple", b"dictionary", b"reference", b"dereference", b"set", b"class",
@@ -198,7 +207,7 @@ class InputGenerator:
         elif name == chunks.WHOLE:
             arguments = (one_of(random, (*CLIENT_BODIES, "put", "x")), upload)
         else:
-            arguments = (upload, index)[: 2 if name == chunks.FETCH else 1]
+            arguments = (upload, index)[: 2 if name in (chunks.FETCH, chunks.TURN, chunks.URGENT) else 1]
         if random.random() < 0.1:
             arguments = (*arguments[:-1], self.values.anything())
         try:

@@ -15,11 +15,12 @@ from twisted_kv.constants import MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIR
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.memory.request_memory import request_memory
+from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import Uploads
 from twisted_kv.transport.connection import MISSING_SECONDS, TIMEOUTS, Connection
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ServerFactory
-from twisted_kv.transport.protocol import ANSWERS, Outcomes
+from twisted_kv.transport.protocol import ANSWERS, SHARD_LOCK, Outcomes
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 
@@ -758,6 +759,18 @@ def test_the_reason_of_a_missing_connection_is_logged_at_growing_intervals():
         assert len(fail_for(MISSING_SECONDS + 3)) == 1, "it was connected meanwhile"
     finally:
         globalLogPublisher.removeObserver(events.append)
+    env.connection.close()
+
+
+def test_the_part_of_a_transaction_that_has_begun_waits_for_no_upload_of_a_client(monkeypatch):
+    """Its home would abort the transaction before its turn, again and again."""
+    body, answered = bytes(3 * WIRE_PART_BYTES), []
+    monkeypatch.setattr(chunks, "ARRIVING_BYTES_MAX", len(body))
+    env = connected(handlers={SHARD_LOCK: lambda _: succeed(b"lock")})
+    for verb in ("hang", "step", SHARD_LOCK):
+        env.connection.call(verb, body, 10).addCallbacks(answered.append, lambda _: None)
+        env.advance(0.3)
+    assert answered == [b"lock"]
     env.connection.close()
 
 

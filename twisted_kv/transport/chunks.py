@@ -9,7 +9,8 @@ is transport/transfers.
 
 A server limits the number of unfinished transfers per connection and their bytes for all connections. They expire, and
 end with their connection. Only a few large requests arrive or are executed at a time, since many would share the server
-and all end late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``.
+and all end late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``. The
+part of a transaction that another group has begun passes these with ``wire_urgent``, since its vote has a deadline.
 
 A caller that has heard nothing for a while checks its connection with ``wire_ping``.
 """
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 PART: Final = "wire_part"  # upload, index, count, bytes → None
 TURN: Final = "wire_turn"  # upload, size → None
+URGENT: Final = "wire_urgent"  # upload, size → None
 WHOLE: Final = "wire_whole"  # verb, upload → what the verb answers
 CANCEL: Final = "wire_cancel"  # upload, one way
 FETCH: Final = "wire_fetch"  # answer, index → bytes
@@ -155,8 +157,10 @@ class Uploads:
         self._unfinished: dict[int, _Upload] = {}
         self.is_consensus = False
 
-    def wait_for_turn(self, upload: int, size: int) -> Deferred[None]:
+    def wait_for_turn(self, upload: int, size: int, is_urgent: bool = False) -> Deferred[None]:
         """Fire when an upload of this size may begin; fail with Overloaded if that takes TRANSFER_IDLE_SECONDS.
+
+        An urgent one may begin at once.
 
         Raises:
             BadRequest: it has begun already, or is too large.
@@ -164,15 +168,15 @@ class Uploads:
         """
         if upload in self._unfinished or not 0 < size <= WIRE_BODY_BYTES_MAX:
             raise BadRequest("a turn for a request that has begun, or of a wrong size")
-        unfinished = self._begin(upload, size)
+        unfinished = self._begin(upload, size, is_urgent)
         unfinished.is_awaited = True
         return unfinished.turn
 
-    def _begin(self, upload: int, size: int) -> _Upload:
+    def _begin(self, upload: int, size: int, is_urgent: bool = False) -> _Upload:
         if len(self._unfinished) >= UNFINISHED_MAX:
             raise Overloaded("too many large requests at once on one connection")
         unfinished = self._unfinished[upload] = _Upload(size, self._clock.seconds())
-        if size > 2 * PART_BYTES and not self.is_consensus:
+        if size > 2 * PART_BYTES and not self.is_consensus and not is_urgent:
             self._turns.add(unfinished)
         else:
             unfinished.turn.callback(None)

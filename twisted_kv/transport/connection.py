@@ -40,6 +40,7 @@ from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE
 from twisted_kv.transport.jelly import PlainOnly
+from twisted_kv.transport.protocol import SHARD_LOCK
 from twisted_kv.transport.transfers import Window, fetch_parts, upload_parts
 
 if TYPE_CHECKING:
@@ -223,7 +224,7 @@ class Connection:
         try:
             root = await self._connected()
             latest = exchange.began_at + WAITING_SHARE * (exchange.ends_at - exchange.began_at)
-            upload = 0 if self._upload_window.takes_whole(len(body)) else await self._upload(body, latest)
+            upload = 0 if self._upload_window.takes_whole(len(body)) else await self._upload(verb, body, latest)
         finally:
             self._held_bytes -= len(body)
         exchange.request_sent = True
@@ -231,11 +232,11 @@ class Connection:
             return await root.callRemote(WHOLE, verb, upload, late=self._on_late_answer)
         return await root.callRemote(verb, body, late=self._on_late_answer)
 
-    async def _upload(self, body: bytes, latest: float = inf) -> int:
+    async def _upload(self, verb: str, body: bytes, latest: float = inf) -> int:
         """Upload a body in parts, and return its number. It is not sent if its turn comes after ``latest``."""
         self._uploads = upload = self._uploads + 1
-        window = self._upload_window
-        await upload_parts(window, upload, body, window.part_bytes(), lambda: self._clock.seconds() > latest)
+        window, is_urgent = self._upload_window, verb == SHARD_LOCK
+        await upload_parts(window, upload, body, window.part_bytes(), lambda: self._clock.seconds() > latest, is_urgent)
         return upload
 
     def _on_overdue(self, exchange: CallOutcome) -> None:
@@ -287,7 +288,7 @@ class Connection:
     async def _send_large(self, root: pb.RemoteReference, verb: str, body: bytes) -> None:
         self._held_bytes += len(body)
         try:
-            upload = await self._upload(body)
+            upload = await self._upload(verb, body)
         except NotSent:
             return
         finally:

@@ -20,7 +20,7 @@ from twisted_kv.scheduling.callers import Caller
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import Answers, MemoryBudget, Uploads, UploadTurns
 from twisted_kv.transport.jelly import Jelly, PlainValue, from_jelly, to_jelly
-from twisted_kv.transport.protocol import PEER_STEP
+from twisted_kv.transport.protocol import PEER_STEP, SHARD_LOCK
 from twisted_kv.transport.rate_limited_log import escape, short_name
 
 if TYPE_CHECKING:
@@ -131,6 +131,7 @@ class ConnectionRoot(pb.Referenceable):
         self._transfers: dict[str, tuple[tuple[type, ...], Callable[..., Any]]] = {
             chunks.PART: ((int, int, int, bytes), uploads.part),
             chunks.TURN: ((int, int), self._wait_for_turn),
+            chunks.URGENT: ((int, int), self._begin_urgent),
             chunks.WHOLE: ((str, int), self._execute_upload),
             chunks.CANCEL: ((int,), uploads.cancel),
             chunks.FETCH: ((int, int), answers.fetch),
@@ -195,6 +196,11 @@ class ConnectionRoot(pb.Referenceable):
 
     def _wait_for_turn(self, upload: int, size: int) -> Deferred[Jelly]:
         return self._uploads.wait_for_turn(upload, size).addCallback(to_jelly)
+
+    def _begin_urgent(self, upload: int, size: int) -> Deferred[Jelly]:
+        """Only a caller that may lock keys for another group passes the others."""
+        is_urgent = self.permissions is not None and self.permissions.handler(SHARD_LOCK) is not None
+        return self._uploads.wait_for_turn(upload, size, is_urgent).addCallback(to_jelly)
 
     def _execute_upload(self, verb: str, upload: int) -> Deferred[Jelly]:
         assert self.permissions is not None, "no call is read before the protocol version is agreed"

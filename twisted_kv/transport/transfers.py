@@ -19,7 +19,7 @@ from twisted_kv.constants import KIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import chunks
-from twisted_kv.transport.chunks import CANCEL, FETCH, FORGET, PART, PING, TURN
+from twisted_kv.transport.chunks import CANCEL, FETCH, FORGET, PART, PING, TURN, URGENT
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
@@ -129,7 +129,12 @@ class _Transfer:
 
 
 async def upload_parts(
-    window: Window, upload: int, body: bytes, part_bytes: int, is_late: Callable[[], bool] = lambda: False
+    window: Window,
+    upload: int,
+    body: bytes,
+    part_bytes: int,
+    is_late: Callable[[], bool] = lambda: False,
+    is_urgent: bool = False,
 ) -> None:
     """Upload a large request, without executing it. If the server has no room for it, wait until it has.
 
@@ -138,6 +143,7 @@ async def upload_parts(
         part_bytes: the preferred size of the parts.
         is_late: returns whether the answer might no longer come in time. If the request has waited so long, it gives
             its turn to the next one, and times out unsent.
+        is_urgent: whether it passes the requests that wait.
     Raises:
         NotSent: a part did not arrive.
         CancelledError: the upload was cancelled, also at the server.
@@ -152,7 +158,7 @@ async def upload_parts(
         try:
             await window.transfer(send_part, len(body), part_bytes)
         except Overloaded as refusal:
-            await window.call(TURN, upload, len(body)).addErrback(_keep_refusal, refusal)
+            await window.call(URGENT if is_urgent else TURN, upload, len(body)).addErrback(_keep_refusal, refusal)
             if is_late():
                 window.call(CANCEL, upload, pbanswer=False)
                 await Deferred()
@@ -166,7 +172,7 @@ async def upload_parts(
 
 
 def _keep_refusal(failure: Failure, refusal: Overloaded) -> None:
-    """Raise the refusal of a part in place of that of TURN, which an older server does not know."""
+    """Raise the refusal of a part in place of that of TURN or URGENT, which an older server does not know."""
     failure.trap(KVError)
     raise refusal
 
