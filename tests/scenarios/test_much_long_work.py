@@ -14,6 +14,7 @@ from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commit_commands import HeldRequest
 from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 from twisted_kv.testing import SimulatedCluster
 
 SHARDS, KEYS, TAG = 16, 12, "{busy}"
@@ -192,6 +193,52 @@ def test_large_values_and_long_transactions_on_one_key_do_not_wait_for_each_othe
     store.cluster.pass_time(1)
     puts = [store.cluster.clerk().put(shared.key, "x" * 700_000, timeout=10) for _ in range(putters)]
     store.run(DeferredList(puts, fireOnOneErrback=True, consumeErrors=True))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_range", [False, True])
+def test_a_long_read_goes_before_the_next_lock_on_its_key(store, has_range):
+    store.gid, store.other_gid = sorted([store.gid, store.other_gid])  # the order in which they lock
+    tag = other_tags(store)[0]
+    keys = [step.key for step in store.puts(tag, store.gid)]
+    store.run(store.clerk.put_many(dict.fromkeys(keys, "x")))
+    store.slow_down_disk(0.1, store.other_gid)
+    store.keep_busy(*[[Put(keys[0], "x"), *store.puts(f"{n}/", store.other_gid, number=1)] for n in range(4)])
+    store.cluster.pass_time(0.5)
+    steps = [Step(READ_STEP, tag, end=tag + "~")] if has_range else [Step(READ_STEP, key) for key in keys]
+    for _ in range(5):
+        store.run(store.clerk.router.read_steps(tag, Transaction((), tuple(steps)), 2))
+
+
+def lock_for_a_group_that_is_down(store, key):
+    """Leave a lock on a key of the busy group, whose home does not answer."""
+    steps = [*store.puts("home", store.other_gid, number=1), Put(key, "x")]
+    store.run(store.clerk.transact((), steps))
+    store.wait_until(lambda: not store.machine().spanning.has_locks, 5)
+    store.cluster.start(store.cluster.clerk().transact((), steps).addErrback(lambda _: None))
+    store.wait_until(lambda: store.machine().spanning.has_locks, 5)
+    store.cluster.kill(store.cluster.leader(store.other_gid))
+    store.cluster.pass_time(2)
+
+
+def test_long_reads_behind_the_lock_of_a_group_that_is_down_keep_no_permit(store, monkeypatch):
+    monkeypatch.setattr(long_work, "PIECES_MAX", 1)
+    keys, free = [step.key for step in store.puts(TAG, store.gid)], store.puts(other_tags(store)[0], store.gid)
+    store.run(store.clerk.transact((), free))
+    lock_for_a_group_that_is_down(store, keys[0])
+    for _ in range(3):
+        store.repeat(lambda clerk: clerk.get_many(keys, atomic=True))
+    store.cluster.pass_time(1)
+    for _ in range(3):
+        store.run(store.clerk.transact((), free, timeout=2))
+
+
+def test_a_long_call_behind_the_lock_of_a_group_that_is_down_lets_the_next_one_of_its_batch_pass(store):
+    blocked, free = store.puts(TAG, store.gid), store.puts(f"{TAG}free/", store.gid)
+    store.run(store.clerk.transact((), free))
+    lock_for_a_group_that_is_down(store, blocked[0].key)
+    store.clerk.transact((), blocked, timeout=20).addErrback(lambda _: None)
+    store.run(store.clerk.transact((), free, timeout=6))
 
 
 def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(store):

@@ -219,13 +219,14 @@ class GroupWrites(Handlers):
         raise self._needs_permit(write, {place: size for place, size in enumerate(sizes) if size})
 
     def _needs_permit(self, write: CheckedWrite, sizes: dict[int, float]) -> NeedsPermit:
-        """Return the error for the first long operation of a batch, given the size of each by its place.
+        """Return the error for the long operation of a batch that has waited longest, given their sizes by place.
 
-        Only that one waits in this attempt. But the others have arrived too, and go before calls that come later.
+        Only that one waits in this attempt. But the others have arrived too, and go before calls that come later. An
+        operation that has had a permit and met a lock arrives anew, so it does not hold up the others.
         """
-        for place, size in sizes.items():
-            self.long_work.note_arrival(write.caller, self._id_of(write.command.operations[place]), size)
-        return NeedsPermit(sizes[min(sizes)], write.command.operations[min(sizes)])
+        operations, note = write.command.operations, partial(self.long_work.note_arrival, write.caller)
+        _, first = min([(note(self._id_of(operations[place]), size), place) for place, size in sizes.items()])
+        return NeedsPermit(sizes[first], operations[first])
 
     def _on_failed_write(self, failure: Any, write: CheckedWrite, proceed: Proceed, patience: Patience | None) -> Any:
         failure.trap(NeedsPermit)

@@ -130,10 +130,9 @@ class TransactionHandlers(Handlers):
         return self._keys.check_write(write, GROUP_COMMANDS.encode(write), queue_write, patience)
 
     def _queue_scan(self, scan: ScanQuery, until: float, has_permit: bool) -> Deferred[Any]:
-        """A long read does not wait here: it has waited for the permit, and would keep that from others."""
-        if has_permit:
-            return self._keys.read_part(scan, has_permit)
         call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))
+        if has_permit and self._is_stuck(call):
+            return self._answer(LOCKED)  # it would keep its permit from others
         return self._queue.run([call], until - self._clock.seconds(), partial(self._keys.read_part, scan, has_permit))
 
     def _queue_write(self, patience: Patience, deadline: float, write: CheckedWrite) -> Deferred[Any]:
@@ -149,11 +148,14 @@ class TransactionHandlers(Handlers):
         done = self._turns.hold(calls, seconds, seconds_left, execute)
         # A write that waits gives up its permit and asks again later, unless it is a transaction behind one that makes
         # progress.
-        if write.end_permit and not calls[0].is_admitted:
-            is_stuck = self._ages.has_silent_home() and self._ages.is_behind_old_lock(calls[0].access)
-            if has_given_up := is_stuck or not write.extents:
-                write.end_permit()
+        if write.end_permit and not calls[0].is_admitted and (not write.extents or self._is_stuck(calls[0])):
+            has_given_up = True
+            write.end_permit()
         return done
+
+    def _is_stuck(self, call: QueuedCall) -> bool:
+        """Return whether a call probably waits for a group that is down."""
+        return self._ages.has_silent_home() and self._ages.is_behind_old_lock(call.access)
 
     def _located(self, call: QueuedCall, *keys: str) -> QueuedCall:
         """Set the shards of a call to those of its keys and of further ones; return it."""
