@@ -35,7 +35,7 @@ PASS_WORK: Final = KEY_WORK // 8
 """The work for one step of a transaction in a loop that only decodes, hashes or collects the steps."""
 STEP_WORK: Final = 4 * KEY_WORK
 """The work of one command, query, operation, step or condition, besides its bytes and its ranges."""
-SLICE_WORK: Final = 4 * MIB
+SLICE_WORK = 4 * MIB
 """The work of one turn, which takes about a hundredth of a second."""
 LARGER_STEP_WORK = SLICE_WORK // 32
 """For ``in_larger_steps``. No constant: in some simulated runs it is small."""

@@ -80,7 +80,7 @@ from twisted_kv.transport.protocol import (
     Rejected,
 )
 
-_CHUNK_WORK: Final = SLICE_WORK // 2
+_CHUNK_WORK = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 READ_WINDOW_BYTES: Final = 2 * MIB
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))

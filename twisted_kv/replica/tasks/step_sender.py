@@ -36,7 +36,7 @@ from twisted_kv.transport.protocol import Outcomes, Rejected
 
 REQUEST_SECONDS: Final = LOCK_HELD_SECONDS + 1.0
 REQUEST_STEPS_MAX: Final = 256
-LOCKED_BYTES_PER_SECOND: Final = 128 * KIB
+LOCKED_BYTES_PER_SECOND = 128 * KIB
 LARGE_SECONDS_MAX: Final = 20.0
 FORGET_SECONDS: Final = 0.1
 """Nobody waits for a Forget, so many of them share a log entry."""

@@ -59,7 +59,7 @@ OPEN_MAX = 256
 OPEN_BYTES_MAX = 64 * MIB
 """A large transaction does not begin while the open ones of the group have so many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
-_HASHED_AT_ONCE: Final = 2000
+_HASHED_AT_ONCE = 2000
 
 _DONE: Final = Done()
 _TOO_MANY_OPEN: Final = Refused("Overloaded", f"{OPEN_MAX} transactions of this shard wait for other groups")

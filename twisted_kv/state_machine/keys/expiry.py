@@ -26,7 +26,7 @@ from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 EXPIRY_SPACE: Final = "expiry"
 CLOCK_ROW: Final = ""
 """No key has this name."""
-EXPIRED_AT_ONCE: Final = 2000
+EXPIRED_AT_ONCE = 2000
 """Once so many keys of a shard are due, the next entry of the clock deletes the others."""
 
 

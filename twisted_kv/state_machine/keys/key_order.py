@@ -15,9 +15,9 @@ from twisted_kv.state_machine.large_dict import Parts, large_sorted_list
 from twisted_kv.state_machine.rows import merge_names, sort_names
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
 
-RUN_KEYS: Final = 20_000
+RUN_KEYS = 20_000
 """Keys of one run, which are sorted at once. Sorted runs are then merged."""
-STEP_KEYS: Final = 1000
+STEP_KEYS = 1000
 """Keys that are merged at once."""
 HIDDEN_KEYS: Final = 200_000
 """After each so many keys, an order is excluded from garbage collections, which would visit all its keys."""

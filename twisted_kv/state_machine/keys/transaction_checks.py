@@ -58,7 +58,7 @@ _TOO_DEEP: Final = Refused("BadRequest", f"at most {DEPTH_MAX} transactions can 
 _TOO_MANY: Final = Refused("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
 """The parts of a longer transaction are counted before it is decoded: it could have millions."""
-_CHECKED_AT_ONCE: Final = 500
+_CHECKED_AT_ONCE = 500
 
 _Parts = Sequence[Condition | Step]
 

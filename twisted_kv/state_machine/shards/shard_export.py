@@ -19,7 +19,7 @@ from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_ROW, REV
 from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
-RUN_KEYS: Final = 10_000
+RUN_KEYS = 10_000
 """Keys that are sorted in one reactor turn."""
 SKIPPED_MAX: Final = 10_000
 """A chunk ends, perhaps without a row, after so many rows that were deleted since the move began."""
