@@ -16,7 +16,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from twisted_kv.constants import KIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
-from twisted_kv.errors import KVError, Overloaded
+from twisted_kv.errors import BadRequest, KVError, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import CANCEL, FETCH, FORGET, PART, PING, TURN, URGENT
@@ -158,7 +158,7 @@ async def upload_parts(
         try:
             await window.transfer(send_part, len(body), part_bytes)
         except Overloaded as refusal:
-            await window.call(URGENT if is_urgent else TURN, upload, len(body)).addErrback(_keep_refusal, refusal)
+            await _wait_for_turn(window, upload, len(body), is_urgent).addErrback(_keep_refusal, refusal)
             if is_late():
                 window.call(CANCEL, upload, pbanswer=False)
                 await Deferred()
@@ -171,8 +171,18 @@ async def upload_parts(
         raise NotSent(f"a part of the request did not arrive: {error}", is_connected=is_refused) from None
 
 
+def _wait_for_turn(window: Window, upload: int, size: int, is_urgent: bool) -> Deferred[Any]:
+    """At an older server, which does not know URGENT, an urgent request waits like any other."""
+
+    def wait(failure: Failure) -> Deferred[Any]:
+        failure.trap(BadRequest)
+        return window.call(TURN, upload, size)
+
+    return window.call(URGENT, upload, size).addErrback(wait) if is_urgent else window.call(TURN, upload, size)
+
+
 def _keep_refusal(failure: Failure, refusal: Overloaded) -> None:
-    """Raise the refusal of a part in place of that of TURN or URGENT, which an older server does not know."""
+    """Raise the refusal of a part in place of that of TURN, which an older server does not know."""
     failure.trap(KVError)
     raise refusal
 
