@@ -1,9 +1,10 @@
 """Every party advances under much long work (docs/internals/design.md, "The order of a leader's work")."""
 
+from functools import partial
 from itertools import count, islice
 
 import pytest
-from twisted.internet.defer import DeferredList
+from twisted.internet.defer import DeferredList, ensureDeferred
 
 from twisted_kv import Increment, Put
 from twisted_kv.client.batching import batcher
@@ -208,6 +209,105 @@ def test_a_long_read_goes_before_the_next_lock_on_its_key(store, has_range):
     steps = [Step(READ_STEP, tag, end=tag + "~")] if has_range else [Step(READ_STEP, key) for key in keys]
     for _ in range(5):
         store.run(store.clerk.router.read_steps(tag, Transaction((), tuple(steps)), 2))
+
+
+def calls_on_one_key(store, tag, name, timeout):
+    """Return kind → a call for a Clerk. All but "hold" use the same key; that one only holds its shard."""
+    prefix = f"{tag}shared/"
+    key, own = f"{prefix}0", [f"{prefix}{name}/{number}" for number in range(KEYS - 1)]
+    near, far = (
+        [step.key for step in store.puts(f"{name}/", gid, number=KEYS - 1)] for gid in (store.gid, store.other_gid)
+    )
+    two_groups = [key, *near[: KEYS // 2], *far[: KEYS // 2]]
+
+    def write(*keys):
+        return lambda clerk: clerk.transact((), [Put(each, "x") for each in keys], timeout=timeout)
+
+    def change(*keys):
+        async def function(tx):
+            await tx.get_many(keys)
+            for each in keys:
+                tx.put(each, "y")
+
+        return lambda clerk: clerk.transaction(function, timeout=timeout)
+
+    async def get(clerk):
+        await clerk.get(key, None, timeout=timeout)
+        await store.cluster.sleep(0.02)
+
+    async def delete(clerk):
+        await clerk.put_many(dict.fromkeys(own, "x"), timeout=timeout)
+        await clerk.delete_prefix(prefix, timeout=timeout)
+
+    return {
+        "get": get,
+        "put": lambda clerk: clerk.put(key, "x", timeout=timeout),
+        "transaction": write(far[0], key),
+        "function": change(far[0], key),
+        "long in a shard": write(key, *own),
+        "long in a group": write(key, *near),
+        "long in two groups": write(*two_groups),
+        "long function": change(key, *own),
+        "long function in two groups": change(*two_groups),
+        "long read": lambda clerk: clerk.get_many([key, *own], atomic=True, timeout=timeout),
+        "deletion": delete,
+        "large value": lambda clerk: clerk.put(key, "x" * 700_000, timeout=timeout),
+        "hold": write(*[f"{tag}other/{name}/{number}" for number in range(KEYS)]),
+    }
+
+
+def check_beside_streams(store, streams, kinds=None):
+    """Let four callers repeat each kind in ``streams``. A call of each of ``kinds`` must finish, and so must theirs."""
+    tag, streams, finished = other_tags(store)[0], streams.split("+"), set()
+    for gid in (store.gid, store.other_gid):
+        store.slow_down_disk(0.02, gid)
+
+    async def note_end(number, call, clerk):
+        await call(clerk)
+        finished.add(number)
+
+    for number, kind in enumerate(4 * streams):
+        store.repeat(partial(note_end, number, calls_on_one_key(store, tag, number, 30)[kind]))
+    store.cluster.pass_time(0.5)
+    calls = calls_on_one_key(store, tag, "single", 10)
+    for kind in kinds or calls:
+        store.run(ensureDeferred(calls[kind](store.cluster.clerk())))
+    finished.clear()
+    store.wait_until(lambda: len(finished) == 4 * len(streams), 10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("streams", "kind"),
+    [
+        ("long in a shard", "transaction"),
+        ("long read", "transaction"),
+        ("hold+put", "transaction"),
+        ("long in two groups", "long function"),
+    ],
+)
+def test_a_transaction_does_not_starve_on_a_key_of_long_calls(store, streams, kind):
+    check_beside_streams(store, streams, [kind])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("locks_first", [True, False])
+@pytest.mark.parametrize(
+    "streams",
+    [
+        *("get", "put", "transaction", "function", "long in a shard", "long in a group", "long in two groups"),
+        *("long function", "long function in two groups", "long read", "deletion", "large value"),
+        *("hold+get", "hold+put", "hold+long read", "hold+large value"),
+    ],
+)
+def test_no_kind_of_call_starves_another_one_on_the_same_key(store, streams, locks_first):
+    """This does not hold yet for holds together with a stream of transactions in two groups.
+
+    Each lock then lasts for several holds. A call that waits behind a few of them outlasts its request, and its next
+    request begins at the end of the queue.
+    """
+    store.gid, store.other_gid = sorted([store.gid, store.other_gid], reverse=not locks_first)
+    check_beside_streams(store, streams)
 
 
 def lock_for_a_group_that_is_down(store, key):

@@ -255,6 +255,8 @@ class GroupWrites(Handlers):
         id_ = self._id_of(operation)
         if spanning.has_begun(id_, write.command.caller):
             return await self._check_steps(write._replace(end_permit=lambda: None), proceed)
+        if self._turns is not None and self._turns.reserved and _turn_of(operation) in self._turns.reserved:
+            patience = patience._replace(blocks_locks=True)
         try:
             if not await self.long_work.begin(write.caller, id_, keys, patience):
                 return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
@@ -413,5 +415,8 @@ def with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tup
 
 def call_of_write(operation: Operation) -> QueuedCall:
     """Return the call of a valid operation, without its shards."""
-    turn = turn_of(operation.value) if operation.verb in TRANSACTION_VERBS else 0
-    return QueuedCall(access_of_write(operation), turn=turn)
+    return QueuedCall(access_of_write(operation), turn=_turn_of(operation))
+
+
+def _turn_of(operation: Operation) -> int:
+    return turn_of(operation.value) if operation.verb in TRANSACTION_VERBS else 0

@@ -1,8 +1,8 @@
 """The leader's queue of requests that wait for the locks of transactions. It is in memory only.
 
-A new lock waits behind all earlier requests that conflict with it, and reads and writes go before waiting locks. So a
-key that is locked again and again can still be read and written. A request that waits for an old lock delays nobody,
-since it may wait for as long as a group is down.
+Locks and other calls alternate. When a key becomes free, all reads and writes that wait for it go first. Then the lock
+that has waited longest goes, before the reads and writes that have come since. So neither kind can starve the other.
+A request that waits for an old lock delays nobody, since it may wait for as long as a group is down.
 
 The queue is needed for fairness and for backups; the state machine checks the locks itself.
 """
@@ -41,6 +41,7 @@ class QueuedCall:
         turn: the number of the attempt to which it belongs; 0: none.
         has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
         behind: the turns of others for which it waits.
+        is_next: whether it is a lock that has been first in line. No waiting call then goes before it.
         is_admitted: whether it is executed now.
     """
 
@@ -51,6 +52,7 @@ class QueuedCall:
     turn: int = 0
     has_turn: bool = False
     behind: Sequence[ITurn] = ()
+    is_next: bool = False
     is_admitted: bool = False
     own_set: AccessSet | None = None
 
@@ -137,40 +139,41 @@ class LockQueue:
         """Admit the calls that take no lock, since they are quick, and then the locks that overtake nothing."""
         calls = [(request, call) for request, some in self._requests.items() for call in some]
         ready: dict[Deferred[Any], None] = {}
-        running, waiting = _Calls(), _Calls()
+        locking, following, quick, waiting = _Calls(), _Calls(), _Calls(), _Calls()
         for _, call in calls:
-            if call.is_admitted and not call.is_quick:
-                running.add(call)
+            if call.is_next:
+                (locking if call.is_admitted else following).add(call)
         for request, call in calls:
-            if call.is_quick and not call.is_admitted and self._is_free(call, running):
+            if call.is_quick and not call.is_admitted and not following.excludes(call) and self._is_free(call, locking):
                 call.is_admitted = True
                 ready[request] = None
-        for _, call in calls:
-            if call.is_admitted and call.is_quick:
-                running.add(call)
+            if call.is_quick and call.is_admitted:
+                quick.add(call)
         for request, call in calls:
             if call.is_admitted:
                 continue
-            if not call.is_quick and self._may_begin(call, running, waiting):
-                call.is_admitted = True
-                ready[request] = None
+            if not call.is_quick and self._may_begin(call, locking, waiting):
+                call.is_next = True
+                if not quick.excludes(call):
+                    call.is_admitted = True
+                    ready[request] = None
             if call is not calls[-1][1] and (call.is_admitted or not self._ages.is_behind_old_lock(call.access)):
-                (running if call.is_admitted else waiting).add(call)
+                (locking if call.is_admitted else waiting).add(call)
         return [*ready]
 
-    def _may_begin(self, call: QueuedCall, running: _Calls, waiting: _Calls) -> bool:
+    def _may_begin(self, call: QueuedCall, locking: _Calls, waiting: _Calls) -> bool:
         if call.locks_for is not None:
             if not self._spanning.needs_lock(call.locks_for, call.shards):
                 # It is answered without a log entry. But its vote cannot read a held shard.
                 return self._spanning.shard_table.held.isdisjoint(call.shards)
             if self._spanning.has_lock(call.locks_for, call.shards):
-                return self._is_free(call, running)  # the waiting calls may wait for the locks that it has
+                return self._is_free(call, locking)  # the waiting calls may wait for the locks that it has
             if self._is_paused():
                 return False
-        return (call.has_turn or not waiting.excludes(call)) and self._is_free(call, running)
+        return (call.has_turn or call.is_next or not waiting.excludes(call)) and self._is_free(call, locking)
 
-    def _is_free(self, call: QueuedCall, running: _Calls) -> bool:
-        if call.is_behind_turn or running.excludes(call):
+    def _is_free(self, call: QueuedCall, locking: _Calls) -> bool:
+        if call.is_behind_turn or locking.excludes(call):
             return False
         return not self._spanning.is_locked(call.access, call.shards, call.locks_for)
 

@@ -4,8 +4,9 @@ A request is long if it has many keys or many bytes. It waits for a *permit* bef
 the leader little, and the request has no effect until then. The permits go to the callers in turn, and to the requests
 of one caller in the order of their arrival.
 
-A large value gives up its permit while it waits for a lock. When its key is free, it gets a new permit beyond the
-limit, one such value at a time, because transactions that have permits may wait for this value.
+Transactions that have permits can wait for a request that has none: for a large value, which has given up its permit
+while its key was locked, or for the commit of a function that has a turn. Such requests have a second limit of the same
+size, so that they do not wait for these transactions.
 
 A client waits in several short attempts. So the leader remembers since when each of its calls has waited.
 """

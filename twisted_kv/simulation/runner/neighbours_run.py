@@ -57,8 +57,8 @@ SCALED_LIMITS: Final = (
     "_CHECKED_AT_ONCE",
     "_CHUNK_WORK",
 )
-"""None of them may be declared ``Final``, or compiled modules would keep its real value."""
-"""Names of the constants of state machines and replicas that divide work. They shrink with the speed of processors."""
+"""Names of the constants of state machines and replicas that divide work. They shrink with the speed of processors.
+None of them may be declared ``Final``, or compiled modules would keep its real value."""
 
 
 class NeighboursPlan(msgspec.Struct, frozen=True):
