@@ -41,7 +41,7 @@ class QueuedCall:
         turn: the number of the attempt to which it belongs; 0: none.
         has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
         behind: the turns of others for which it waits.
-        is_next: whether it is a lock that has been first in line. No waiting call then goes before it.
+        is_next: whether it is a lock that has been first in line. Whenever it may begin, no waiting call goes first.
         is_admitted: whether it is executed now.
     """
 
@@ -136,13 +136,16 @@ class LockQueue:
             self._start(request)
 
     def _find_ready(self) -> list[Deferred[Any]]:
-        """Admit the calls that take no lock, since they are quick, and then the locks that overtake nothing."""
+        """Admit the quick calls that no lock must precede, and then the locks that overtake nothing."""
         calls = [(request, call) for request, some in self._requests.items() for call in some]
         ready: dict[Deferred[Any], None] = {}
         locking, following, quick, waiting = _Calls(), _Calls(), _Calls(), _Calls()
         for _, call in calls:
-            if call.is_next:
-                (locking if call.is_admitted else following).add(call)
+            if call.is_next and call.is_admitted:
+                locking.add(call)
+        for _, call in calls:
+            if call.is_next and not call.is_admitted and self._may_begin(call, locking, waiting):
+                following.add(call)
         for request, call in calls:
             if call.is_quick and not call.is_admitted and not following.excludes(call) and self._is_free(call, locking):
                 call.is_admitted = True

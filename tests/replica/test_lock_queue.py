@@ -1,0 +1,54 @@
+"""The order in which calls on one key leave the queue for locks."""
+
+from types import SimpleNamespace
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+
+from twisted_kv.replica.handlers.lock_ages import LockAges
+from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.state_machine.keys.footprints import Access, Footprint
+
+
+class Key:
+    """A key that is locked at first. A call with "lock" in its name takes a lock."""
+
+    def __init__(self):
+        self.is_locked, self.is_paused, self.running = True, False, {}
+        spanning = SimpleNamespace(
+            is_locked=lambda *_: self.is_locked, needs_lock=lambda *_: True, has_lock=lambda *_: False
+        )
+        self.queue = LockQueue(spanning, LockAges(spanning), LongPolls(Clock()), lambda: True, lambda: self.is_paused)
+
+    def send(self, *names):
+        for name in names:
+            call = QueuedCall(Access.exclusive(Footprint(("k",))), locks_for=(0, 1, 1) if "lock" in name else None)
+            self.queue.run([call], 1, lambda name=name: self.running.setdefault(name, Deferred()))
+
+    def unlock(self):
+        self.is_locked = False
+        self.queue.admit()
+
+    def end(self, *names):
+        for name in names:
+            self.running.pop(name).callback(None)
+
+
+def test_locks_and_other_calls_alternate():
+    key = Key()
+    key.send("lock 1", "put 1", "lock 2", "put 2")
+    key.unlock()
+    key.send("put 3")
+    for group in (["put 1", "put 2"], ["lock 1"], ["put 3"], ["lock 2"]):
+        assert [*key.running] == group
+        key.end(*group)
+
+
+def test_a_lock_that_waits_for_a_backup_delays_no_other_call():
+    key = Key()
+    key.send("lock", "put 1")
+    key.unlock()
+    key.is_paused = True
+    key.send("put 2")
+    assert [*key.running] == ["put 1", "put 2"]
