@@ -1,9 +1,25 @@
 """Many callers send more long work than a group can do."""
 
 import pytest
+from twisted.internet.defer import ensureDeferred
+from twisted.internet.task import Clock, deferLater
 
+from twisted_kv.admin.backup_snapshots import GroupSnapshots
 from twisted_kv.simulation.runner.overload_run import OverloadPlan, run_overload
-from twisted_kv.simulation.workloads.overload import HeavyCaller
+from twisted_kv.simulation.workloads.overload import DUTY_SECONDS, HeavyCaller, timing_pauses
+
+
+def test_only_the_pauses_of_a_backup_are_excused_and_only_for_a_while(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(GroupSnapshots, "take", lambda seconds: deferLater(clock, seconds))
+    with timing_pauses(clock.seconds) as paused_seconds:
+        found = []
+        for seconds in (1, 10):
+            ensureDeferred(GroupSnapshots.take(seconds))
+            for passed in (1, 5):
+                clock.advance(passed)
+                found.append(paused_seconds())
+    assert found == [1, 1, 2, DUTY_SECONDS]
 
 
 @pytest.mark.long

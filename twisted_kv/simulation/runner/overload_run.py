@@ -28,7 +28,7 @@ from twisted_kv.simulation.runner.reports import NEMESIS, RUN, Report
 from twisted_kv.simulation.runner.run_parameters import draw_consensus
 from twisted_kv.simulation.runner.single_run import ClusterRun, execute_run
 from twisted_kv.simulation.workloads.neighbours import SCALE, WORK_SECONDS_MAX, LightClient
-from twisted_kv.simulation.workloads.overload import IMPATIENT_SECONDS, DutyTimer, HeavyCaller
+from twisted_kv.simulation.workloads.overload import IMPATIENT_SECONDS, DutyTimer, HeavyCaller, timing_pauses
 from twisted_kv.simulation.world.world import Event, World, chance, one_of
 
 KNOBS: Final = Knobs(fragment_bytes=proposals.FRAGMENT_BYTES // SCALE)
@@ -86,7 +86,7 @@ class OverloadRun(ClusterRun):
             found = [Violation(ALL_ADVANCE, f"beside {self._count} times {self._kind}, {text}") for text in texts]
             return found + [Violation(LIGHT_CALLS, text) for text in light.violations]
 
-        with taking_time(world.clock, SCALE):
+        with taking_time(world.clock, SCALE), timing_pauses(world.clock.seconds) as light.paused_seconds:
             self._finish(duties.prepare())
             Machines(cluster, Speeds(SCALE), world.random_for(NEMESIS), LIGHT_CLIENT).set_speeds()
             alone = {kind: self._seconds_alone(caller) for kind, caller in {k: c for c, k in kinds.items()}.items()}

@@ -30,6 +30,7 @@ LARGE_PREFIX: Final = "{large}/"
 PAUSE_SECONDS: Final = (0.02, 0.1)
 WORK_SECONDS_MAX: Final = 60.0
 """The timeout of each large request."""
+_TRANSACTION: Final = "a transaction over two groups"
 
 
 class LightClient(ClerkOwner):
@@ -37,6 +38,7 @@ class LightClient(ClerkOwner):
 
     Attributes:
         calls, longest_seconds: of the calls since ``set_bound``.
+        paused_seconds: returns for how long backups have paused new locks so far. A transaction may wait for that.
     """
 
     def __init__(self, context: ClientContext, cluster: Cluster) -> None:
@@ -46,6 +48,7 @@ class LightClient(ClerkOwner):
         held = shard_of(LARGE_PREFIX, len(owners))
         shards = {key: shard_of(key, len(owners)) for key in [f"light{number}" for number in range(100)]}
         self._counts = dict.fromkeys({owners[shard]: key for key, shard in shards.items() if shard != held}.values(), 0)
+        self.paused_seconds: Callable[[], float] = float
         self.set_bound(context.timeout)
 
     def set_bound(self, seconds: float) -> None:
@@ -55,7 +58,7 @@ class LightClient(ClerkOwner):
 
     async def _act(self) -> None:
         await deferLater(self._clock, between(self._random, *PAUSE_SECONDS))
-        keys, self._began = [*self._counts], self._clock.seconds()
+        keys, self._began, paused = [*self._counts], self._clock.seconds(), self.paused_seconds()
         name, call = one_of(self._random, [*self._calls(one_of(self._random, keys), keys).items()])
         try:
             await call()
@@ -65,8 +68,9 @@ class LightClient(ClerkOwner):
             return
         seconds = self._clock.seconds() - self._began
         self.calls, self.longest_seconds = self.calls + 1, max(self.longest_seconds, seconds)
-        if seconds > self._bound_seconds:
-            took = f"took {seconds:.2f} s, more than {self._bound_seconds:g} s"
+        bound = self._bound_seconds + (self.paused_seconds() - paused if name == _TRANSACTION else 0.0)
+        if seconds > bound:
+            took = f"took {seconds:.2f} s, more than {bound:.3g} s"
             self.violations.append(f"{name} from {self._began:.2f} s on {took}")
 
     def _calls(self, key: str, keys: Sequence[str]) -> Mapping[str, Callable[[], Awaitable[None]]]:
@@ -81,7 +85,7 @@ class LightClient(ClerkOwner):
             for each, count in zip(keys, done.results, strict=True):
                 self._check(each, count, 1)
 
-        return {"a get": get, "an increment": increment, "a transaction over two groups": transact}
+        return {"a get": get, "an increment": increment, _TRANSACTION: transact}
 
     def _check(self, key: str, count: int, added: int) -> None:
         self._counts[key] += added

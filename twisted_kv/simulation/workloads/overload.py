@@ -5,14 +5,18 @@ The sizes are those of real programs, divided by ``SCALE`` (workloads/neighbours
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import count, islice
+from math import inf
 from typing import Any, Final
+from unittest.mock import patch
 
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
+from twisted_kv.admin.backup_snapshots import GroupSnapshots
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.calls.transactions import Get, Put
 from twisted_kv.client.clerk import Clerk
@@ -40,6 +44,25 @@ POLL_SECONDS: Final = 0.05
 def busy_gid(cluster: Cluster) -> int:
     """Return the group that gets most of the work."""
     return cluster.newest_configuration().shards[shard_of(LARGE_PREFIX, cluster.shards)]
+
+
+@contextmanager
+def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]:
+    """Yield a function that returns for how long backups have paused the groups so far, but at most DUTY_SECONDS.
+
+    A pause lasts until the transactions that have locks have ended, also a long one, and all snapshots exist.
+    """
+    take, pauses = GroupSnapshots.take, list[list[float]]()
+
+    async def take_timed(*arguments: Any) -> Any:
+        pauses.append(pause := [seconds(), inf])
+        try:
+            return await take(*arguments)
+        finally:
+            pause[1] = seconds()
+
+    with patch.object(GroupSnapshots, "take", take_timed):
+        yield lambda: min(DUTY_SECONDS, sum([min(ended, seconds()) - began for began, ended in pauses]))
 
 
 class HeavyCaller(Actor):
