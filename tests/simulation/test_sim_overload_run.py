@@ -1,5 +1,8 @@
 """Many callers send more long work than a group can do."""
 
+import subprocess
+import sys
+
 import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock, deferLater
@@ -20,6 +23,27 @@ def test_only_the_pauses_of_a_backup_are_excused_and_only_for_a_while(monkeypatc
                 clock.advance(passed)
                 found.append(paused_seconds())
     assert found == [1, 1, 2, DUTY_SECONDS]
+
+
+ENDS_EARLY = """
+import gc
+from twisted.logger import globalLogPublisher
+from twisted_kv.simulation.runner import many_runs, overload_run
+
+many_runs.discard_logs()
+overload_run.LIGHT_SECONDS, events = 0.1, []
+assert many_runs.run_seed(1, overload_run.OverloadPlan("overload", ("one group",))).violations
+globalLogPublisher.addObserver(events.append)
+gc.collect()
+assert not events
+"""
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_a_run_with_a_violation_leaves_nothing_that_the_next_run_would_report():
+    """It has a process of its own, since Twisted keeps the last log events of this one, and with them the run."""
+    subprocess.run([sys.executable, "-c", ENDS_EARLY], check=True)
 
 
 @pytest.mark.long

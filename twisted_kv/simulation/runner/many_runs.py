@@ -62,6 +62,14 @@ def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = No
     Args:
         sink: called with every event of the trace.
     """
+    report = _run_plan(seed, plan, sink)
+    if report.violations:
+        # It has left calls in progress. They log errors when they are collected, which the next run would report.
+        gc.collect()
+    return report
+
+
+def _run_plan(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None) -> Report:
     if isinstance(plan, CorePlan):
         return run_cores(seed, plan, sink)
     if isinstance(plan, HostsPlan):
