@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from tests.simulation.small_runs import SMALL
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.simulation.nemesis.plans import PLANS
-from twisted_kv.simulation.runner import single_run
+from twisted_kv.simulation.runner import many_runs, single_run
 from twisted_kv.simulation.runner.many_runs import plan_of
 from twisted_kv.simulation.runner.run_parameters import ENDINGS
 from twisted_kv.simulation.runner.single_run import SingleRun, run_seed
@@ -185,5 +185,5 @@ def regressions():
 def test_seeds_that_failed_once(plan, seed, commit, reason):
     """Each of these errors also has a test of its own, because every change to the program changes what a seed does."""
     assert len(commit) >= 7 and reason
-    report = run_seed(int(seed), plan_of(plan, int(seed)))
+    report = many_runs.run_seed(int(seed), plan_of(plan, int(seed)))
     assert not report.violations, str(report)
