@@ -42,7 +42,7 @@ assert not events
 @pytest.mark.long
 @pytest.mark.process
 def test_a_run_with_a_violation_leaves_nothing_that_the_next_run_would_report():
-    """It has a process of its own, since Twisted keeps the last log events of this one, and with them the run."""
+    """The run needs a new process: in this one, Twisted's buffer of log events would keep it alive."""
     subprocess.run([sys.executable, "-c", ENDS_EARLY], check=True)
 
 

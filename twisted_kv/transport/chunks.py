@@ -9,8 +9,8 @@ is transport/transfers.
 
 A server limits the number of unfinished transfers per connection and their bytes for all connections. They expire, and
 end with their connection. Only a few large requests arrive or are executed at a time, since many would share the server
-and all end late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``. The
-part of a transaction that another group has begun passes these with ``wire_urgent``, since its vote has a deadline.
+and all end late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``. A
+request that locks keys for another group skips this wait with ``wire_urgent``, since its vote has a deadline.
 
 A caller that has heard nothing for a while checks its connection with ``wire_ping``.
 """

@@ -1,8 +1,8 @@
 """The leader's queue of requests that wait for the locks of transactions. It is in memory only.
 
 Locks and other calls alternate. When a key becomes free, all reads and writes that wait for it go first. Then the lock
-that has waited longest goes, before the reads and writes that have come since. So neither kind can starve the other.
-A request that waits for an old lock delays nobody, since it may wait for as long as a group is down.
+that has waited longest goes, before the reads and writes that have come since. A request that waits for an old lock
+delays nobody, since it may wait for as long as a group is down.
 
 The queue is needed for fairness and for backups; the state machine checks the locks itself.
 """

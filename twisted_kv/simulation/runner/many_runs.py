@@ -64,7 +64,8 @@ def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = No
     """
     report = _run_plan(seed, plan, sink)
     if report.violations:
-        # It has left calls in progress. They log errors when they are collected, which the next run would report.
+        # Such a run can end with calls in progress. They log errors when they are collected, and the next run would
+        # report those.
         gc.collect()
     return report
 

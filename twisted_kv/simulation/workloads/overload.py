@@ -48,9 +48,10 @@ def busy_gid(cluster: Cluster) -> int:
 
 @contextmanager
 def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]:
-    """Yield a function that returns for how long backups have paused the groups so far, but at most DUTY_SECONDS.
+    """Yield a function that returns for how long backups have been taking snapshots, but at most DUTY_SECONDS.
 
-    A pause lasts until the transactions that have locks have ended, also a long one, and all snapshots exist.
+    The groups are paused for nearly all of that time: until the transactions that have locks have ended, also a long
+    one, and all snapshots exist.
     """
     take, pauses = GroupSnapshots.take, list[list[float]]()
 
