@@ -10,9 +10,11 @@ from tests.state_machine.group_examples import K0, serving_both
 from tests.state_machine.scripted_groups import Group, History, append, opened, put, settle
 from tests.support.request_checks import check_whole
 from twisted_kv.entry import Entry
+from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commands import AdvanceClock, Done, Operation, Read, Refused
 from twisted_kv.state_machine.keys import expiry, transaction_execution
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
+from twisted_kv.state_machine.rows import sorted_run
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
@@ -57,6 +59,20 @@ def test_many_leases_end_in_parts_but_each_as_a_whole(monkeypatch: pytest.Monkey
     assert group.machine.next_deadline() == 1000
     group.apply(AdvanceClock(1000, 1000))
     assert group.get(third) == Done(None) and group.machine.next_deadline() is None
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_the_many_keys_of_a_lease_are_sorted_in_slices(monkeypatch: pytest.MonkeyPatch, is_revoked: bool) -> None:
+    _, groups = ready()
+    group, keys, sizes = groups[1], [f"{{{K0}}}/{number}" for number in range(500)], []
+    group.write(steps(4, *[Step("p", key, "", lease=7) for key in keys]))
+    monkeypatch.setattr(slices, "SORTED_AT_ONCE", 100)
+    monkeypatch.setattr(slices, "sorted_run", lambda *given: sizes.append(len(run := sorted_run(*given))) or run)
+    if is_revoked:
+        group.write(change("revoke", 5))
+    else:
+        group.apply(AdvanceClock(0, 1000))
+    assert sum(sizes) >= len(keys) and max(sizes) == 100 and {group.get(key) for key in keys} == {Done(None)}
 
 
 def test_the_keys_of_a_lease_end_in_one_revision() -> None:

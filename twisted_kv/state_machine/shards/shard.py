@@ -16,6 +16,7 @@ from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import LOCKED, Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
 from twisted_kv.state_machine.commit_commands import Branch, TransactionId
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
@@ -291,7 +292,8 @@ class Shard:
             return full.refusal
         outcome = change_lease(self.keys.leases, change, caller)
         if change.action == "revoke" and type(outcome) is Done:
-            yield from self._delete_keys(sorted(self.keys.expiries.keys_of(change.lease)))
+            leased = yield from self._sort_leased(change.lease)
+            yield from self._delete_keys(leased)
         return outcome
 
     def _change_job(self, operation: Operation, caller: str, full: FullGroup | None) -> Work[Outcome]:
@@ -333,10 +335,19 @@ class Shard:
         """Delete these keys, and these leases with their keys."""
         for lease in leases:
             self.keys.leases.set(lease, 0)
-            leased = sorted(self.keys.expiries.keys_of(int(lease)))
+            leased = yield from self._sort_leased(int(lease))
             due += leased
-            yield STEP_WORK + len(leased) * KEY_WORK // 2
         yield from self._delete_keys(due)
+
+    def _sort_leased(self, lease: int) -> Work[list[str]]:
+        """Return the keys of a lease in order. One transaction can give it many more than KEYS_PER_LEASE_MAX."""
+        unread = yield from in_order(self.keys.expiries.keys_of(lease))
+        keys: list[str] = []
+        while some := [*islice(unread, key_table.DELETED_AT_ONCE)]:
+            keys += some
+            yield len(some) * KEY_WORK // 2
+        yield STEP_WORK
+        return keys
 
     def _delete_keys(self, keys: Collection[str]) -> Work[None]:
         deleted: MutableMapping[str, Value | None] = with_room({}, len(keys))
