@@ -65,7 +65,7 @@ def test_a_large_request_is_sent_in_parts_with_few_in_flight():
     root.waiting[2].callback(None)
     assert got == []
     root.waiting[1].callback(None)
-    assert got == [None]
+    assert got == [True]
 
 
 def test_no_body_has_more_parts_than_any_server_accepts():
@@ -245,6 +245,17 @@ def test_requests_that_would_be_answered_too_late_are_not_sent():
     calls = [link.begin(network, "slow", LARGE, 1.0, 3.0) for network in [link.connect() for _ in range(40)]]
     results = [link.wait(call).result for call in calls]
     assert results.count(b"") >= 20 and {type(result) for result in results} == {bytes, NotSent}
+
+
+def test_a_request_whose_turn_came_too_late_fails_when_its_connection_is_closed():
+    link = Link(10**9, slow=lambda body: deferLater(link.server.clock, 2.5, bytes))
+    for network in [link.connect() for _ in range(12)]:
+        link.begin(network, "slow", LARGE, 1.0, 10.0)
+    link.world.run_until(lambda: False, 0.1)
+    late = link.begin(link.network, "put", LARGE, 1.0, 3.0)
+    assert not link.world.run_until(lambda: late.result is not None, 2.7)
+    link.network.close()
+    assert type(link.wait(late).result) is NotSent and late.seconds < 3.0
 
 
 def test_calls_that_fill_a_connection_do_not_keep_a_message_of_consensus_out():

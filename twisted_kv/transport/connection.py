@@ -233,10 +233,11 @@ class Connection:
         return await root.callRemote(verb, body, late=self._on_late_answer)
 
     async def _upload(self, verb: str, body: bytes, latest: float = inf) -> int:
-        """Upload a body in parts, and return its number. It is not sent if its turn comes after ``latest``."""
+        """Upload a body in parts, and return its number. If its turn comes after ``latest``, it times out unsent."""
         self._uploads = upload = self._uploads + 1
-        window, is_urgent = self._upload_window, verb == SHARD_LOCK
-        await upload_parts(window, upload, body, window.part_bytes(), lambda: self._clock.seconds() > latest, is_urgent)
+        window, is_late = self._upload_window, lambda: self._clock.seconds() > latest
+        if not await upload_parts(window, upload, body, window.part_bytes(), is_late, is_urgent=verb == SHARD_LOCK):
+            await self._next_change()
         return upload
 
     def _on_overdue(self, exchange: CallOutcome) -> None:
@@ -304,6 +305,12 @@ class Connection:
             return succeed(self._root)
         if self._is_closing:
             return fail(NotSent(f"the link to {self._name} is closed"))
+        waiting = self._next_change()
+        self._connect()
+        return waiting
+
+    def _next_change(self) -> Deferred[pb.RemoteReference]:
+        """Return a Deferred that fires when the connection is established, and fails with NotSent when it is lost."""
 
         def cancelled(waiting: Deferred[pb.RemoteReference]) -> None:
             if waiting in self._waiting:
@@ -311,7 +318,6 @@ class Connection:
 
         waiting: Deferred[pb.RemoteReference] = Deferred(cancelled)
         self._waiting.append(waiting)
-        self._connect()
         return waiting
 
     def _take_waiting(self) -> Iterator[Deferred[pb.RemoteReference]]:

@@ -198,7 +198,7 @@ class ConnectionRoot(pb.Referenceable):
         return self._uploads.wait_for_turn(upload, size).addCallback(to_jelly)
 
     def _begin_urgent(self, upload: int, size: int) -> Deferred[Jelly]:
-        """Only a caller that may lock keys for another group passes the others."""
+        """Let an upload begin before those that wait, if its caller is allowed to send SHARD_LOCK."""
         is_urgent = self.permissions is not None and self.permissions.handler(SHARD_LOCK) is not None
         return self._uploads.wait_for_turn(upload, size, is_urgent).addCallback(to_jelly)
 

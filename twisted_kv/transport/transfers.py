@@ -135,14 +135,14 @@ async def upload_parts(
     part_bytes: int,
     is_late: Callable[[], bool] = lambda: False,
     is_urgent: bool = False,
-) -> None:
-    """Upload a large request, without executing it. If the server has no room for it, wait until it has.
+) -> bool:
+    """Upload a large request without executing it, when the server has room for it. Return False if that is too late.
 
     Args:
         upload: a number that was not used on this connection before.
         part_bytes: the preferred size of the parts.
         is_late: returns whether the answer might no longer come in time. If the request has waited so long, it gives
-            its turn to the next one, and times out unsent.
+            its turn to the next one.
         is_urgent: whether it passes the requests that wait.
     Raises:
         NotSent: a part did not arrive.
@@ -161,7 +161,7 @@ async def upload_parts(
             await _wait_for_turn(window, upload, len(body), is_urgent).addErrback(_keep_refusal, refusal)
             if is_late():
                 window.call(CANCEL, upload, pbanswer=False)
-                await Deferred()
+                return False
             await window.transfer(send_part, len(body), part_bytes)
     except CancelledError:
         window.call(CANCEL, upload, pbanswer=False)
@@ -169,6 +169,7 @@ async def upload_parts(
     except (KVError, LostAnswer, NotSent) as error:
         is_refused = isinstance(error, KVError)
         raise NotSent(f"a part of the request did not arrive: {error}", is_connected=is_refused) from None
+    return True
 
 
 def _wait_for_turn(window: Window, upload: int, size: int, is_urgent: bool) -> Deferred[Any]:
