@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 from twisted.internet.defer import ensureDeferred, succeed
-from twisted.internet.task import Clock
+from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.cli.command_clients import CommandClients
 from twisted_kv.cli.command_groups import cli
@@ -145,6 +145,19 @@ def test_a_timeout_ends_the_waiting(monkeypatch, words):
     shown = three_hosts(StepSummary(Action.WAIT, "group 1 has no leader"), third="leaving")
     with pytest.raises(Unavailable, match=r"after --timeout 5, .*; waiting: group 1 has no leader"):
         run_with(monkeypatch, shown, "--timeout", "5", "host", *words)
+
+
+def test_controllers_that_do_not_answer_are_not_asked_again_at_the_end_of_the_timeout():
+    async def give_up():
+        await deferLater(clock, 59.9)  # an attempt ends shortly before its deadline
+        raise Unavailable("no answer")
+
+    clock, results = Clock(), []
+    admin = HostAdmin(None, None, clock, 60)
+    admin.overview = give_up
+    ensureDeferred(admin.wait(bool, print, 60)).addErrback(lambda failure: results.append(failure.type))
+    clock.advance(59.9)
+    assert results == [Unavailable]
 
 
 def test_the_list_looks_again_before_it_reports_an_outage_that_the_controllers_do_not_see(monkeypatch):

@@ -20,7 +20,7 @@ import pytest
 from redis import Redis
 
 from tests.support.real_hosts import RealHosts
-from tests.support.real_processes import RealServers, run_kv
+from tests.support.real_processes import RealServers, run_kv, wait_until
 from tests.upgrades.write_old_directory import (
     APPENDED,
     DAY_SECONDS,
@@ -139,6 +139,7 @@ def test_an_old_host_keeps_its_options_settings_and_data(store: Path, revision: 
     [redis_port] = free_ports(1)
     with RealHosts(store.parent) as hosts:
         hosts.restart(1, "--address", hosts.address(1), "--redis", f"tcp:{redis_port}:interface=127.0.0.1")
+        wait_until(lambda: "Clients use" in hosts.log(1), "the host has stored its new address")
         assert hosts.settle(1) == {1: ["controller-1", "group-1-1"]}
         overview = hosts.overview()
         [host] = overview["hosts"]

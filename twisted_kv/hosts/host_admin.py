@@ -189,7 +189,7 @@ class HostAdmin:
             try:
                 overview = await self.overview()
             except (Unavailable, Overloaded):  # the controllers change, too
-                if self._clock.seconds() >= deadline:
+                if self._clock.seconds() + POLL_SECONDS >= deadline:  # a request ends shortly before its timeout
                     raise
                 overview = await self.overview()
             if is_done(overview) or self._clock.seconds() >= deadline:
