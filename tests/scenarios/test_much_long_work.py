@@ -11,6 +11,7 @@ from twisted_kv.client.batching import batcher
 from twisted_kv.errors import KVError, Overloaded, WrongType
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.log import work_queue
+from twisted_kv.replica.tasks import step_sender
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commit_commands import HeldRequest
 from twisted_kv.state_machine.group import extents
@@ -43,10 +44,11 @@ class Store:
 
     def puts(self, prefix, *gids, number=KEYS):
         """Return steps in these groups. The first group is their home."""
-        keys = {
-            gid: (key for n in count() if self.owners[shard_of(key := f"{prefix}{n}", SHARDS)] == gid) for gid in gids
-        }
-        return [Put(key, "x") for gid in gids for key in islice(keys[gid], number // len(gids))]
+
+        def keys_in(gid):
+            return (key for n in count() if self.owners[shard_of(key := f"{prefix}{n}", SHARDS)] == gid)
+
+        return [Put(key, "x") for gid in gids for key in islice(keys_in(gid), number // len(gids))]
 
     def slow_down_disk(self, seconds, gid=0):
         log_disk, _ = self.cluster._open_cluster.disks(self.cluster.leader(gid or self.gid))
@@ -341,6 +343,14 @@ def test_a_long_call_behind_the_lock_of_a_group_that_is_down_lets_the_next_one_o
     store.run(store.clerk.transact((), free, timeout=6))
 
 
+def test_a_short_transaction_passes_a_locked_one_of_its_batch_with_which_it_would_be_long(store):
+    blocked, free = store.puts(TAG, store.gid, number=6), store.puts(f"{TAG}free/", store.gid, number=6)
+    store.run(store.clerk.transact((), free))
+    lock_for_a_group_that_is_down(store, blocked[0].key)
+    store.clerk.transact((), blocked, timeout=20).addErrback(lambda _: None)
+    store.run(store.clerk.transact((), free, timeout=1))
+
+
 def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(store):
     steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
     store.run(store.clerk.transact((), [*steps, Put(TAG, "")]))
@@ -437,6 +447,17 @@ def test_transactions_that_need_a_group_which_is_down_do_not_keep_the_permits(st
     store.keep_busy(*[store.puts(f"{n}/", store.gid, store.other_gid, number=24) for n in range(6)])
     store.cluster.pass_time(5)
     store.run(store.clerk.transact((), store.puts(TAG, store.gid), timeout=3))
+
+
+def test_a_very_large_transaction_that_is_stuck_lets_a_call_with_the_default_timeout_begin(store, monkeypatch):
+    monkeypatch.setattr(step_sender, "LOCKED_BYTES_PER_SECOND", 1)
+    steps, free = store.puts("stuck/", store.gid, store.other_gid, number=24), store.puts(TAG, store.gid)
+    store.run(DeferredList([store.clerk.transact((), each) for each in (steps, free)]))
+    store.cluster.pass_time(1)
+    store.slow_down_disk(60, store.other_gid)
+    store.clerk.transact((), steps, timeout=60).addErrback(lambda _: None)
+    store.cluster.pass_time(0.5)
+    store.run(store.clerk.transact((), free))
 
 
 def test_the_text_of_a_key_does_not_change_a_stored_refusal(store):

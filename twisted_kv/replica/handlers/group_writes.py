@@ -340,10 +340,10 @@ class GroupWrites(Handlers):
         held, shards = self._machine.held, len(self._machine.configuration.shards)
         passing: list[int] = []
         long_sizes: dict[int, float] = {}
-        total = 0
+        total, has_admitted = 0, any(call.is_admitted for call in calls)
         for place, operation in enumerate(write.command.operations):
             keys = write.extents[place].keys if place in write.extents else 0
-            if calls and calls[place].is_behind_turn:
+            if calls and (calls[place].is_behind_turn or (has_admitted and not calls[place].is_admitted)):
                 continue
             if is_long(keys):
                 long_sizes[place] = keys

@@ -41,7 +41,8 @@ class QueuedCall:
         turn: the number of the attempt to which it belongs; 0: none.
         has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
         behind: the turns of others for which it waits.
-        is_next: whether it is a lock that has been first in line. Whenever it may begin, no waiting call goes first.
+        is_next: whether it is a lock or a turn that has reached the head of the queue. Reads and writes that come later
+            wait for it, unless it cannot begin for another reason, such as the pause of a backup.
         is_admitted: whether it is executed now.
     """
 
@@ -136,7 +137,11 @@ class LockQueue:
             self._start(request)
 
     def _find_ready(self) -> list[Deferred[Any]]:
-        """Admit the quick calls that no lock must precede, and then the locks that overtake nothing."""
+        """Admit the calls that can begin now, and return their requests.
+
+        Reads and writes go first, unless they conflict with a lock that is next. Then a lock is admitted if it conflicts
+        neither with them nor with a call that has waited longer.
+        """
         calls = [(request, call) for request, some in self._requests.items() for call in some]
         ready: dict[Deferred[Any], None] = {}
         locking, following, quick, waiting = _Calls(), _Calls(), _Calls(), _Calls()
