@@ -32,7 +32,7 @@ from tests.upgrades.upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collectio
 from twisted_kv.blocking import Clerk
 from twisted_kv.constants import MIB
 from twisted_kv.settings.client_environment import read_credentials_file
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL, LEADERS_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE
 
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
@@ -54,7 +54,6 @@ STORED_MEMBERS = [f"stored-{number}" for number in range(2000)]
 """So many that each collection has several pages."""
 STORED_JOBS = [f"stored-{number}" for number in range(100)]
 CHANGES_PER_STEP = 3 if IS_SHORT else 10
-MAINTENANCE_LEVEL = 3
 LONG_KEYS = [f"long/{number}" for number in range(3000)]
 """So many that a transaction on them is logged in pieces, from feature level 3 on."""
 
@@ -112,7 +111,7 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         sys.stdout.write(f"{time.monotonic() - begun:4.0f} s  {text}\n")
         sys.stdout.flush()
 
-    begun, can_maintain = time.monotonic(), LEVELS[commit] >= MAINTENANCE_LEVEL
+    begun, can_maintain = time.monotonic(), LEVELS[commit] >= LEADERS_LEVEL
     use("old")
     # The host in reserve joins when these have settled, since it might get a controller otherwise.
     token = hosts.found_with(listener, count=len(HOSTS), servers=2)
