@@ -351,6 +351,13 @@ def test_a_short_transaction_passes_a_locked_one_of_its_batch_with_which_it_woul
     store.run(store.clerk.transact((), free, timeout=1))
 
 
+def test_a_long_deletion_passes_a_locked_call_of_its_batch(store):
+    store.run(store.clerk.transact((), store.puts(f"{TAG}free/", store.gid)))
+    lock_for_a_group_that_is_down(store, TAG)
+    store.clerk.put(TAG, "", timeout=20).addErrback(lambda _: None)
+    assert store.run(store.clerk.delete_prefix(f"{TAG}free/", timeout=1)) == KEYS
+
+
 def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(store):
     steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
     store.run(store.clerk.transact((), [*steps, Put(TAG, "")]))
@@ -449,15 +456,12 @@ def test_transactions_that_need_a_group_which_is_down_do_not_keep_the_permits(st
     store.run(store.clerk.transact((), store.puts(TAG, store.gid), timeout=3))
 
 
-def test_a_very_large_transaction_that_is_stuck_lets_a_call_with_the_default_timeout_begin(store, monkeypatch):
+def test_very_large_transactions_that_are_stuck_let_a_call_with_the_default_timeout_begin(store, monkeypatch):
     monkeypatch.setattr(step_sender, "LOCKED_BYTES_PER_SECOND", 1)
-    steps, free = store.puts("stuck/", store.gid, store.other_gid, number=24), store.puts(TAG, store.gid)
-    store.run(DeferredList([store.clerk.transact((), each) for each in (steps, free)]))
-    store.cluster.pass_time(1)
     store.slow_down_disk(60, store.other_gid)
-    store.clerk.transact((), steps, timeout=60).addErrback(lambda _: None)
+    store.keep_busy(*[store.puts(f"{n}/", store.gid, store.other_gid, number=24) for n in range(3)])
     store.cluster.pass_time(0.5)
-    store.run(store.clerk.transact((), free))
+    store.run(store.clerk.transact((), store.puts(TAG, store.gid)))
 
 
 def test_the_text_of_a_key_does_not_change_a_stored_refusal(store):

@@ -136,7 +136,7 @@ async def upload_parts(
     is_late: Callable[[], bool] = lambda: False,
     is_urgent: bool = False,
 ) -> bool:
-    """Upload a large request without executing it, when the server has room for it. Return False if that is too late.
+    """Upload a large request without executing it, when the server has room for it, and return whether it was uploaded.
 
     Args:
         upload: a number that was not used on this connection before.

@@ -139,8 +139,8 @@ class LockQueue:
     def _find_ready(self) -> list[Deferred[Any]]:
         """Admit the calls that can begin now, and return their requests.
 
-        Reads and writes go first, unless they conflict with a lock that is next. Then a lock is admitted if it conflicts
-        neither with them nor with a call that has waited longer.
+        Reads and writes go first, unless they conflict with a lock that is next. Then a lock is admitted if it
+        conflicts neither with them nor with a call that has waited longer.
         """
         calls = [(request, call) for request, some in self._requests.items() for call in some]
         ready: dict[Deferred[Any], None] = {}

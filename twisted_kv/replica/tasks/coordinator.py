@@ -60,7 +60,8 @@ VOTE_SECONDS: Final = 0.2
 transaction that is aborted before its vote arrives."""
 STUCK_SECONDS_MAX: Final = 5.0
 """A transaction loses its permit after so long without progress, however large it is. A call with the default timeout
-waits longer than that for a permit."""
+waits longer than that for a permit. A group that has not answered by then counts as silent, so further transactions
+that need it lose their permits at once."""
 DOUBT_SECONDS = 30.0
 """For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
 PROBE_SECONDS: Final = 0.1
@@ -195,7 +196,9 @@ class Coordinator:
         self._continue([id_ for id_, _ in self._spanning.homed()])
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
-            if now >= min((voting.advanced_at + voting.abort_at) / 2, voting.advanced_at + STUCK_SECONDS_MAX):
+            if is_stuck := now >= voting.advanced_at + STUCK_SECONDS_MAX:
+                self._sender.silent.update([gid for gid, reason in voting.waits_for.items() if reason == _SILENT])
+            if is_stuck or now >= (voting.advanced_at + voting.abort_at) / 2:
                 self._long_work.end(id_)  # other long work need not wait for a transaction that is stuck
             if now >= voting.abort_at and self._is_open(id_):
                 self._run(self._time_out, id_, voting)
