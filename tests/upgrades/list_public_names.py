@@ -1,19 +1,22 @@
 """Lists names that users and their programs use: imports, errors, events, metrics, options and exit statuses.
 
-``released_make.py`` lists those of the released version, the tests those of today's.
+``released_make.py`` lists those of a released version, the tests those of today's.
 """
 
 from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, Final
 
 import click
+import msgspec
 from twisted.application.service import IServiceMaker
 from twisted.plugin import getPlugins
 
@@ -61,7 +64,15 @@ IMPORTED: Final = {
     "twisted_kv.service.node:makeService": "",
     "twisted_kv.service.node:Options": "",
 }
-"""Path of a documented import → its documented methods and properties."""
+"""Path of an import that version 0.1 documented → its documented methods and properties."""
+FIRST_PATHS: Final = [
+    each for path, methods in IMPORTED.items() for each in (path, *[f"{path}.{method}" for method in methods.split()])
+]
+PRINTED: Final = {
+    "status": "twisted_kv.cluster_status.report:ClusterReport",
+    "host list": "twisted_kv.hosts.messages:Overview",
+}
+"""Command → the class whose fields it prints as JSON."""
 
 NEVER_MADE: Final = (
     "twisted_kv.interfaces:INetwork",
@@ -80,9 +91,8 @@ KINDS: Final = {
 
 
 def interface() -> dict[str, Any]:
-    """Return the whole interface as JSON values."""
+    """Return the parts of the interface that every version lists in the same way, as JSON values."""
     return {
-        "imports": imports(),
         "errors": errors_listed(),
         "events": events(),
         "metrics": {
@@ -95,18 +105,50 @@ def interface() -> dict[str, Any]:
     }
 
 
-def imports() -> dict[str, Any]:
-    """Return the parameters of documented objects and of their methods, as far as these exist."""
+def documented(page: str) -> Iterator[str]:
+    """Yield the paths of the objects and members in the text of ``docs/reference/api.md``.
+
+    Users do not call a class that is written with ``()``, so its parameters count only if they are its fields.
+    """
+    directive = r"^\.\. auto\w+:: ([\w.]+)\.(\w+)(\(\))?\n(   :members:.*)?"
+    for module, name, is_result, members in re.findall(directive, page, re.MULTILINE):
+        thing = resolve_name(path := f"{module}:{name}")
+        if not is_result or hasattr(thing, "__match_args__"):
+            yield path
+        named = members.replace(",", "").split()[1:] or (vars(thing) if members else ())
+        yield from (f"{path}.{each}" for each in named if not each.startswith("_"))
+    for module in ("twisted_kv", "twisted_kv.asyncio", "twisted_kv.blocking"):
+        yield from (f"{module}:{name}" for name in resolve_name("twisted_kv.adapters.shared_names:__all__"))
+
+
+def imports(paths: Iterable[str]) -> dict[str, Any]:
+    """Return the parameters of objects and methods, as far as these exist."""
     found: dict[str, Any] = {}
-    for path, methods in IMPORTED.items():
-        module, _, name = path.partition(":")
+    for path in paths:
         with suppress(ImportError, AttributeError):
-            thing = getattr(import_module(module), name)
+            thing = resolve_name(path)
             found[path] = [] if path in NEVER_MADE else parameters(thing)
-            found.update(
-                {f"{path}.{each}": parameters(getattr(thing, each)) for each in methods.split() if hasattr(thing, each)}
-            )
     return found
+
+
+def script_functions() -> dict[str, list[str]]:
+    """Return the parameters of each remote name for scripts."""
+    functions = [today(f"twisted_kv.script_api:{server}_functions")(None) for server in ("group", "controller")]
+    return {name: parameters(function) for table in functions for name, function in table.items()}
+
+
+def printed_fields() -> dict[str, list[str]]:
+    """Return the JSON fields of the commands in ``PRINTED``; an inner field follows its outer one after a dot."""
+
+    def fields(kind: Any, outer: str) -> Iterator[str]:
+        for field in getattr(kind, "fields", ()):
+            if field.name != "raw":  # ``status`` keeps a server's whole answer there.
+                yield outer + field.encode_name
+                yield from fields(field.type, f"{outer}{field.encode_name}.")
+        for inner in (*getattr(kind, "types", ()), getattr(kind, "item_type", None), getattr(kind, "value_type", None)):
+            yield from fields(inner, outer) if inner else ()
+
+    return {name: [*fields(msgspec.inspect.type_info(today(path)), "")] for name, path in PRINTED.items()}
 
 
 def parameters(thing: Any) -> list[str]:

@@ -5,6 +5,8 @@ Run it by the interpreter of an environment in which the released commit is inst
     git worktree add ../released 1e0e027
     python3 -m venv ../released/.venv && ../released/.venv/bin/pip install -e '../released[test]'
     PYTHONSAFEPATH=1 PYTHONPATH=$PWD/../released:$PWD ../released/.venv/bin/python -m tests.upgrades.released_make
+
+With a version as its argument, it writes only ``interface_VERSION.json``, from the installed work tree of that version.
 """
 
 from __future__ import annotations
@@ -204,16 +206,15 @@ def write_backup() -> None:
 
 def write_interface() -> None:
     """Write the names that users and their programs use."""
-    from tests.upgrades.list_public_names import IMPORTED, interface
+    from tests.upgrades.list_public_names import FIRST_PATHS, imports, interface
     from tests.upgrades.list_server_answers import commands, files, login_names, remote_names, series, tls_node
     from twisted_kv.transport import chunks, wire
 
     verbs = [value for module in (wire, chunks) for name, value in vars(module).items() if name.isupper()]
     verbs = [verb for verb in verbs if isinstance(verb, str)]
     verbs += [f"peer_{verb}" for verb in verbs if verb.startswith("ctl_")]
-    listed = interface()
-    documented = {f"{path}.{method}" for path, methods in IMPORTED.items() for method in methods.split()}
-    assert documented | IMPORTED.keys() == listed["imports"].keys()
+    listed = {"imports": imports(FIRST_PATHS), **interface()}
+    assert [*listed["imports"]] == FIRST_PATHS
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         with served(folder / "kv", "--web", "tcp:0:interface=127.0.0.1") as node, tls_node(folder) as closed:
@@ -222,6 +223,16 @@ def write_interface() -> None:
             listed["remote"], listed["login"] = in_reactor(remote_names(node.endpoint, verbs), login_names(closed))
         listed["files"] = files(folder / "kv" / "group")
     write_json("interface", listed)
+
+
+def write_later_interface(version: str) -> None:
+    """Write the names of a version after 0.1, as far as they can be listed without a server."""
+    from tests.upgrades.list_public_names import documented, imports, interface, printed_fields, script_functions
+
+    paths = [*documented((released_tree() / "docs/reference/api.md").read_text())]
+    listed = {"imports": imports(paths), "scripts": script_functions(), "printed": printed_fields(), **interface()}
+    assert listed["imports"].keys() == set(paths)
+    write_json(f"interface_{version}", listed)
 
 
 def write_programs() -> None:
@@ -277,4 +288,7 @@ def write_archive(name: str, files: dict[str, Path]) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:]:
+        write_later_interface(sys.argv[1])
+    else:
+        main()

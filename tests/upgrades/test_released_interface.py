@@ -1,7 +1,8 @@
-"""Names that users and programs know from the released version still exist and have the same meaning. New ones are
-allowed.
+"""Names that users and programs know from the released versions still exist and have the same meaning. New ones
+are allowed.
 
-``released_make.py`` wrote ``interface.json``, which lists those of the released version.
+``released_make.py`` wrote ``interface.json``, which lists those of version 0.1, and ``interface_VERSION.json`` for
+later versions. Only the first has the answers of a running server.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ from typing import Any, NamedTuple
 import pytest
 import pytest_twisted
 
-from tests.upgrades.list_public_names import KEYWORD, interface
+from tests.upgrades.list_public_names import KEYWORD, imports, interface, printed_fields, script_functions
 from tests.upgrades.list_server_answers import commands, login_names, remote_names, series, tls_node
 from tests.upgrades.released_contents import HERE
 from tests.upgrades.released_servers import Server, served
 from twisted_kv.storage.directory import open_directory
 
 RELEASED: dict[str, Any] = json.loads((HERE / "interface.json").read_text())
+VERSIONS = {file.stem: json.loads(file.read_text()) for file in sorted(HERE.glob("interface*.json"))}
 
 
 def lacking(released: Any, today: Any, path: str = "") -> list[str]:
@@ -48,27 +50,36 @@ CORRECTED = {name: {"status": 0, "output": "textmore"} for name in ("get a", "pu
 @pytest.fixture(scope="module")
 def today() -> dict[str, Any]:
     """The interface of the present version."""
-    return interface()
+    return {**interface(), "printed": printed_fields()}
 
 
-@pytest.mark.parametrize("part", ["errors", "events", "metrics", "ready", "services", "exit statuses"])
-def test_nothing_is_missing(part: str, today: dict[str, Any]) -> None:
-    assert lacking(RELEASED[part], today[part]) == []
+@pytest.fixture(params=VERSIONS)
+def version(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """The interface of each released version."""
+    return {"scripts": {}, "printed": {}} | VERSIONS[request.param]
 
 
-def test_commands_accept_the_released_arguments(today: dict[str, Any]) -> None:
-    for name, released in RELEASED["commands"].items():
+@pytest.mark.parametrize("part", ["errors", "events", "metrics", "ready", "services", "exit statuses", "printed"])
+def test_nothing_is_missing(part: str, version: dict[str, Any], today: dict[str, Any]) -> None:
+    assert lacking(version[part], today[part]) == []
+
+
+def test_commands_accept_the_released_arguments(version: dict[str, Any], today: dict[str, Any]) -> None:
+    for name, released in version["commands"].items():
         taken = today["commands"][name]
         may_be_left_out = [word.strip("[]") for word in taken]
-        assert lacking(released, [*taken, *may_be_left_out], name) == []
+        may_be_repeated = [word.removesuffix("...") for word in taken if word.startswith("-")]
+        assert lacking(released, [*taken, *may_be_left_out, *may_be_repeated], name) == []
         assert not [word for word in taken if word.startswith("WORD") and word not in released], name
 
 
-def test_documented_imports_take_the_same_arguments(today: dict[str, Any]) -> None:
-    assert lacking([*RELEASED["imports"]], [*today["imports"]]) == [], "these cannot be imported any more"
-    for path, released in RELEASED["imports"].items():
-        taken = today["imports"][path]
+def test_imports_and_remote_names_take_the_same_arguments(version: dict[str, Any]) -> None:
+    before, today = version["imports"] | version["scripts"], imports(version["imports"]) | script_functions()
+    assert lacking([*before], [*today]) == [], "these do not exist any more"
+    for path, released in before.items():
+        taken = today[path]
         places = [each for each in released if not each.startswith(KEYWORD)]
+        assert len(taken) >= len(places), path
         for old, new in zip(places, taken, strict=False):
             assert new in (old, f"{old}="), path
         for new in [each for each in taken[len(places) :] if each not in released]:
