@@ -166,7 +166,7 @@ class Proposals:
             return ensureDeferred(self._submit_fragments(proposal.command, proposal.hold))
         if proposal.has_waited and self._is_group and proposal.logged is proposal.command:
             write = GROUP_COMMANDS.decode(proposal.command)
-            if type(write) is Write and (turned_away := self._machine.wrong_group_outcomes(write)) is not None:
+            if isinstance(write, Write) and (turned_away := self._machine.wrong_group_outcomes(write)) is not None:
                 return succeed(turned_away)
         if proposal.hold is not None:
             return self._append_held(proposal.logged, proposal.hold)
