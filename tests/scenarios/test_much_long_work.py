@@ -10,8 +10,8 @@ from twisted_kv import Increment, Put
 from twisted_kv.client.batching import batcher
 from twisted_kv.errors import KVError, Overloaded, WrongType
 from twisted_kv.replica.handlers import long_work
+from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.log import work_queue
-from twisted_kv.replica.tasks import step_sender
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commit_commands import HeldRequest
 from twisted_kv.state_machine.group import extents
@@ -456,12 +456,32 @@ def test_transactions_that_need_a_group_which_is_down_do_not_keep_the_permits(st
     store.run(store.clerk.transact((), store.puts(TAG, store.gid), timeout=3))
 
 
-def test_very_large_transactions_that_are_stuck_let_a_call_with_the_default_timeout_begin(store, monkeypatch):
-    monkeypatch.setattr(step_sender, "LOCKED_BYTES_PER_SECOND", 1)
-    store.slow_down_disk(60, store.other_gid)
-    store.keep_busy(*[store.puts(f"{n}/", store.gid, store.other_gid, number=24) for n in range(3)])
+def send_very_large_transactions(store):
+    """Their size adds 15 s to each limit."""
+    for number in range(3):
+        *steps, last = store.puts(f"{number}/", store.gid, store.other_gid)
+        store.keep_busy([*steps, Put(last.key, "x" * 2_000_000)])
+
+
+def test_very_large_transactions_for_a_dead_group_let_a_call_with_the_default_timeout_begin(store):
+    store.cluster.kill(store.cluster.leader(store.other_gid))
+    send_very_large_transactions(store)
     store.cluster.pass_time(0.5)
     store.run(store.clerk.transact((), store.puts(TAG, store.gid)))
+
+
+@pytest.mark.pure
+def test_very_large_transactions_for_a_slow_group_that_answers_do_not_begin_together(store, monkeypatch):
+    lock = TransactionHandlers._lock
+
+    async def lock_slowly(handlers, command, is_own):
+        await store.cluster.sleep(0 if is_own else 8)
+        return await lock(handlers, command, is_own)
+
+    monkeypatch.setattr(TransactionHandlers, "_lock", lock_slowly)
+    send_very_large_transactions(store)
+    store.cluster.pass_time(7)
+    assert len(store.machine().spanning.homed()) == 1
 
 
 def test_the_text_of_a_key_does_not_change_a_stored_refusal(store):

@@ -161,7 +161,7 @@ class Proposals:
         return proposal.blocked_by is self.hold
 
     def _start(self, proposal: _Proposal) -> Deferred[Any]:
-        """Log a command. A write is not logged if all its shards have left while it waited."""
+        """Log a command. A write without fragments is not logged if all its shards have left while it waited."""
         if proposal.logged is None:
             return ensureDeferred(self._submit_fragments(proposal.command, proposal.hold))
         if proposal.has_waited and self._is_group and proposal.logged is proposal.command:

@@ -58,10 +58,6 @@ OTHER_VOTES_SECONDS = 1.0
 VOTE_SECONDS: Final = 0.2
 """A part stops waiting for a lock so long before the abort. Otherwise a long queue would give each lock to a
 transaction that is aborted before its vote arrives."""
-STUCK_SECONDS_MAX: Final = 5.0
-"""A transaction loses its permit after so long without progress, however large it is. A call with the default timeout
-waits longer than that for a permit. A group that has not answered by then counts as silent, so further transactions
-that need it lose their permits at once."""
 DOUBT_SECONDS = 30.0
 """For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
 PROBE_SECONDS: Final = 0.1
@@ -196,10 +192,10 @@ class Coordinator:
         self._continue([id_ for id_, _ in self._spanning.homed()])
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
-            if is_stuck := now >= voting.advanced_at + STUCK_SECONDS_MAX:
-                self._sender.silent.update([gid for gid, reason in voting.waits_for.items() if reason == _SILENT])
-            if is_stuck or now >= (voting.advanced_at + voting.abort_at) / 2:
+            if now >= (voting.advanced_at + voting.abort_at) / 2:
                 self._long_work.end(id_)  # other long work need not wait for a transaction that is stuck
+            elif now >= voting.advanced_at + FIRST_VOTE_SECONDS:
+                self._run(self._end_permit_if_silent, id_, voting)
             if now >= voting.abort_at and self._is_open(id_):
                 self._run(self._time_out, id_, voting)
         old: dict[TransactionId, dict[AskHome, SeenLock]] = {}
@@ -341,6 +337,17 @@ class Coordinator:
 
     def _decision(self, voting: _Voting) -> Work[Decide]:
         return decision(voting.id, voting.transaction, voting.shards, voting.votes, voting.tokens, self._machine.level)
+
+    async def _end_permit_if_silent(self, id_: TransactionId, voting: _Voting) -> None:
+        """Ask the groups for which a large transaction waits whether they answer at all.
+
+        Its own requests have long timeouts. The question concerns a shard that they do not serve, so it costs little.
+        """
+        for gid in sorted(voting.waits_for.keys() - {self._gid}):
+            if gid not in self._sender.silent:
+                await self._sender.send(gid, AskHome(id_, id_[0], 0))
+            if gid in self._sender.silent:
+                self._long_work.end(id_)
 
     async def _time_out(self, _: TransactionId, voting: _Voting) -> None:
         """Abort a transaction because of the groups for which it waits, and doubt these."""

@@ -56,7 +56,7 @@ class StepSender:
         extra_seconds: as in MemberParts.
 
     Attributes:
-        silent: the groups that have not answered their last request, or have not answered one for several seconds.
+        silent: the groups that have not answered their last request.
     """
 
     def __init__(
