@@ -174,6 +174,21 @@ def test_faults_begin_after_some_writes(small_runs, monkeypatch):
     assert run_seed(1, PLANS["lossy"]).verdict == "ok"
 
 
+def test_only_the_handlers_that_fail_before_the_garbage_is_collected_count():
+    class Handler:
+        def __del__(self):
+            errors.append("collected")
+            collected.append(True)
+
+    errors, collected = [], []
+    with single_run.collecting_afterwards(errors):
+        errors.append("failed")
+        handler = Handler()
+        handler.cycle = handler
+        del handler
+    assert collected and errors == ["failed"]
+
+
 def regressions():
     """Return plan, seed, commit of the fix and reason for each line of regressions.txt."""
     lines = (Path(__file__).parent / "regressions.txt").read_text().splitlines()

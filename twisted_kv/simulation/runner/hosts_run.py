@@ -102,7 +102,7 @@ def run_hosts(seed: int, plan: HostsPlan, sink: Callable[[Event], None] | None =
         run = HostsRun(world, plan, path)
         observer: Any = run.on_log_event
         globalLogPublisher.addObserver(observer)
-        with patch.object(balance, "LOAD_MIN", LOAD_MIN), collecting_afterwards():
+        with patch.object(balance, "LOAD_MIN", LOAD_MIN), collecting_afterwards(run.cluster.hub.handler_errors):
             try:
                 run.execute()
             except RecoveryTimeout as stuck:

@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
+from twisted.python.failure import Failure
 
 from twisted_kv.simulation.checkers.availability import CHECK_SECONDS, AvailabilityChecker
 from twisted_kv.simulation.checkers.checkers import (
@@ -82,7 +83,7 @@ def execute_run(plan: str, knobs: Knobs, make_run: Callable[[str], ClusterRun]) 
     """Make a run in a temporary directory, execute it, and return the report."""
     with tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory()) as path:
         run = make_run(path)
-        with knobs.patched(), _observing_logs(run), collecting_afterwards():
+        with knobs.patched(), _observing_logs(run), collecting_afterwards(run.handler_errors):
             try:
                 run.execute()
             except RecoveryTimeout as stuck:
@@ -113,6 +114,7 @@ class ClusterRun(ABC):
         self.recorded_violations: list[Violation] = []
         self._path = path
         self._cluster = Cluster(world, path, options)
+        self.handler_errors = self._cluster.hub.handler_errors
         self._cluster.checker.now = world.clock.seconds
         self._cluster.checker.on_violation = self._on_violation
 
@@ -138,7 +140,7 @@ class ClusterRun(ABC):
         """Yield all violations."""
         yield from self._cluster.checker.violations
         yield from self.recorded_violations
-        for failure in self._cluster.hub.handler_errors:
+        for failure in self.handler_errors:
             if failure.check(InjectedError, InjectedDiskFull) is None:
                 yield Violation(HANDLER_ERRORS, failure.getTraceback())
         yield from (Violation(UNKNOWN_ERROR_UNKNOWN, line) for line in self._cluster.hub.wrong_refusals)
@@ -399,14 +401,20 @@ def _observing_logs(run: ClusterRun) -> Iterator[None]:
 
 
 @contextmanager
-def collecting_afterwards() -> Iterator[None]:
-    """Collect garbage only at the end: that runs code of killed servers, at a time that depends on earlier runs."""
+def collecting_afterwards(handler_errors: list[Failure]) -> Iterator[None]:
+    """Collect garbage only at the end: that runs code of killed servers, at a time that depends on earlier runs.
+
+    A handler that fails only then does not count. The collector closes coroutines in any order, and the ``finally`` of
+    one can wake another that is closed already.
+    """
     gc.disable()
     try:
         yield
     finally:
+        count = len(handler_errors)
         gc.enable()
         gc.collect()
+        del handler_errors[count:]
 
 
 def memory_directory() -> str | None:
