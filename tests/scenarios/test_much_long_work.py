@@ -457,7 +457,7 @@ def test_transactions_that_need_a_group_which_is_down_do_not_keep_the_permits(st
 
 
 def send_very_large_transactions(store):
-    """Their size adds 15 s to each limit."""
+    """Keep three transactions of 2 MB going. Because of that size, their home waits 15 s longer for each vote."""
     for number in range(3):
         *steps, last = store.puts(f"{number}/", store.gid, store.other_gid)
         store.keep_busy([*steps, Put(last.key, "x" * 2_000_000)])

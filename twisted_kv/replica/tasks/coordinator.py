@@ -341,7 +341,9 @@ class Coordinator:
     async def _end_permit_if_silent(self, id_: TransactionId, voting: _Voting) -> None:
         """Ask the groups for which a large transaction waits whether they answer at all.
 
-        Its own requests have long timeouts. The question concerns a shard that they do not serve, so it costs little.
+        The requests of the transaction have long timeouts, so this small question finds a dead group sooner. A
+        transaction that waits for a lock keeps its permit. Otherwise the next one would begin and wait for the same
+        keys, and more would begin than end.
         """
         for gid in sorted(voting.waits_for.keys() - {self._gid}):
             if gid not in self._sender.silent:

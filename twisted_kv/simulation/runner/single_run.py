@@ -404,8 +404,8 @@ def _observing_logs(run: ClusterRun) -> Iterator[None]:
 def collecting_afterwards(handler_errors: list[Failure]) -> Iterator[None]:
     """Collect garbage only at the end: that runs code of killed servers, at a time that depends on earlier runs.
 
-    A handler that fails only then does not count. The collector closes coroutines in any order, and the ``finally`` of
-    one can wake another that is closed already.
+    Errors of handlers during this collection are dropped, since all servers are dead by then. The collector closes
+    coroutines in any order, and the ``finally`` of one can wake another that is closed already.
     """
     gc.disable()
     try:
