@@ -163,6 +163,18 @@ def test_no_backup_is_taken_until_each_restore_has_ended(tmp_path: Path) -> None
         assert take_backup(cluster, tmp_path / "b", is_regular=True).manifest.keys == 0
 
 
+def test_the_search_for_marks_may_take_longer_than_the_timeout() -> None:
+    """The paused group stands for one that sorts millions of keys."""
+    with small_cluster() as cluster:
+        clerk = cluster.clerk()
+        cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), [""], 5))
+        cluster.pause(*cluster.groups[100])
+        deleting = cluster.start(delete_marks(clerk, [""], 5))
+        cluster.pass_time(7)
+        cluster.resume(*cluster.groups[100])
+        assert cluster.run(deleting) == cluster.run(marks_in(clerk)) == []
+
+
 def test_a_backup_by_hand_is_taken_during_a_restore_and_says_so(mistake: Mistake, tmp_path: Path) -> None:
     cluster, clerk = mistake.cluster, mistake.clerk
     cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), ["shop/"], 5))

@@ -9,9 +9,12 @@ from typing import Any
 
 import pytest
 
+from tests.simulation.test_sim_cluster import ClusterSetup
 from tests.support.limited_cluster import VALUE, limited_cluster
 from twisted_kv import BadRequest, Clerk, GroupFull, KeyTooLong, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
+from twisted_kv.admin.import_export import load
 from twisted_kv.client.calls import bulk
+from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine import operations
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.testing import SimulatedCluster
@@ -245,3 +248,40 @@ def test_the_time_to_live_can_be_changed_and_kept(cluster: SimulatedCluster) -> 
             await clerk.put("session", "c", ttl=5, keep_ttl=True)
 
     cluster.run(work())
+
+
+def test_many_keys_with_a_time_to_live_take_the_same_types_as_one(cluster: SimulatedCluster) -> None:
+    clerk = plain_clerk(cluster)
+    cluster.run(clerk.put_many({"buffer/a": bytearray(b"x"), "buffer/b": memoryview(b"y")}, ttl=50))
+    assert cluster.run(clerk.get_many(["buffer/a", "buffer/b"])) == {"buffer/a": b"x", "buffer/b": b"y"}
+
+
+def test_many_keys_are_read_within_a_timeout_that_is_enough_for_one() -> None:
+    with SimulatedCluster(groups=1, controllers=1, shards=2) as cluster:
+        clerk = plain_clerk(cluster)
+        cluster.run(clerk.put_many({"a": "1", "b": "2"}))
+        cluster.network(delay=(0.03, 0.03))
+        began = cluster.now
+        cluster.run(clerk.get("a"))
+        assert cluster.run(clerk.get_many(["a", "b"], timeout=1.6 * (cluster.now - began))) == {"a": "1", "b": "2"}
+
+
+def test_a_load_names_the_line_with_a_lone_surrogate_and_stores_the_others(cluster: SimulatedCluster) -> None:
+    clerk, lines = plain_clerk(cluster), [f'{{"key": "cut/{number}", "value": "v"}}\n' for number in range(100)]
+    lines[50] = '{"key": "cut/50", "value": "\\ud83d"}\n'
+    cluster.run(clerk.put_many({f"level/{number}": "" for number in range(100)}))
+    with pytest.raises(WrongType, match="line 51"):
+        cluster.run(load(clerk, lines, 10.0, lambda _: None))
+    assert cluster.run(clerk.count("cut/")) == 99
+
+
+@pytest.mark.slow
+def test_many_large_values_do_not_time_out_behind_each_other_on_a_narrow_link(tmp_path) -> None:
+    setup = ClusterSetup(tmp_path, groups={100: 1}, controllers=1, wire=True)
+    clerk = setup.cluster.clerk("far")
+    setup.wait(clerk.put_many({f"level/{number}": "" for number in range(200)}))
+    setup.cluster.hub.set_conditions("far", *setup.cluster.groups[100], Conditions(bytes_per_second=300e3))
+    ended: list[Any] = []
+    clerk.put_many({str(number): "x" * 2000 for number in range(2000)}).addBoth(ended.append)
+    setup.world.run_until(lambda: ended, 60)
+    assert ended == [None]

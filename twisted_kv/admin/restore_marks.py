@@ -27,6 +27,8 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transactio
 
 MARK_PREFIX: Final = "unfinished-restore/"
 is_mark: Final = re.compile(MARK_PREFIX + "[0-9a-f]{8}/[0-9]+").fullmatch
+SEARCH_SECONDS: Final = 300.0
+"""Before its first scan, a leader sorts all its keys. That takes seconds for each million that was restored."""
 
 
 async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequence[str], timeout: float) -> bool:
@@ -51,7 +53,8 @@ async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequen
 
 async def delete_marks(clerk: Clerk, prefixes: Sequence[str], timeout: float) -> list[str]:
     """Delete the marks of this restore, and of earlier ones within its prefixes. Return what the others have begun."""
-    marks = {key: value async for key, value in clerk.items(MARK_PREFIX, timeout=timeout) if is_mark(key)}
+    found = clerk.items(MARK_PREFIX, timeout=max(timeout, SEARCH_SECONDS))
+    marks = {key: value async for key, value in found if is_mark(key)}
     others = {
         key: value
         for key, value in marks.items()

@@ -55,6 +55,7 @@ from twisted_kv.state_machine.transactions import (
 T = TypeVar("T")
 
 _ABSENT: Final[Any] = object()
+_BUFFERS: Final = (bytearray, memoryview)
 
 
 class Clerk(KeyCalls):
@@ -286,6 +287,8 @@ class Clerk(KeyCalls):
         if self._overrides_keep_arguments or not self._overrides("put"):
             if ttl is not None and values:
                 to_ms(ttl)
+            if ttl is not None or lease is not None:  # ``put`` then accepts these types, too
+                values = values | {key: bytes(each) for key, each in values.items() if isinstance(each, _BUFFERS)}
             values = await checked_changes(self._router, values, PUT, timeout)
         single = put if lease is not None or self._overrides("put") else None
         await BulkWriter(self._router, timeout, single).write_all(values, ttl)

@@ -23,6 +23,7 @@ from twisted_kv.client.calls.leases import Seconds, to_ms
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.codec import Malformed
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import (
     BadRequest,
@@ -54,6 +55,8 @@ PIECE_BYTES: Final = 256 * KIB
 PIECE_KEYS_MIN: Final = 3
 """Fewer keys cost less in single calls."""
 KEYS_IN_FLIGHT: Final = 2000
+BYTES_IN_FLIGHT: Final = 1 * MIB
+"""The timeout of a piece begins when it is queued, so on a slow link it must not wait behind much more."""
 PROBED_KEYS_MAX: Final = 16
 """The rights for so few keys are checked one by one."""
 READ_KEYS: Final = 250
@@ -127,7 +130,8 @@ class BulkWriter:
             else:
                 singles.update(own)
         lanes += [[(None, piece)] for piece in _in_parts(singles, PIECE_KEYS, ROUND_BYTES)]
-        workers = KEYS_IN_FLIGHT * sum(map(len, lanes)) // len(changes)
+        number = sum(map(len, lanes))
+        workers = min(KEYS_IN_FLIGHT * number // len(changes), BYTES_IN_FLIGHT * number // max(1, _size(changes)))
         await _side_by_side(lanes, self._write_lane, workers)
 
     async def _write_lane(self, pieces: Sequence[tuple[int | None, Changes]]) -> None:
@@ -148,7 +152,10 @@ class BulkWriter:
         """Send one operation; return False if it was refused, so that the keys must be written singly."""
         ttls = self._ttls
         ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
-        encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
+        try:
+            encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
+        except Malformed:  # a text is not valid Unicode
+            return False
         try:
             deleted = await self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
         except KVError as error:
@@ -271,7 +278,7 @@ async def read_many(
         deadline = router.deadline_after(timeout)
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
-            answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline) / 2)
+            answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline))
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
             found.update(values)
