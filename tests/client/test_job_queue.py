@@ -11,10 +11,10 @@ from math import inf
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, gatherResults
+from twisted.internet.defer import CancelledError, TimeoutError, gatherResults
 
 from tests.client.sent_requests import requests_of
-from twisted_kv import Enqueue, Increment, Is, LeaseLost, Put, Unavailable, WrongType
+from twisted_kv import Closed, Enqueue, Increment, Is, LeaseLost, Put, Unavailable, WrongType
 from twisted_kv.client.calls import due_jobs
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
@@ -431,3 +431,74 @@ def test_jobs_that_are_due_come_before_those_added_later(cluster: SimulatedClust
         order.append(job.value)
         cluster.run(job.finish())
     assert order == ["due"] * 11 + ["new"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_a_worker_whose_waits_are_cancelled_during_an_outage_gets_the_jobs_in_order(fault: str) -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+        cluster.pass_time(1)
+        clerk, done = cluster.clerk(), []
+        for number in range(10):
+            cluster.run(clerk.queue("order").put(str(number)))
+
+        async def work() -> None:
+            while len(done) < 10:
+                with suppress(TimeoutError):
+                    async with await clerk.queue("order").next().addTimeout(1, cluster.clock) as job:
+                        done.append((int(job.value), job.attempt))
+
+        getattr(cluster, fault)(*cluster.groups[100])
+        working = cluster.start(work())
+        cluster.pass_time(5)
+        cluster.resume(*cluster.groups[100]) if fault == "pause" else cluster.heal()
+        cluster.run(working)
+        assert done == [(number, 1) for number in range(10)]
+
+
+def test_a_wait_does_not_take_an_earlier_request_as_proof_that_the_queue_is_empty() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+        cluster.pass_time(1)
+        queue = cluster.clerk("worker").queue("stale")
+        assert cluster.run(queue.next(wait=0)) is None
+        cluster._open_cluster.hub.cut("g100-1", "worker")
+        earlier = queue.next().addErrback(lambda failure: failure.trap(CancelledError))
+        cluster.pass_time(0.1)
+        earlier.cancel()
+        cluster.run(cluster.clerk().queue("stale").put("job"))
+        cluster.heal()
+        assert cluster.run(queue.next(wait=0)).value == "job"
+
+
+def test_no_call_begins_while_a_closed_clerk_waits_for_its_last_job(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+    queue = clerk.queue("closing")
+    cluster.run(fill(clerk, "closing", 2))
+    calls = [queue.next()]
+    closing = clerk.close()
+    assert not closing.called
+    for call in [*calls, clerk.put("after close", "x"), queue.next()]:
+        with pytest.raises(Closed):
+            cluster.run(call)
+    cluster.run(closing)
+    assert not cluster.run(cluster.clerk().exists("after close"))
+
+
+def test_a_producer_spends_little_of_its_time_on_looking_for_due_jobs(monkeypatch: Any) -> None:
+    monkeypatch.setattr(due_jobs, "PAGE_JOBS", 1)
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+        cluster.pass_time(1)
+        clerk = cluster.clerk()
+        queue = clerk.queue("many")
+        cluster.run(fill(clerk, "many", 31))
+        for delay in [1000] * 30 + [1]:
+            cluster.run(cluster.run(queue.next()).give_back(delay=delay))
+        cluster.pass_time(3)
+        cluster.network(delay=(0.01, 0.01))
+        began = cluster.now
+        first = queue.put("looks for a second")
+        cluster.run(queue.put("does not wait so long", timeout=0.4))
+        assert cluster.now < began + 0.4 and not first.called
+        for _ in range(10):
+            cluster.run(queue.put("job"))
+        assert cluster.now < began + 2

@@ -6,10 +6,12 @@ a job. While all workers are busy or stopped, new jobs would get ahead of it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.entry import Entry
@@ -21,6 +23,8 @@ from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Tr
 
 CHECK_SECONDS: Final = 1.0
 """A Clerk looks at a queue once in so many seconds, and for at most so long."""
+CHECKING_SHARE: Final = 0.1
+"""It looks less often if that would take more than this share of the time, since its producers wait meanwhile."""
 PAGE_JOBS: Final = 200
 
 Request = Callable[[str, Transaction, float], Deferred[TransactionResult]]
@@ -34,32 +38,35 @@ class DueJobs:
         self._execute = execute
         self._clock = clock
         self._checking: dict[str, Occurrence] = {}
-        self._checked: set[str] = set()
-        self._checked_until = 0.0
+        # The time of the next check, for the queues in the order of their last one.
+        self._next_checks: OrderedDict[str, float] = OrderedDict()
         self._unreadable: set[str] = set()
 
     async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
         """Return when jobs can be added to these queues. That takes at most half of the time that is left."""
-        now, waits = self._clock.seconds(), list[Awaitable[Any]]()
-        if now >= self._checked_until:
-            self._checked, self._checked_until = set(), now + CHECK_SECONDS
+        now, waits = self._clock.seconds(), list[Deferred[None]]()
+        while self._next_checks and next(iter(self._next_checks.values())) <= now:
+            self._next_checks.popitem(last=False)
         for prefix in prefixes:
             if prefix in self._checking:
                 waits.append(self._checking[prefix].wait())
-            elif prefix not in self._checked and prefix not in self._unreadable:
+            elif self._next_checks.get(prefix, now) <= now and prefix not in self._unreadable:
                 waits.append(self._checking.setdefault(prefix, Occurrence()).wait())
-                ensureDeferred(self._check(prefix, now + min(CHECK_SECONDS, (deadline - now) / 2)))
+                ensureDeferred(self._check(prefix, now))
+        until = now + min(CHECK_SECONDS, (deadline - now) / 2)
         for wait in waits:
-            await wait
+            with suppress(TimeoutError):
+                await wait.addTimeout(max(0.0, until - self._clock.seconds()), self._clock)
 
-    async def _check(self, prefix: str, deadline: float) -> None:
+    async def _check(self, prefix: str, began: float) -> None:
         try:
-            await self.let_wait(prefix, deadline)
+            await self.let_wait(prefix, began + CHECK_SECONDS)
         except NotAuthorized:
             self._unreadable.add(prefix)
         except KVError:
             pass  # the order is not worth an error
-        self._checked.add(prefix)
+        self._next_checks[prefix] = began + max(CHECK_SECONDS, (self._clock.seconds() - began) / CHECKING_SHARE)
+        self._next_checks.move_to_end(prefix)
         self._checking.pop(prefix).happen()
 
     async def let_wait(self, prefix: str, deadline: float) -> None:

@@ -5,14 +5,13 @@ The public methods of the Clerk, its locks and watches, and the listeners for Re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
-from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.due_jobs import DueJobs
@@ -20,6 +19,7 @@ from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease
 from twisted_kv.client.calls.range_reader import RETRY_SECONDS, RangeReader
+from twisted_kv.client.calls.shielded_work import ShieldedWork
 from twisted_kv.client.calls.transactions import (
     AnyStep,
     Enqueue,
@@ -30,9 +30,7 @@ from twisted_kv.client.calls.transactions import (
     encode_transaction,
 )
 from twisted_kv.client.calls.turns import HotKeys, Turn
-from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Reason, Unavailable, by_name, reason_of
-from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Usage
 from twisted_kv.state_machine.commit_commands import TakeTurn
 from twisted_kv.state_machine.key_shards import shards_of
@@ -88,7 +86,7 @@ class Router(KeyRouter):
         self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock)
         self.has_old_group_until = -inf
         self.may_lack_rights = bool(self.caller)
-        self._awaited: Deadlines[Deferred[Any]] = Deadlines(self.clock, lambda each: each.errback(TimeoutError()))
+        self.shielded = ShieldedWork(self.clock)
         self._unfinished: dict[Deferred[Any], None] = {}
         self.leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()
         self.unix_time: Callable[[], float] = self.clock.seconds
@@ -101,37 +99,28 @@ class Router(KeyRouter):
             call.verb == CHANGE_LEASE for call in self.calls.pending.waiting
         )
 
-    def shield(self, work: Deferred[T], undo: Callable[[T], object], deadline: float) -> Deferred[T]:
-        """Fire with the result of some work, or fail with TimeoutError at a deadline.
-
-        If this ends first, also by a cancellation, the work goes on, and ``undo`` gets its result.
-        """
-
-        def stop_waiting(_: object) -> None:
-            self._awaited.drop(waiting)
-
-        waiting: Deferred[T] = Deferred(stop_waiting)
-
-        def on_ended(result: Any) -> None:
-            if self._awaited.drop(waiting):
-                waiting.callback(result)
-            elif not isinstance(result, Failure):
-                undo(result)
-
-        self._awaited.add(waiting, deadline)
-        self.finish_before_close(work.addBoth(on_ended))
+    def shield(
+        self, work: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
+    ) -> Deferred[T]:
+        """As ``ShieldedWork.wait``. The end of the Clerk or of the program waits briefly for the work."""
+        waiting = self.shielded.wait(work, undo, deadline, kind)
+        self.finish_before_close(lambda: work)
         return waiting
 
-    def finish_before_close(self, work: Deferred[Any]) -> None:
-        """Let the end of the Clerk or of the program wait briefly for some work."""
+    def finish_before_close(self, start: Callable[[], Deferred[T]]) -> Deferred[T]:
+        """Start some work, also while the Clerk is being closed. That, or the program's end, waits briefly for it."""
+        took_calls, self.takes_calls = self.takes_calls, True
+        try:
+            work = start()
+        finally:
+            self.takes_calls = took_calls
         self._unfinished[work] = None
-        work.addBoth(lambda result: self._unfinished.pop(work) or result)
+        return work.addBoth(lambda result: self._unfinished.pop(work) or result)
 
     async def finish_shielded(self) -> None:
-        """Fail the waits for shielded work with Closed, and wait briefly until that is undone."""
-        while self._awaited.waiting:
-            self._awaited.drop(waiting := next(iter(self._awaited.waiting)))
-            waiting.errback(closed_error())
+        """Take no further calls, fail the waits for shielded work with Closed, and wait briefly until it is undone."""
+        self.takes_calls = False
+        self.shielded.close()
         await self._finish_work()
 
     async def _finish_work(self) -> None:
@@ -157,7 +146,7 @@ class Router(KeyRouter):
         return ended
 
     def close(self) -> None:
-        self._awaited.stop()
+        self.shielded.close()
         self._followers.close()
         super().close()
 

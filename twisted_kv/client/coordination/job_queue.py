@@ -37,6 +37,7 @@ from twisted_kv.client.coordination.stored_jobs import (
 )
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import checked_wait
+from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import (
     BadRequest,
@@ -187,9 +188,8 @@ class Job:
 
     def return_unused(self) -> Deferred[None]:
         """Give back a job that the program has not got, so that this attempt does not count."""
-        returned = self._give_back_with(Put(self.key_of("running"), str(self.attempt - 1)), timeout=None)
-        self._queue._router.finish_before_close(returned)
-        return returned
+        step = Put(self.key_of("running"), str(self.attempt - 1))
+        return self._queue._router.finish_before_close(partial(self._give_back_with, step, timeout=None))
 
     def _give_back_with(self, *steps: Put | Delete, timeout: float | None = RELEASE_SECONDS) -> Deferred[None]:
         """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
@@ -384,16 +384,26 @@ class JobQueue:
         return found
 
     async def _take(self) -> Job | NoJob:
-        """Take the oldest waiting job. If nobody waits for the answer any more, the job is returned unused."""
+        """Take the oldest waiting job.
+
+        If nobody waits for the answer any more, the job is returned unused, to the end of the queue. So a worker that
+        waits again goes on with its last request. Otherwise each of its waits during an outage would put a job back.
+        """
+        router, kind = self._router, (self._prefix, self._ttl, self._attempts_max)
         while True:
-            if not self._router.known_shards:
-                await self._router.count_shards(self._router.deadline_after(None))
+            if not router.takes_calls:
+                raise closed_error()
+            if not router.known_shards:
+                await router.count_shards(router.deadline_after(None))
             deadline = self._clock.seconds() + self._clerk.timeout + ANSWER_SECONDS
+            resumed = router.shielded.resume(kind, deadline)
+            waiting = resumed or router.shield(ensureDeferred(self._take_any()), _return_unused, deadline, kind)
             try:
-                found = await self._router.shield(ensureDeferred(self._take_any()), _return_unused, deadline)
+                found: Job | NoJob | None = await waiting
             except TimeoutError:
                 raise self._no_answer() from None
-            if found is not None:
+            # A job may have been added since an earlier request found none.
+            if isinstance(found, Job) or (found is not None and resumed is None):
                 return found
 
     async def _take_any(self) -> Job | NoJob | None:

@@ -1,0 +1,79 @@
+"""Work that goes on when nobody waits for it any more, such as the request for a job that may have been executed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from twisted.internet.defer import Deferred, TimeoutError
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.client.routing.failed_attempts import closed_error
+from twisted_kv.scheduling.deadlines import Deadlines
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True, eq=False)
+class _Work:
+    kind: Hashable
+    waiting: Deferred[Any] | None = None
+
+
+class ShieldedWork:
+    """The shielded work of one Clerk."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._awaited: Deadlines[_Work] = Deadlines(clock, lambda work: self._end_wait(work, TimeoutError()))
+        self._abandoned: dict[_Work, None] = {}
+
+    def wait(
+        self, running: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
+    ) -> Deferred[T]:
+        """Fire with the result of some work, or fail with TimeoutError at a deadline.
+
+        If this wait ends first, also by a cancellation, the work goes on. ``undo`` then gets its result, unless
+        somebody has resumed the wait.
+        """
+        work = _Work(kind)
+
+        def on_ended(result: Any) -> None:
+            self._abandoned.pop(work, None)
+            if self._awaited.drop(work) and work.waiting is not None:
+                work.waiting.callback(result)
+            elif not isinstance(result, Failure):
+                undo(result)
+
+        waiting = self._begin_wait(work, deadline)
+        running.addBoth(on_ended)
+        return waiting
+
+    def resume(self, kind: Hashable, deadline: float) -> Deferred[Any] | None:
+        """Wait for the oldest work of this kind for which nobody waits. Return None if there is none."""
+        work = next((each for each in self._abandoned if each.kind == kind), None)
+        if work is None:
+            return None
+        del self._abandoned[work]
+        return self._begin_wait(work, deadline)
+
+    def close(self) -> None:
+        """Fail all waits with Closed, and leave nothing in the reactor."""
+        while self._awaited.waiting:
+            self._end_wait(next(iter(self._awaited.waiting)), closed_error())
+        self._awaited.stop()
+
+    def _begin_wait(self, work: _Work, deadline: float) -> Deferred[Any]:
+        work.waiting = Deferred(lambda _: self._abandon(work))
+        self._awaited.add(work, deadline)
+        return work.waiting
+
+    def _abandon(self, work: _Work) -> None:
+        self._awaited.drop(work)
+        self._abandoned[work] = None
+
+    def _end_wait(self, work: _Work, error: Exception) -> None:
+        assert work.waiting is not None
+        self._abandon(work)
+        work.waiting.errback(error)
