@@ -52,7 +52,9 @@ async def test_a_group_of_another_cluster_is_refused_and_can_be_replaced(tmp_pat
         identity = (await staging.admin.probe(foreign))[foreign[0]].identity
         await staging.admin.join({100: foreign}, identities={100: identity}, timeout=TIMEOUT_SECONDS)
         shards = (await staging.clerk.configuration(timeout=TIMEOUT_SECONDS)).shards
-        assert 100 in shards
+        # The old group serves the shards until a later configuration waits for their move.
+        await staging.clerk.put_many(dict.fromkeys(KEYS, "staging"), timeout=TIMEOUT_SECONDS)
+        await staging.admin.move(shards.index(1), 100, timeout=TIMEOUT_SECONDS)
         refusals = []
 
         async def error_names_another_cluster():
