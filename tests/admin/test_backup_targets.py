@@ -17,6 +17,7 @@ from tests.admin.fake_s3 import FOLDER, FakeS3
 from tests.admin.test_backup_directory import DATA, read, written
 from twisted_kv.admin import backup_targets
 from twisted_kv.admin.backup_directory import MANIFEST, open_archive
+from twisted_kv.admin.backup_folders import try_folder
 from twisted_kv.admin.backup_targets import ObjectTarget, Target, parse_target
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_runner import call_interruptibly
@@ -141,7 +142,9 @@ def test_a_mount_point_must_be_mounted(tmp_path: Path, monkeypatch) -> None:
     wanted.write_text(f"# a /tmp\n\n/dev/a none swap\n{line}")
     mounted.write_text("/dev/b / ext4\n")
     monkeypatch.setattr(backup_targets, "MOUNT_TABLES", (str(wanted), str(mounted)))
-    with pytest.raises(CommandRefused, match="is not mounted"), Target(f"{point}/kv").writing():
+    with pytest.raises(CommandRefused, match="is not mounted"):
+        try_folder(Target(f"{point}/kv"))
+    with Target(f"{point}/kv").writing():  # a backup by hand goes where its caller says
         pass
     Target(str(tmp_path)).require_mount()
     mounted.write_text(line)

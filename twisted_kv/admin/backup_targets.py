@@ -132,7 +132,6 @@ class Target:
     @contextmanager
     def writing(self, interruptibly: Interruptibly = call) -> Iterator[Path]:
         """Yield a directory for a new backup, which is at this target when the block has ended without an error."""
-        self.require_mount()
         yield Path(self.location)
 
     @contextmanager
