@@ -56,7 +56,9 @@ PIECE_KEYS_MIN: Final = 3
 """Fewer keys cost less in single calls."""
 KEYS_IN_FLIGHT: Final = 2000
 BYTES_IN_FLIGHT: Final = 1 * MIB
-"""The timeout of a piece begins when it is queued, so on a slow link it must not wait behind much more."""
+KEYS_IN_FLIGHT_MIN: Final = 256
+"""With large values, fewer keys are in flight, but at least so many. The timeout of a piece begins when it is queued,
+so on a slow link it must not wait behind many megabytes."""
 PROBED_KEYS_MAX: Final = 16
 """The rights for so few keys are checked one by one."""
 READ_KEYS: Final = 250
@@ -130,8 +132,8 @@ class BulkWriter:
             else:
                 singles.update(own)
         lanes += [[(None, piece)] for piece in _in_parts(singles, PIECE_KEYS, ROUND_BYTES)]
-        number = sum(map(len, lanes))
-        workers = min(KEYS_IN_FLIGHT * number // len(changes), BYTES_IN_FLIGHT * number // max(1, _size(changes)))
+        fitting = max(KEYS_IN_FLIGHT_MIN, BYTES_IN_FLIGHT * len(changes) // max(1, _size(changes)))
+        workers = min(KEYS_IN_FLIGHT, fitting) * sum(map(len, lanes)) // len(changes)
         await _side_by_side(lanes, self._write_lane, workers)
 
     async def _write_lane(self, pieces: Sequence[tuple[int | None, Changes]]) -> None:
@@ -278,7 +280,8 @@ async def read_many(
         deadline = router.deadline_after(timeout)
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
-            answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline))
+            left = router.seconds_until(deadline)  # half of it is for another leader, if this one needs less
+            answer = await leader.attempt(KV_READ, body, min(left, max(left / 2, 3 * leader.latency)))
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
             found.update(values)
