@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
@@ -206,12 +207,17 @@ def test_a_lease_keeps_only_the_futures_of_its_loss_that_are_awaited(node: str) 
         async with twisted_kv_asyncio.Clerk(node) as clerk:
             lease, fired = await clerk.lease(100), asyncio.Event()
             kept, used = lease.lost, WeakSet()
-            lease.lost.add_done_callback(lambda _: fired.set())
+            event = ContextVar("event")
+            token = event.set(fired)
+            lease.lost.add_done_callback(lambda _: event.get().set())
+            event.reset(token)
             for _ in range(20):
                 used.update((await asyncio.wait([lease.lost], timeout=0))[1])
                 used.add(lease.lost)
             gc.collect()
-            assert not used and len(lease.wrapped._loss._observers) == 2
+            assert not used and len(lease.wrapped._loss._observers) > 2, "the collector must not change the lease"
+            await asyncio.sleep(0)
+            assert len(lease.wrapped._loss._observers) == 2
         async with asyncio.timeout(120):
             await kept
             await fired.wait()

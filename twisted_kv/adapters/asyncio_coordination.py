@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any, Self, TypeVar, cast, overload
 from weakref import ref
 
@@ -58,7 +59,7 @@ class LossFuture(asyncio.Future[None]):
     def add_done_callback(self, function: Callable[[Self], object], /, *, context: Any = None) -> None:
         if not self.done():
             self._per_callback.append(self)
-        super().add_done_callback(function, context=context)
+        super().add_done_callback(function, context=copy_context() if context is None else context)
 
     def remove_done_callback(self, function: Callable[[Self], object], /) -> int:
         count = super().remove_done_callback(function)
@@ -70,7 +71,9 @@ class LossFuture(asyncio.Future[None]):
         return super().cancel(msg)
 
     def __del__(self) -> None:
-        self._lost.cancel()
+        # The collector may call this in another thread, or while the lease goes through its Deferreds.
+        with suppress(RuntimeError):  # the loop is closed
+            self.get_loop().call_soon_threadsafe(self._lost.cancel)
 
 
 def keep_in(result: T, found: list[Any]) -> T:

@@ -37,8 +37,8 @@ class LoopUser(Protocol):
     def _close_after_fork(self) -> None:
         """Close the connections in a forked child; they belong to the parent."""
 
-    def _before_exit(self) -> None:
-        """Wait until the keys of all ended leases are deleted, and the sessions closed. The client stays usable."""
+    def _before_exit(self, done: Callable[[object], None]) -> None:
+        """Delete the keys of all ended leases, close the sessions, and then call ``done``. The client stays usable."""
 
 
 class _Wake:
@@ -236,14 +236,35 @@ def _on_exit() -> None:
     # After Ctrl-C, others would wait for a lock or a job until its time to live is over.
     process = _this_process()
     if (thread := process.thread) is not None:
-        for client in [*thread._users]:
-            client._before_exit()
+        ended: SimpleQueue[object] = SimpleQueue()
+        clients = [*thread._users]
+        for client in clients:
+            client._before_exit(ended.put)
+        for _ in clients:
+            ended.get()
         # A client that was just dropped is closed by a function in the queue of the loop.
-        passed: SimpleQueue[None] = SimpleQueue()
-        if thread.run(partial(passed.put, None)):
-            passed.get()
+        if thread.run(partial(ended.put, None)):
+            ended.get()
     for worker in [*process.log_workers]:
         worker.end(LOG_SECONDS_MAX)
+
+
+def _on_exit_of_worker() -> None:
+    """Call ``_on_exit`` when the program's threads have ended, which ``multiprocessing`` waits for only after this."""
+
+    def find_working() -> list[threading.Thread]:
+        own = (threading.main_thread(), threading.current_thread())
+        return [each for each in threading.enumerate() if each.is_alive() and not each.daemon and each not in own]
+
+    def exit_last() -> None:
+        while working := find_working():
+            working[0].join()
+        _on_exit()
+
+    if find_working():
+        threading.Thread(target=exit_last, name="twisted-kv exit").start()
+    else:
+        _on_exit()
 
 
 @cache
@@ -253,7 +274,7 @@ def _watch_exit_of_worker(pid: int) -> None:
         from multiprocessing import parent_process, util
 
         if parent_process() is not None:
-            util.Finalize(None, _on_exit, exitpriority=0)
+            util.Finalize(None, _on_exit_of_worker, exitpriority=0)
 
 
 atexit.register(_on_exit)

@@ -121,8 +121,9 @@ class BlockingClient(ClientBase[C_co]):
         if self._client is not None:
             self._client.close_after_fork()
 
-    def _before_exit(self) -> None:
+    def _before_exit(self, done: Callable[[object], None]) -> None:
         """Only a Clerk has anything to do at the end of the process."""
+        done(None)
 
     def _acquire_thread(self) -> background_loop.LoopThread:
         if self._thread is None or self._thread.belongs_to_parent:
@@ -396,10 +397,12 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     scan = as_blocking(twisted_kv.Clerk.scan)
     configuration = as_blocking(twisted_kv.Clerk.configuration)
 
-    def _before_exit(self) -> None:
+    def _before_exit(self, done: Callable[[object], None]) -> None:
         if self._client is not None:
             with suppress(Closed):
-                self._call(lambda wrapped: wrapped.router.finish_before_exit())
+                self._begin(_Running(self, lambda wrapped: wrapped.router.finish_before_exit(), done))
+                return
+        done(None)
 
     @copied_from(twisted_kv.Clerk.update)
     def update(self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None) -> Any:
