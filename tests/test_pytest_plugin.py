@@ -87,7 +87,11 @@ def test_calls_at_import_do_not_reach_the_real_store_if_fixtures_are_used(
 
 @pytest.mark.slow
 def test_a_module_reads_the_address_of_the_real_store_at_its_import(tmp_path: Path) -> None:
-    (tmp_path / "test_a.py").write_text("from twisted_kv.blocking import Clerk\nClerk()\ndef test_it(kv_store): pass\n")
+    (tmp_path / "test_a.py").write_text(
+        "from twisted_kv.blocking import Clerk, Credentials\n"
+        "Clerk(), Clerk(credentials=Credentials('ca.pem', None, None, 'app', 'password')).put('k', 'v')\n"
+        "def test_it(kv_store): pass\n"
+    )
     (tmp_path / "test_b.py").write_text(
         "import os\nREAL = os.environ['TWISTED_KV_CONTROLLERS']\ndef test_it(): assert REAL == 'tcp:127.0.0.1:1'\n"
     )

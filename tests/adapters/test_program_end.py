@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from twisted_kv.testing import RealStore
+
 PROGRAMS = {
     "blocking": """
 from twisted_kv.blocking import Clerk
@@ -30,6 +32,17 @@ with Clerk(NODE) as clerk:
     pool.map(work, range(4))
     pool.close()
     pool.join()
+""",
+    "threads of a worker": """
+import multiprocessing, threading
+from concurrent.futures import ThreadPoolExecutor
+from twisted_kv.blocking import Clerk
+def work():
+    global clerk, pool
+    clerk, pool = Clerk(NODE), ThreadPoolExecutor(1)
+    pool.submit(clerk.get, "0").result()
+    threading.Thread(target=lambda: (threading.main_thread().join(), clerk.put_many(VALUES))).start()
+multiprocessing.get_context("fork").Process(target=work).start()
 """,
     "asyncio": """
 import asyncio
@@ -62,6 +75,40 @@ def test_a_program_closes_its_sessions_at_its_end(own_node: str, run: Any, name:
     while (status := member_status(own_node))["sessions"] and time.monotonic() < deadline:
         pass
     assert (status["keys"], status["sessions"]) == (100, 0)
+
+
+@pytest.mark.slow
+def test_the_clerks_of_a_program_wait_for_a_silent_store_at_the_same_time() -> None:
+    """Each waits for half a second."""
+    program = (
+        "from twisted_kv.blocking import Clerk\nclerks = [Clerk(NODE) for _ in range(60)]\n"
+        "for clerk in clerks: clerk.put('k', 'v')\nprint(flush=True)\nsys.stdin.read()\n"
+    )
+    with RealStore() as store:
+        command = [sys.executable, "-c", BEGINNING + program, store.endpoint]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+            process.stdout.readline()
+            store.pause()
+            process.communicate(timeout=15)
+        store.resume()
+    assert process.returncode == 0
+
+
+@pytest.mark.slow
+def test_a_lock_names_the_process_that_holds_it_if_its_id_has_changed(node: str, run: Any) -> None:
+    """twistd forks after it has loaded a program."""
+    program = """
+import os
+from twisted.internet.task import react
+from twisted_kv import Clerk
+clerk = Clerk(NODE)
+os.getpid = lambda: 4711
+async def main(_):
+    async with clerk.lock("forked"):
+        print(await clerk.lock("forked").holders())
+react(main)
+"""
+    assert ":4711" in run(BEGINNING + program, node)
 
 
 @pytest.mark.slow

@@ -456,21 +456,26 @@ def test_a_worker_whose_waits_are_cancelled_during_an_outage_gets_the_jobs_in_or
         assert done == [(number, 1) for number in range(10)]
 
 
-def test_a_wait_does_not_take_an_earlier_request_as_proof_that_the_queue_is_empty() -> None:
+@pytest.mark.parametrize("earlier_result", ["no job", "lost lease", "job of another queue"])
+def test_a_wait_does_not_end_with_the_outdated_result_of_a_cancelled_one(earlier_result: str) -> None:
     with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
-        queue = cluster.clerk("worker").queue("stale")
+        worker, producer = cluster.clerk("worker"), cluster.clerk()
+        queue = worker.queue("own", ttl=3)
         assert cluster.run(queue.next(wait=0)) is None
+        name = "other" if earlier_result == "job of another queue" else "own"
+        if earlier_result != "no job":
+            cluster.run(producer.queue(name).put(name))
         cluster._open_cluster.hub.cut("g100-1", "worker")
-        earlier = queue.next().addErrback(lambda failure: failure.trap(CancelledError))
-        cluster.pass_time(0.1)
+        earlier = worker.queue(name, ttl=3).next().addErrback(lambda failure: failure.trap(CancelledError))
+        cluster.pass_time(6 if earlier_result == "lost lease" else 0.1)
         earlier.cancel()
-        cluster.run(cluster.clerk().queue("stale").put("job"))
+        cluster.run(producer.queue("own").put("own"))
         cluster.heal()
-        assert cluster.run(queue.next(wait=0)).value == "job"
+        assert cluster.run(queue.next(wait=0)).value == "own"
 
 
-def test_no_call_begins_while_a_closed_clerk_waits_for_its_last_job(cluster: SimulatedCluster) -> None:
+def test_no_write_begins_while_a_closed_clerk_waits_for_its_last_job(cluster: SimulatedCluster) -> None:
     clerk = cluster.clerk()
     queue = clerk.queue("closing")
     cluster.run(fill(clerk, "closing", 2))
@@ -499,6 +504,42 @@ def test_a_producer_spends_little_of_its_time_on_looking_for_due_jobs(monkeypatc
         first = queue.put("looks for a second")
         cluster.run(queue.put("does not wait so long", timeout=0.4))
         assert cluster.now < began + 0.4 and not first.called
-        for _ in range(10):
+        cluster.run(first)
+        for _ in range(100):
+            asked_at = cluster.now
             cluster.run(queue.put("job"))
-        assert cluster.now < began + 2
+            assert cluster.now < asked_at + 0.1
+        assert cluster.now > began + 2 * due_jobs.CHECK_SECONDS
+
+
+def test_a_stall_does_not_end_the_search_for_due_jobs() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+        cluster.pass_time(1)
+        queue = cluster.clerk().queue("stall")
+        cluster.run(queue.put("due", delay=4))
+        cluster.pass_time(1.5)
+        cluster.pause(*cluster.groups[100])
+        first = queue.put("first")
+        cluster.pass_time(1.2)
+        cluster.resume(*cluster.groups[100])
+        cluster.run(first)
+        cluster.pass_time(6)
+        cluster.run(queue.put("new"))
+        assert [cluster.run(queue.next()).value for _ in range(3)] == ["first", "due", "new"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("timeout", [1, 2, 3])
+def test_a_take_is_repeated_after_an_outage_that_is_longer_than_its_timeout(timeout: int) -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+        cluster.pass_time(1)
+        worker = cluster.clerk("worker")
+        worker.timeout, queue = timeout, worker.queue("outage", ttl=100)
+        assert cluster.run(queue.next(wait=0)) is None
+        cluster.partition(["worker"], cluster.servers)
+        with pytest.raises(Unavailable):
+            cluster.run(queue.next(wait=0))
+        cluster.pass_time(5)
+        cluster.heal()
+        cluster.pass_time(5)
+        assert not worker.router.calls.pending.waiting

@@ -125,7 +125,7 @@ def test_holders_are_shown_with_the_number_of_waiters(cluster: SimulatedCluster)
     assert cluster.run(observer.holders()) == Holders((), (), 0)
     locks = []
     for number, clerk in enumerate(clerks):
-        clerk.router.process_name = f"web:{number}"
+        clerk.router.process_name = lambda number=number: f"web:{number}"
         locks.append(clerk.semaphore("shown", 2))
         locks[-1].acquire()
         cluster.pass_time(0.3)

@@ -327,7 +327,7 @@ def test_a_job_is_given_back_with_another_value(cluster: SimulatedCluster, clerk
 
 @pytest.mark.parametrize("way", ["block", "give_back", "argument", "fail"])
 def test_a_failed_job_tells_when_where_and_why(cluster: SimulatedCluster, clerk: Any, way: str) -> None:
-    clerk.router.process_name = "web-1:77"
+    clerk.router.process_name = lambda: "web-1:77"
     queue = clerk.queue("q", attempts_max=None if way == "fail" else 1)
 
     def send_mail() -> None:

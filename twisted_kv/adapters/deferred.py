@@ -28,6 +28,7 @@ from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
 from twisted_kv.scheduling.twisted_internals import has_log_begun
 from twisted_kv.settings.client_environment import find_controllers, find_credentials
+from twisted_kv.settings.default_store import stand_ins
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 
@@ -80,7 +81,7 @@ class Clerk(clerk.Clerk):
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
         self._own_network, self.timeout, self._router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
-        self._router.unix_time, self._router.process_name = time.time, f"{platform.node()}:{os.getpid()}"
+        self._router.unix_time, self._router.process_name = time.time, _process_name
         self._router.may_lack_rights = parts[-1].security is not None
         _end_at_shutdown(reactor or _installed_reactor(), self._router)
         if controllers is None:
@@ -151,12 +152,18 @@ def redirect_clients() -> None:
             loop.call_soon_threadsafe(redirect, controllers)
 
 
+def _process_name() -> str:
+    """Return the host and the present process id: twistd forks after a program has made its Clerks."""
+    return f"{platform.node()}:{os.getpid()}"
+
+
 def _make_parts(
     controllers: Endpoints | None, reactor: Any, credentials: Credentials | None, timeout: float
 ) -> tuple[Sequence[str], Any, Random, PBNetwork]:
     """Check the arguments of a client; return those of its base class."""
     reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers)
-    credentials = credentials or find_credentials(endpoints)
+    is_stand_in = controllers is None and bool(stand_ins) and stand_ins[-1]() is not None  # that store has no TLS
+    credentials = None if is_stand_in else credentials or find_credentials(endpoints)
     security = load_security(credentials)
     check = check_endpoint if security is None else check_secured
     try:

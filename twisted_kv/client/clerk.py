@@ -361,7 +361,7 @@ class Clerk(KeyCalls):
         Clients get it in the order in which they asked. ``lock.holders()`` shows them by host and process id.
         """
         prefix = queue_prefix("lock", name)
-        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name, timeout=timeout)
+        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name(), timeout=timeout)
 
     def semaphore(
         self,
@@ -379,7 +379,7 @@ class Clerk(KeyCalls):
         if not isinstance(holders_max, int) or holders_max < 1:
             raise BadRequest("a semaphore must allow at least one holder")
         prefix = queue_prefix("semaphore", name)
-        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name, holders_max, timeout)
+        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name(), holders_max, timeout)
 
     def election(
         self,

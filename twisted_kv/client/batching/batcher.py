@@ -334,6 +334,7 @@ class Batcher(ABC):
                 continue
             call.in_flight = False
             call.maybe_executed = call.maybe_executed or maybe_executed
+            call.prolong_if_take()  # now, because a call leaves the queue shortly before its deadline
             call.last_failure = failure
             call.retry_after = retry_after
             self._router.route(call)

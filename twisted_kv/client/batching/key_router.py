@@ -114,7 +114,7 @@ class KeyRouter:
         # (Number of the configuration, gid) of the sources that are being asked.
         self._asked_sources: set[tuple[int, int]] = set()
         self.is_closed = False
-        self.takes_calls = True  # False: the Clerk is being closed, and only changes of leases may still begin
+        self.takes_calls = True  # False: the Clerk is being closed, so ``begin`` takes only calls on leases and jobs
 
     def end_calls(self) -> None:
         """Fail all calls, and take no further ones. Only the changes of leases that have begun go on."""
@@ -156,7 +156,7 @@ class KeyRouter:
         invalid = check_timeout(timeout)
         if invalid is not None:
             return fail(invalid)
-        if self.is_closed or not (self.takes_calls or verb == CHANGE_LEASE):
+        if self.is_closed or not (self.takes_calls or verb in (CHANGE_LEASE, CHANGE_JOB)):
             return fail(closed_error())
         # Reduce subclasses of str and bytes, such as enumerations, to their content: only that can be sent.
         key = str.__str__(key)

@@ -203,6 +203,14 @@ class Call:
         """Whether it is a write that may have been executed, or may be later."""
         return bool(self.sequence) and (self.in_flight or self.maybe_executed)
 
+    def prolong_if_take(self) -> bool:
+        """Give the take of a job TAKE_SECONDS_MAX if it may have been executed. Return whether it got more time."""
+        if not (self.is_outcome_unknown and self.timeout < TAKE_SECONDS_MAX and _is_take(self)):
+            return False
+        self.deadline, self.timeout = self.deadline + TAKE_SECONDS_MAX - self.timeout, TAKE_SECONDS_MAX
+        self._calls.pending.add(self, self.deadline)
+        return True
+
     def succeed(self, result: Any) -> None:
         """Settle the call with its result."""
         self._settle()
@@ -300,9 +308,7 @@ class PendingCalls:
         self.pending: Deadlines[Call] = Deadlines(clock, self._on_deadline)
 
     def _on_deadline(self, call: Call) -> None:
-        if call.is_outcome_unknown and call.timeout < TAKE_SECONDS_MAX and _is_take(call):
-            call.deadline, call.timeout = call.deadline + TAKE_SECONDS_MAX - call.timeout, TAKE_SECONDS_MAX
-            self.pending.add(call, call.deadline)
+        if call.prolong_if_take():
             return
         call.last_failure = self._common_failure() or call.last_failure
         call.give_up(f"the call timed out after {max(0.01, round(call.timeout, 2)):g} s")

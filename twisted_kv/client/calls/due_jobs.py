@@ -24,7 +24,7 @@ from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Tr
 CHECK_SECONDS: Final = 1.0
 """A Clerk looks at a queue once in so many seconds, and for at most so long."""
 CHECKING_SHARE: Final = 0.1
-"""It looks less often if that would take more than this share of the time, since its producers wait meanwhile."""
+"""A Clerk looks less often if it would otherwise read for more than this share of the time, while producers wait."""
 PAGE_JOBS: Final = 200
 
 Request = Callable[[str, Transaction, float], Deferred[TransactionResult]]
@@ -41,6 +41,7 @@ class DueJobs:
         # The time of the next check, for the queues in the order of their last one.
         self._next_checks: OrderedDict[str, float] = OrderedDict()
         self._unreadable: set[str] = set()
+        self._answered_at = 0.0
 
     async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
         """Return when jobs can be added to these queues. That takes at most half of the time that is left."""
@@ -65,15 +66,19 @@ class DueJobs:
             self._unreadable.add(prefix)
         except KVError:
             pass  # the order is not worth an error
-        self._next_checks[prefix] = began + max(CHECK_SECONDS, (self._clock.seconds() - began) / CHECKING_SHARE)
+        reading_seconds = min(self._answered_at - began, CHECK_SECONDS)  # a wait for a silent leader does not count
+        self._next_checks[prefix] = began + max(CHECK_SECONDS, reading_seconds / CHECKING_SHARE)
         self._next_checks.move_to_end(prefix)
         self._checking.pop(prefix).happen()
 
     async def let_wait(self, prefix: str, deadline: float) -> None:
         """Move the running jobs without a worker to the end of a queue, unless workers are doing so."""
 
-        def request(send: Request, when: Sequence[Condition], steps: Sequence[Step]) -> Deferred[TransactionResult]:
-            return send(prefix, Transaction(tuple(when), tuple(steps)), max(1e-3, deadline - self._clock.seconds()))
+        async def request(send: Request, when: Sequence[Condition], steps: Sequence[Step]) -> TransactionResult:
+            timeout = max(1e-3, deadline - self._clock.seconds())
+            result = await send(prefix, Transaction(tuple(when), tuple(steps)), timeout)
+            self._answered_at = self._clock.seconds()
+            return result
 
         after = ""
         while True:

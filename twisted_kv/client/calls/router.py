@@ -90,7 +90,7 @@ class Router(KeyRouter):
         self._unfinished: dict[Deferred[Any], None] = {}
         self.leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()
         self.unix_time: Callable[[], float] = self.clock.seconds
-        self.process_name = ""
+        self.process_name: Callable[[], str] = str
 
     @property
     def has_leases(self) -> bool:
@@ -108,7 +108,7 @@ class Router(KeyRouter):
         return waiting
 
     def finish_before_close(self, start: Callable[[], Deferred[T]]) -> Deferred[T]:
-        """Start some work, also while the Clerk is being closed. That, or the program's end, waits briefly for it."""
+        """Start some work, also during ``close``. The end of the Clerk or of the program waits briefly for it."""
         took_calls, self.takes_calls = self.takes_calls, True
         try:
             work = start()
@@ -118,7 +118,7 @@ class Router(KeyRouter):
         return work.addBoth(lambda result: self._unfinished.pop(work) or result)
 
     async def finish_shielded(self) -> None:
-        """Take no further calls, fail the waits for shielded work with Closed, and wait briefly until it is undone."""
+        """Refuse further writes, fail the waits for shielded work with Closed, and wait briefly until it is undone."""
         self.takes_calls = False
         self.shielded.close()
         await self._finish_work()

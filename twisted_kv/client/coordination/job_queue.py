@@ -154,7 +154,7 @@ class Job:
         router = self._queue._router
         if router.value_bytes_max < FAILED_JOB_BYTES_MAX:
             traceback = None
-        facts = FailedJob(self.attempt, text, router.unix_time(), router.process_name or None, traceback)
+        facts = FailedJob(self.attempt, text, router.unix_time(), router.process_name() or None, traceback)
         steps = steps_to_fail(self._queue._prefix, self._name, self.value if value is None else value, facts)
         return self._give_back_with(*steps, timeout=None)
 
@@ -386,24 +386,25 @@ class JobQueue:
     async def _take(self) -> Job | NoJob:
         """Take the oldest waiting job.
 
-        If nobody waits for the answer any more, the job is returned unused, to the end of the queue. So a worker that
-        waits again goes on with its last request. Otherwise each of its waits during an outage would put a job back.
+        If nobody waits for the answer any more, the job is returned unused, to the end of the queue. So the next wait
+        on this Clerk goes on with such a request. Otherwise each cancelled wait of an outage would put a job back.
         """
         router, kind = self._router, (self._prefix, self._ttl, self._attempts_max)
         while True:
-            if not router.takes_calls:
-                raise closed_error()
             if not router.known_shards:
                 await router.count_shards(router.deadline_after(None))
             deadline = self._clock.seconds() + self._clerk.timeout + ANSWER_SECONDS
-            resumed = router.shielded.resume(kind, deadline)
-            waiting = resumed or router.shield(ensureDeferred(self._take_any()), _return_unused, deadline, kind)
             try:
-                found: Job | NoJob | None = await waiting
+                while router.takes_calls and (resumed := router.shielded.resume(kind, deadline)) is not None:
+                    with suppress(KVError):  # an error, or an empty queue, may be long past
+                        if isinstance(job := await resumed, Job):
+                            return job
+                if not router.takes_calls:
+                    raise closed_error()
+                found = await router.shield(ensureDeferred(self._take_any()), _return_unused, deadline, kind)
             except TimeoutError:
                 raise self._no_answer() from None
-            # A job may have been added since an earlier request found none.
-            if isinstance(found, Job) or (found is not None and resumed is None):
+            if found is not None:
                 return found
 
     async def _take_any(self) -> Job | NoJob | None:
