@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.certificates import Certificates
 from twisted_kv.blocking import Clerk
 from twisted_kv.testing import RealStore
 
@@ -89,13 +90,14 @@ def test_calls_at_import_do_not_reach_the_real_store_if_fixtures_are_used(
 def test_a_module_reads_the_address_of_the_real_store_at_its_import(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(
         "from twisted_kv.blocking import Clerk, Credentials\n"
-        "Clerk(), Clerk(credentials=Credentials('ca.pem', None, None, 'app', 'password')).put('k', 'v')\n"
+        "Clerk(), Clerk(credentials=Credentials('authority.pem', None, None, 'app', 'password'))\n"
         "def test_it(kv_store): pass\n"
     )
+    (tmp_path / "authority.pem").write_bytes(Certificates(tmp_path / "certificates").ca.read_bytes())
     (tmp_path / "test_b.py").write_text(
-        "import os\nREAL = os.environ['TWISTED_KV_CONTROLLERS']\ndef test_it(): assert REAL == 'tcp:127.0.0.1:1'\n"
+        "import os\nREAL = os.environ['TWISTED_KV_CONTROLLERS']\ndef test_it(): assert REAL == 'tls:127.0.0.1:1'\n"
     )
     command = [sys.executable, "-m", "pytest", "-p", "twisted_kv.pytest_plugin", "-p", "no:cacheprovider"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": ""}
-    environment["TWISTED_KV_CONTROLLERS"] = "tcp:127.0.0.1:1"
+    environment["TWISTED_KV_CONTROLLERS"] = "tls:127.0.0.1:1"
     subprocess.run(command, cwd=tmp_path, env=environment, timeout=120, check=True)

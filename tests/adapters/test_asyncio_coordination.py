@@ -215,9 +215,7 @@ def test_a_lease_keeps_only_the_futures_of_its_loss_that_are_awaited(node: str) 
                 used.update((await asyncio.wait([lease.lost], timeout=0))[1])
                 used.add(lease.lost)
             gc.collect()
-            assert not used and len(lease.wrapped._loss._observers) > 2, "the collector must not change the lease"
-            await asyncio.sleep(0)
-            assert len(lease.wrapped._loss._observers) == 2
+            assert not used and len(lease.wrapped._loss._observers) == 2
         async with asyncio.timeout(120):
             await kept
             await fired.wait()

@@ -276,7 +276,7 @@ def test_a_load_names_the_line_with_a_lone_surrogate_and_stores_the_others(clust
 
 
 @pytest.mark.slow
-def test_many_large_values_do_not_time_out_behind_each_other_on_a_narrow_link(tmp_path) -> None:
+def test_many_large_values_are_written_and_read_on_a_narrow_link(tmp_path) -> None:
     setup = ClusterSetup(tmp_path, groups={100: 1}, controllers=1, wire=True)
     clerk = setup.cluster.clerk("far")
     setup.wait(clerk.put_many({f"level/{number}": "" for number in range(200)}))
@@ -285,3 +285,5 @@ def test_many_large_values_do_not_time_out_behind_each_other_on_a_narrow_link(tm
     clerk.put_many({str(number): "x" * 2000 for number in range(2000)}).addBoth(ended.append)
     setup.world.run_until(lambda: ended, 60)
     assert ended == [None]
+    setup.cluster.hub.set_conditions("far", *setup.cluster.groups[100], Conditions(bytes_per_second=70e3))
+    assert len(setup.wait(clerk.get_many(map(str, range(250))))) == 250

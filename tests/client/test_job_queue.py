@@ -512,7 +512,8 @@ def test_a_producer_spends_little_of_its_time_on_looking_for_due_jobs(monkeypatc
         assert cluster.now > began + 2 * due_jobs.CHECK_SECONDS
 
 
-def test_a_stall_does_not_end_the_search_for_due_jobs() -> None:
+@pytest.mark.parametrize("seconds", [0.8, 1.2])
+def test_a_stall_does_not_end_the_search_for_due_jobs(seconds: float) -> None:
     with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
         queue = cluster.clerk().queue("stall")
@@ -520,7 +521,7 @@ def test_a_stall_does_not_end_the_search_for_due_jobs() -> None:
         cluster.pass_time(1.5)
         cluster.pause(*cluster.groups[100])
         first = queue.put("first")
-        cluster.pass_time(1.2)
+        cluster.pass_time(seconds)
         cluster.resume(*cluster.groups[100])
         cluster.run(first)
         cluster.pass_time(6)
@@ -543,3 +544,18 @@ def test_a_take_is_repeated_after_an_outage_that_is_longer_than_its_timeout(time
         cluster.heal()
         cluster.pass_time(5)
         assert not worker.router.calls.pending.waiting
+
+
+def test_close_lets_a_shielded_finish_be_repeated() -> None:
+    """The blocking Clerk shields a finish, and reports an unknown outcome at its timeout."""
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+        cluster.pass_time(1)
+        worker = cluster.clerk("worker")
+        cluster.run(worker.queue("finish").put("job"))
+        job, worker.timeout = cluster.run(worker.queue("finish").next()), 1.0
+        cluster._open_cluster.hub.cut("worker", "g100-1")
+        with pytest.raises(TimeoutError):
+            cluster.run(worker.router.shield(job.finish(), lambda _: None, worker.router.deadline_after(None)))
+        cluster.heal()
+        cluster.run(worker.close())
+        assert cluster.run(cluster.clerk().queue("finish").count()) == 0

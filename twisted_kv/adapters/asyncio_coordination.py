@@ -71,9 +71,7 @@ class LossFuture(asyncio.Future[None]):
         return super().cancel(msg)
 
     def __del__(self) -> None:
-        # The collector may call this in another thread, or while the lease goes through its Deferreds.
-        with suppress(RuntimeError):  # the loop is closed
-            self.get_loop().call_soon_threadsafe(self._lost.cancel)
+        self._lost.cancel()
 
 
 def keep_in(result: T, found: list[Any]) -> T:

@@ -250,7 +250,7 @@ def _on_exit() -> None:
 
 
 def _on_exit_of_worker() -> None:
-    """Call ``_on_exit`` when the program's threads have ended, which ``multiprocessing`` waits for only after this."""
+    """Call ``_on_exit`` when the program's threads have ended. Up to Python 3.12, they may still run here."""
 
     def find_working() -> list[threading.Thread]:
         own = (threading.main_thread(), threading.current_thread())
@@ -262,7 +262,7 @@ def _on_exit_of_worker() -> None:
         _on_exit()
 
     if find_working():
-        threading.Thread(target=exit_last, name="twisted-kv exit").start()
+        threading.Thread(target=exit_last, name="twisted-kv exit", daemon=False).start()
     else:
         _on_exit()
 

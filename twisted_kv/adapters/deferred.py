@@ -28,7 +28,6 @@ from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
 from twisted_kv.scheduling.twisted_internals import has_log_begun
 from twisted_kv.settings.client_environment import find_controllers, find_credentials
-from twisted_kv.settings.default_store import stand_ins
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 
@@ -161,9 +160,8 @@ def _make_parts(
     controllers: Endpoints | None, reactor: Any, credentials: Credentials | None, timeout: float
 ) -> tuple[Sequence[str], Any, Random, PBNetwork]:
     """Check the arguments of a client; return those of its base class."""
-    reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers)
-    is_stand_in = controllers is None and bool(stand_ins) and stand_ins[-1]() is not None  # that store has no TLS
-    credentials = None if is_stand_in else credentials or find_credentials(endpoints)
+    reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers, credentials)
+    credentials = credentials or find_credentials(endpoints)
     security = load_security(credentials)
     check = check_endpoint if security is None else check_secured
     try:

@@ -60,9 +60,9 @@ def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]
     return file.controllers, Credentials(path, None, None, *login) if file.authority else None
 
 
-def find_controllers(controllers: Endpoints | None) -> Sequence[str]:
+def find_controllers(controllers: Endpoints | None, credentials: Credentials | None = None) -> Sequence[str]:
     """Return the endpoints of the controllers: as given, or from the environment, or a kv-node of this machine."""
-    if controllers is None and stand_ins:
+    if controllers is None and stand_ins and credentials is None:  # a stand-in has no TLS, which credentials need
         controllers = stand_ins[-1]()
     if controllers is None and os.environ.get(CREDENTIALS_VARIABLE) and not os.environ.get(CONTROLLERS_VARIABLE):
         controllers, _ = read_credentials_file(os.environ[CREDENTIALS_VARIABLE])

@@ -56,9 +56,9 @@ PIECE_KEYS_MIN: Final = 3
 """Fewer keys cost less in single calls."""
 KEYS_IN_FLIGHT: Final = 2000
 BYTES_IN_FLIGHT: Final = 1 * MIB
+"""The timeout of a piece begins when it is queued, so on a slow link it must not wait behind many megabytes."""
 KEYS_IN_FLIGHT_MIN: Final = 256
-"""With large values, fewer keys are in flight, but at least so many. The timeout of a piece begins when it is queued,
-so on a slow link it must not wait behind many megabytes."""
+"""So many keys are in flight even if they exceed BYTES_IN_FLIGHT. Otherwise large values would leave groups idle."""
 PROBED_KEYS_MAX: Final = 16
 """The rights for so few keys are checked one by one."""
 READ_KEYS: Final = 250
@@ -280,8 +280,9 @@ async def read_many(
         deadline = router.deadline_after(timeout)
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
-            left = router.seconds_until(deadline)  # half of it is for another leader, if this one needs less
-            answer = await leader.attempt(KV_READ, body, min(left, max(left / 2, 3 * leader.latency)))
+            left = router.seconds_until(deadline)
+            seconds = min(left, max(left / 2, 3 * leader.latency))  # if it is silent, another one gets the rest
+            answer = await leader.attempt(KV_READ, body, seconds, left - seconds)
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
             found.update(values)

@@ -41,7 +41,6 @@ class DueJobs:
         # The time of the next check, for the queues in the order of their last one.
         self._next_checks: OrderedDict[str, float] = OrderedDict()
         self._unreadable: set[str] = set()
-        self._answered_at = 0.0
 
     async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
         """Return when jobs can be added to these queues. That takes at most half of the time that is left."""
@@ -60,24 +59,30 @@ class DueJobs:
                 await wait.addTimeout(max(0.0, until - self._clock.seconds()), self._clock)
 
     async def _check(self, prefix: str, began: float) -> None:
+        answered_at: list[float] = []
         try:
-            await self.let_wait(prefix, began + CHECK_SECONDS)
+            await self.let_wait(prefix, began + CHECK_SECONDS, answered_at.append)
         except NotAuthorized:
             self._unreadable.add(prefix)
         except KVError:
             pass  # the order is not worth an error
-        reading_seconds = min(self._answered_at - began, CHECK_SECONDS)  # a wait for a silent leader does not count
+        # The wait for the first answer does not count, since a stall is no reason to look less often.
+        reading_seconds = min(answered_at[-1] - answered_at[0], CHECK_SECONDS) if answered_at else 0.0
         self._next_checks[prefix] = began + max(CHECK_SECONDS, reading_seconds / CHECKING_SHARE)
         self._next_checks.move_to_end(prefix)
         self._checking.pop(prefix).happen()
 
-    async def let_wait(self, prefix: str, deadline: float) -> None:
-        """Move the running jobs without a worker to the end of a queue, unless workers are doing so."""
+    async def let_wait(self, prefix: str, deadline: float, on_answer: Callable[[float], None] = lambda _: None) -> None:
+        """Move the running jobs without a worker to the end of a queue, unless workers are doing so.
+
+        Args:
+            on_answer: gets the time of each answer.
+        """
 
         async def request(send: Request, when: Sequence[Condition], steps: Sequence[Step]) -> TransactionResult:
             timeout = max(1e-3, deadline - self._clock.seconds())
             result = await send(prefix, Transaction(tuple(when), tuple(steps)), timeout)
-            self._answered_at = self._clock.seconds()
+            on_answer(self._clock.seconds())
             return result
 
         after = ""

@@ -77,7 +77,8 @@ class Loss(Occurrence):
     """The loss of a lease or a lock, which may never happen. It forgets the Deferreds that were dropped unused."""
 
     def wait(self) -> Deferred[Any]:
-        for unused in [ref(each) for each in self._observers if not has_callbacks(each)]:
+        # The collector may cancel some meanwhile, for the Futures of asyncio that were dropped.
+        for unused in [ref(each) for each in [*self._observers] if not has_callbacks(each) and not each.called]:
             del self._observers[cast("Deferred[Any]", unused())]
             if (kept := unused()) is not None:
                 self._observers[kept] = None

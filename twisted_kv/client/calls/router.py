@@ -118,7 +118,7 @@ class Router(KeyRouter):
         return work.addBoth(lambda result: self._unfinished.pop(work) or result)
 
     async def finish_shielded(self) -> None:
-        """Refuse further writes, fail the waits for shielded work with Closed, and wait briefly until it is undone."""
+        """Refuse further calls on keys, fail the waits for shielded work, and wait briefly until that is undone."""
         self.takes_calls = False
         self.shielded.close()
         await self._finish_work()

@@ -396,7 +396,7 @@ class JobQueue:
             deadline = self._clock.seconds() + self._clerk.timeout + ANSWER_SECONDS
             try:
                 while router.takes_calls and (resumed := router.shielded.resume(kind, deadline)) is not None:
-                    with suppress(KVError):  # an error, or an empty queue, may be long past
+                    with suppress(KVError):  # an error, or an empty queue, may be outdated
                         if isinstance(job := await resumed, Job):
                             return job
                 if not router.takes_calls:
