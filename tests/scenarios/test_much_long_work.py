@@ -441,6 +441,22 @@ def test_what_cannot_begin_in_time_is_refused_and_has_no_effect(store):
     assert store.run(store.clerk.count("")) == KEYS * sum(succeeded for succeeded, _ in results) > 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_value", [False, True])
+def test_what_cannot_begin_in_time_is_refused_also_if_the_callers_share_a_clerk(store, is_value):
+    def write(number):
+        if is_value:
+            return store.clerk.put(f"{TAG}{number}", "x" * 700_000, timeout=6)
+        return store.clerk.transact((), store.puts(f"{number}/", store.gid), timeout=6)
+
+    store.run(write("first"))
+    store.slow_down_disk(0.03)
+    store.cluster.network(delay=(0.05, 0.05))
+    results = store.run(DeferredList([write(number) for number in range(60)], consumeErrors=True))
+    assert {result.type for succeeded, result in results if not succeeded} == {Overloaded}
+    assert sum(succeeded for succeeded, _ in results) > 3
+
+
 def test_a_transaction_is_not_aborted_while_another_group_locks_its_keys(store):
     steps = [*store.puts("home", store.gid, number=1), *store.puts("far", store.other_gid, number=50)]
     store.slow_down_disk(0.3, store.other_gid)

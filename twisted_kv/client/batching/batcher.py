@@ -21,10 +21,10 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.older_servers import is_too_new
-from twisted_kv.client.batching.pending_calls import Call, Session
+from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import SEARCHING_BYTES_MAX, LeaderClient
-from twisted_kv.constants import KIB
+from twisted_kv.constants import KIB, WAITING_SHARE
 from twisted_kv.errors import Reason, by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
@@ -43,6 +43,8 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 """An attempt ends so long before the deadline of its call, since its answer decides which error the call gets."""
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
+LARGE_MARGIN: Final = 1.5
+"""A large call that has waited behind others is not sent with less time left than so many times what the last took."""
 KEY_LOCKED: Final = "a transaction has locked a key"
 _REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
 """These calls do not wait for an upgrade of the servers, since older calls can do the same."""
@@ -129,6 +131,7 @@ class Batcher(ABC):
         self._timer: IDelayedCall | None = None
         self._stopped = False
         self._servers_num = 0
+        self._large_seconds = 0.0
         self.level = 0
 
     def submit(self, call: Call) -> None:
@@ -183,7 +186,14 @@ class Batcher(ABC):
             self._in_flight += 1
             self._calls_in_flight += request.call_count
             attempt = self._leader.attempt(request.verb, request.body, request.seconds_max)
+            if len(request.body) > BATCH_BYTES:
+                attempt.addCallback(self._measure_large, self._clock.seconds())
             attempt.addCallbacks(self._on_answer, self._log_bug, (request,))
+
+    def _measure_large(self, answer: Any, sent_at: float) -> Any:
+        if type(answer) is Outcomes:
+            self._large_seconds = self._clock.seconds() - sent_at
+        return answer
 
     def _flush_in(self, seconds: float) -> None:
         if self._timer is None and not self._stopped:
@@ -246,7 +256,9 @@ class Batcher(ABC):
         while queue:
             call = queue[0]
             in_time = call.deadline > (retry_deadline_min if call.last_failure else deadline_min)
-            if in_time and not call.settled and self._can_send(call):
+            if call.size > BATCH_BYTES and self._would_end_late(call, now):
+                call.last_failure, call.retry_after = "it has waited behind other large calls", self._large_seconds
+            elif in_time and not call.settled and self._can_send(call):
                 if call.batch_calls_max < calls_max:
                     calls_max = call.batch_calls_max
                 if calls and (len(calls) >= calls_max or size + call.size > BATCH_BYTES):
@@ -258,6 +270,11 @@ class Batcher(ABC):
         # Retries and sessions that were opened late have changed the order.
         calls.sort(key=_BY_NUMBER)
         return calls
+
+    def _would_end_late(self, call: Call, now: float) -> bool:
+        """Return whether a large call should time out unsent. Otherwise it would take the time of later calls, too."""
+        seconds_needed = min(LARGE_MARGIN * self._large_seconds, call.timeout / 2)
+        return self._in_flight > 0 and not call.maybe_executed and call.deadline - now < seconds_needed
 
     def _is_too_small(self, count: int) -> bool:
         """Return whether a batch of so many calls, smaller than those in flight, waits for more.
@@ -340,8 +357,19 @@ class Batcher(ABC):
             self._router.route(call)
 
     def _on_rejected(self, calls: Sequence[Call], answer: Rejected) -> None:
-        """Find the call that made the server reject the batch, by halving the batches until it is alone."""
-        if len(calls) > 1:
+        """Find the call that made the server reject the batch, by halving the batches until it is alone.
+
+        There is no time for that if long calls have waited too long (replica/handlers/long_work).
+        """
+        now = self._clock.seconds()
+        late = [call for call in calls if call.deadline - now < (1 - WAITING_SHARE) * call.timeout]
+        late = [call for call in late if answer.error == "Overloaded" and not call.settled and not call.maybe_executed]
+        if late:
+            for call in unsettled(late):
+                call.in_flight = False
+                call.fail(by_name(answer.error, answer.text))
+            self._retry(calls, failure_text(answer))
+        elif len(calls) > 1:
             for call in calls:
                 call.batch_calls_max = (len(calls) + 1) // 2
             self._retry(calls, failure_text(answer))
