@@ -287,3 +287,12 @@ def test_many_large_values_are_written_and_read_on_a_narrow_link(tmp_path) -> No
     assert ended == [None]
     setup.cluster.hub.set_conditions("far", *setup.cluster.groups[100], Conditions(bytes_per_second=70e3))
     assert len(setup.wait(clerk.get_many(map(str, range(250))))) == 250
+
+
+@pytest.mark.slow
+def test_large_values_that_need_nearly_all_of_their_timeout_together_are_all_sent(tmp_path) -> None:
+    setup = ClusterSetup(tmp_path, groups={100: 1}, controllers=1, wire=True)
+    clerk = setup.cluster.clerk("far")
+    setup.wait(clerk.put("{tag}", ""))
+    setup.cluster.hub.set_conditions("far", *setup.cluster.groups[100], Conditions(bytes_per_second=1.2e6))
+    assert setup.wait(clerk.put_many({f"{{tag}}{number}": "x" * 600_000 for number in range(17)})) is None

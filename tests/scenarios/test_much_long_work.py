@@ -6,7 +6,7 @@ from itertools import count, islice
 import pytest
 from twisted.internet.defer import DeferredList, ensureDeferred
 
-from twisted_kv import Increment, Put
+from twisted_kv import Get, Increment, Put
 from twisted_kv.client.batching import batcher
 from twisted_kv.errors import KVError, Overloaded, WrongType
 from twisted_kv.replica.handlers import long_work
@@ -356,6 +356,18 @@ def test_a_long_deletion_passes_a_locked_call_of_its_batch(store):
     lock_for_a_group_that_is_down(store, TAG)
     store.clerk.put(TAG, "", timeout=20).addErrback(lambda _: None)
     assert store.run(store.clerk.delete_prefix(f"{TAG}free/", timeout=1)) == KEYS
+
+
+def test_a_write_with_a_large_result_is_not_reported_as_locked_beside_a_locked_and_a_long_call(store, monkeypatch):
+    keys = [f"{TAG}large{number}" for number in range(3)]
+    store.run(store.clerk.put_many(dict.fromkeys(keys, "x" * 1_500_000)))
+    lock_for_a_group_that_is_down(store, TAG)
+    monkeypatch.setattr(long_work, "PIECES_MAX", 0)  # there is no permit
+    began = store.cluster.now
+    store.clerk.put(TAG, "", timeout=20).addErrback(lambda _: None)
+    call = store.clerk.transact((), [Increment(f"{TAG}count"), *map(Get, keys)])
+    store.clerk.transact((), store.puts(f"{TAG}long/", store.gid), timeout=20).addErrback(lambda _: None)
+    assert store.run(call).results[0] == 1 and store.cluster.now < began + 1
 
 
 def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(store):

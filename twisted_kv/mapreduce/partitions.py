@@ -40,7 +40,7 @@ class ClerkArguments:
 
     def __init__(self, controllers: Endpoints | None, credentials: Credentials | None, timeout: float) -> None:
         # Workers have another environment.
-        self._controllers = find_controllers(controllers)
+        self._controllers = find_controllers(controllers, credentials)
         self._credentials = credentials
         self._timeout = timeout
 

@@ -20,14 +20,16 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MIN
 from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import SEARCHING_BYTES_MAX, LeaderClient
 from twisted_kv.constants import KIB, WAITING_SHARE
 from twisted_kv.errors import Reason, by_name
-from twisted_kv.state_machine.commands import Outcome, WrongGroup
+from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
+from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
@@ -44,7 +46,7 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
 LARGE_MARGIN: Final = 1.5
-"""A large call that has waited behind others is not sent with less time left than so many times what the last took."""
+"""A large call that has waited long is sent only if it has so many times the time left that it probably needs."""
 KEY_LOCKED: Final = "a transaction has locked a key"
 _REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
 """These calls do not wait for an upgrade of the servers, since older calls can do the same."""
@@ -131,7 +133,7 @@ class Batcher(ABC):
         self._timer: IDelayedCall | None = None
         self._stopped = False
         self._servers_num = 0
-        self._large_seconds = 0.0
+        self._seconds_per_byte = 0.0  # of the last large write, had it been alone
         self.level = 0
 
     def submit(self, call: Call) -> None:
@@ -187,12 +189,14 @@ class Batcher(ABC):
             self._calls_in_flight += request.call_count
             attempt = self._leader.attempt(request.verb, request.body, request.seconds_max)
             if len(request.body) > BATCH_BYTES:
-                attempt.addCallback(self._measure_large, self._clock.seconds())
+                attempt.addCallback(self._measure_large, len(request.body), self._clock.seconds(), self._in_flight)
             attempt.addCallbacks(self._on_answer, self._log_bug, (request,))
 
-    def _measure_large(self, answer: Any, sent_at: float) -> Any:
+    def _measure_large(self, answer: Any, size: int, sent_at: float, in_flight: int) -> Any:
+        """A request that was not executed has waited for others, and would also have waited if sent alone."""
         if type(answer) is Outcomes:
-            self._large_seconds = self._clock.seconds() - sent_at
+            sharing = max(in_flight, self._in_flight) if Done in map(type, answer.outcomes) else 1
+            self._seconds_per_byte = (self._clock.seconds() - sent_at) / (size * sharing)
         return answer
 
     def _flush_in(self, seconds: float) -> None:
@@ -256,8 +260,10 @@ class Batcher(ABC):
         while queue:
             call = queue[0]
             in_time = call.deadline > (retry_deadline_min if call.last_failure else deadline_min)
-            if call.size > BATCH_BYTES and self._would_end_late(call, now):
-                call.last_failure, call.retry_after = "it has waited behind other large calls", self._large_seconds
+            if call.size > BATCH_BYTES and not call.settled and self._would_end_late(call, now):
+                call.last_failure, call.retry_after = "it has waited behind other large calls", RETRY_SECONDS_MIN
+                if self._in_flight and in_time:  # alone, it may still end in time
+                    break
             elif in_time and not call.settled and self._can_send(call):
                 if call.batch_calls_max < calls_max:
                     calls_max = call.batch_calls_max
@@ -272,9 +278,9 @@ class Batcher(ABC):
         return calls
 
     def _would_end_late(self, call: Call, now: float) -> bool:
-        """Return whether a large call should time out unsent. Otherwise it would take the time of later calls, too."""
-        seconds_needed = min(LARGE_MARGIN * self._large_seconds, call.timeout / 2)
-        return self._in_flight > 0 and not call.maybe_executed and call.deadline - now < seconds_needed
+        """Return whether a large call would probably get an unknown outcome, if it were sent now."""
+        seconds_needed = LARGE_MARGIN * self._seconds_per_byte * call.size * (self._in_flight + 1)
+        return not call.maybe_executed and 0 < call.deadline - now < min(seconds_needed, call.timeout / 2)
 
     def _is_too_small(self, count: int) -> bool:
         """Return whether a batch of so many calls, smaller than those in flight, waits for more.
@@ -362,8 +368,7 @@ class Batcher(ABC):
         There is no time for that if long calls have waited too long (replica/handlers/long_work).
         """
         now = self._clock.seconds()
-        late = [call for call in calls if call.deadline - now < (1 - WAITING_SHARE) * call.timeout]
-        late = [call for call in late if answer.error == "Overloaded" and not call.settled and not call.maybe_executed]
+        late = [call for call in calls if answer.error == "Overloaded" and _has_waited_too_long(call, now)]
         if late:
             for call in unsettled(late):
                 call.in_flight = False
@@ -382,6 +387,13 @@ class Batcher(ABC):
             calls[0].fail(
                 outcome_unknown(failure_text(answer)) if maybe_executed else by_name(answer.error, answer.text)
             )
+
+
+def _has_waited_too_long(call: Call, now: float) -> bool:
+    """Return whether a call is long, has had no effect, and has used the time in which it could have got a permit."""
+    is_long = call.size > BATCH_BYTES or (call.verb in TRANSACTION_VERBS and count_many_steps(call.value) > 0)
+    is_late = call.deadline - now < (1 - WAITING_SHARE) * call.timeout
+    return is_long and is_late and not call.settled and not call.maybe_executed
 
 
 def count_answers(calls: Sequence[Call], executed: int) -> None:

@@ -214,7 +214,8 @@ class GroupWrites(Handlers):
         is_short = [not size for size in sizes]
         if any(is_short):
             answer = await self._check_steps(write.part(is_short), proceed)
-            if type(answer) is not Outcomes or any(outcome != LOCKED for outcome in answer.outcomes):
+            # An answer that is too long ends early, so a missing outcome may be that of an executed operation.
+            if type(answer) is not Outcomes or answer.outcomes.count(LOCKED) < sum(is_short):
                 return _answer_with_locked(answer, is_short)
         raise self._needs_permit(write, {place: size for place, size in enumerate(sizes) if size})
 
