@@ -8,7 +8,7 @@ from twisted.internet.defer import DeferredList, ensureDeferred
 
 from twisted_kv import Get, Increment, Put
 from twisted_kv.client.batching import batcher
-from twisted_kv.errors import KVError, Overloaded, WrongType
+from twisted_kv.errors import KVError, OutcomeUnknown, Overloaded, Unavailable, WrongType
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.log import work_queue
@@ -467,6 +467,15 @@ def test_what_cannot_begin_in_time_is_refused_also_if_the_callers_share_a_clerk(
     results = store.run(DeferredList([write(number) for number in range(60)], consumeErrors=True))
     assert {result.type for succeeded, result in results if not succeeded} == {Overloaded}
     assert sum(succeeded for succeeded, _ in results) > 3
+
+
+def test_a_large_value_for_a_dead_group_is_unavailable_after_a_slow_one(store):
+    store.slow_down_disk(0.1)
+    store.run(store.clerk.put(TAG, "x" * 700_000))
+    store.cluster.kill(store.cluster.leader(store.gid))
+    with pytest.raises((Unavailable, OutcomeUnknown)) as failure:
+        store.run(store.clerk.put(TAG, "x" * 700_000, timeout=3))
+    assert "other large calls" not in failure.value.text
 
 
 def test_a_transaction_is_not_aborted_while_another_group_locks_its_keys(store):

@@ -184,6 +184,8 @@ class Batcher(ABC):
         while self._in_flight < (BATCHES_IN_FLIGHT_MAX if self._leader.leader_known else 1):
             request = self._next_request()
             if request is None:
+                if not self._in_flight:  # the next backlog may meet other conditions
+                    self._seconds_per_byte = 0.0
                 return
             self._in_flight += 1
             self._calls_in_flight += request.call_count
@@ -257,13 +259,14 @@ class Batcher(ABC):
         if (estimator := queue[0].estimator) is not None and estimator.wait_seconds is not None:
             # The queue is long. Drop calls that could not be answered in time, so their outcome is certain.
             deadline_min = retry_deadline_min = now + max(self._leader.latency, RETRY_MARGIN_SECONDS)
+        passed: list[Call] = []
         while queue:
             call = queue[0]
             in_time = call.deadline > (retry_deadline_min if call.last_failure else deadline_min)
             if call.size > BATCH_BYTES and not call.settled and self._would_end_late(call, now):
                 call.last_failure, call.retry_after = "it has waited behind other large calls", RETRY_SECONDS_MIN
                 if self._in_flight and in_time:  # alone, it may still end in time
-                    break
+                    passed.append(call)
             elif in_time and not call.settled and self._can_send(call):
                 if call.batch_calls_max < calls_max:
                     calls_max = call.batch_calls_max
@@ -273,14 +276,17 @@ class Batcher(ABC):
                 size += call.size
                 call.in_flight = True
             queue.popleft()
+        queue.extendleft(reversed(passed))
         # Retries and sessions that were opened late have changed the order.
         calls.sort(key=_BY_NUMBER)
         return calls
 
     def _would_end_late(self, call: Call, now: float) -> bool:
         """Return whether a large call would probably get an unknown outcome, if it were sent now."""
+        if call.maybe_executed or not self._leader.leader_known:
+            return False
         seconds_needed = LARGE_MARGIN * self._seconds_per_byte * call.size * (self._in_flight + 1)
-        return not call.maybe_executed and 0 < call.deadline - now < min(seconds_needed, call.timeout / 2)
+        return 0 < call.deadline - now < min(seconds_needed, call.timeout / 2)
 
     def _is_too_small(self, count: int) -> bool:
         """Return whether a batch of so many calls, smaller than those in flight, waits for more.

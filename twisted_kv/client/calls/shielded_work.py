@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
-class _Work:
+class _Shielded:
     kind: Hashable
     waiting: Deferred[Any] | None = None
 
@@ -26,8 +26,8 @@ class ShieldedWork:
     """The shielded work of one Clerk."""
 
     def __init__(self, clock: IReactorTime) -> None:
-        self._awaited: Deadlines[_Work] = Deadlines(clock, lambda work: self._end_wait(work, TimeoutError()))
-        self._abandoned: dict[_Work, None] = {}
+        self._awaited: Deadlines[_Shielded] = Deadlines(clock, lambda work: self._end_wait(work, TimeoutError()))
+        self._abandoned: dict[_Shielded, None] = {}
 
     def wait(
         self, running: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
@@ -37,7 +37,7 @@ class ShieldedWork:
         If this wait ends first, also by a cancellation, the work goes on. ``undo`` then gets its result, unless
         somebody has resumed the wait.
         """
-        work = _Work(kind)
+        work = _Shielded(kind)
 
         def on_ended(result: Any) -> None:
             self._abandoned.pop(work, None)
@@ -64,16 +64,16 @@ class ShieldedWork:
             self._end_wait(next(iter(self._awaited.waiting)), closed_error())
         self._awaited.stop()
 
-    def _begin_wait(self, work: _Work, deadline: float) -> Deferred[Any]:
+    def _begin_wait(self, work: _Shielded, deadline: float) -> Deferred[Any]:
         work.waiting = Deferred(lambda _: self._abandon(work))
         self._awaited.add(work, deadline)
         return work.waiting
 
-    def _abandon(self, work: _Work) -> None:
+    def _abandon(self, work: _Shielded) -> None:
         self._awaited.drop(work)
         self._abandoned[work] = None
 
-    def _end_wait(self, work: _Work, error: Exception) -> None:
+    def _end_wait(self, work: _Shielded, error: Exception) -> None:
         assert work.waiting is not None
         self._abandon(work)
         work.waiting.errback(error)
