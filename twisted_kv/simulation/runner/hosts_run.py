@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from unittest.mock import patch
 
 import msgspec
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
 
@@ -143,6 +143,7 @@ class HostsRun:
         self._final_values: dict[str, str | None] = {}
         self._token: JoinToken | None = None
         self._disturbed_until = 0.0
+        self._removals: list[Deferred[Any]] = []
 
     def execute(self) -> None:
         """Run all phases. Raises RecoveryTimeout."""
@@ -172,6 +173,7 @@ class HostsRun:
     def _end_faults(self) -> None:
         self._world.trace.record_notable(RUN, "faults end")
         self.cluster.hub.conditions = RELIABLE
+        self._wait_until(lambda: all(each.called for each in self._removals), "a removal of a host has not returned")
         self._wait_for_rest()
         self._world.trace.record_notable(RUN, lasting := one_of(self._random, self._plan.lasting))
         getattr(LastingHostFaults(self.cluster, self._random, self._admin(), self._await), lasting)()
@@ -199,7 +201,8 @@ class HostsRun:
         """Ask for the removal of a host, which may be dead. The request may be refused, or find no leader."""
         name = one_of(self._random, [*self.cluster.machines.values()]).address.name
         if self._running():
-            ensureDeferred(self._admin().remove(name)).addErrback(lambda failure: failure.trap(KVError))
+            self._removals.append(ensureDeferred(self._admin().remove(name)))
+            self._removals[-1].addErrback(lambda failure: failure.trap(KVError))
 
     def lose_host(self) -> None:
         """Kill a machine for good."""
@@ -382,16 +385,17 @@ class HostsRun:
     def _is_at_rest(self, overview: Overview) -> bool:
         """The overview can be some seconds old, so it must also agree with the machines."""
         answering = [host for host in overview.hosts if not host.silent_seconds and host.state != "removed"]
+        listed = Counter([server.gid for host in answering for server in host.servers])
         return (
             all(step.action is Action.NOTE for step in overview.steps)
             and {host.name for host in answering} == {machine.address.name for machine in self._running()}
             and all(server.role != "unneeded" for host in answering for server in host.servers)
-            and all(self._has_all_voters(server.gid) for host in answering for server in host.servers)
+            and all(self._has_all_voters(gid, number) for gid, number in listed.items())
         )
 
-    def _has_all_voters(self, gid: int) -> bool:
+    def _has_all_voters(self, gid: int, number: int) -> bool:
         replicas = [child.member.replica for _, child in self.cluster.children(gid)]
-        return all(replica is not None for replica in replicas) and not self.cluster.record_of(gid).learners
+        return len(replicas) == number and None not in replicas and not self.cluster.record_of(gid).learners
 
     def _layout(self) -> dict[str, list[Any]]:
         return {machine.name: sorted(machine.directories.values()) for machine in self._running()}
