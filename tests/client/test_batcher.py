@@ -9,6 +9,7 @@ from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.batching.batcher import BATCH_BYTES, BATCH_CALLS_MAX, BATCHES_IN_FLIGHT_MAX, REST_CALLS_MAX
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import Overloaded
+from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, READS
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, Busy
@@ -240,3 +241,37 @@ def test_under_overload_leases_are_renewed_before_other_calls(cluster: FakeClust
         cluster.run(TURN)
     cluster.run(TIMEOUT)
     assert max(cluster.result(renewal) for renewal in renewals) < 1.0
+
+
+@pytest.mark.parametrize(("round_trip", "pause"), [(0.08, 0.01), (0.5, 0.2), (0.9, 0.05)])
+def test_steady_calls_from_far_away_succeed_again_after_a_long_outage(cluster, clerk, monkeypatch, round_trip, pause):
+    """The oldest call is then always about to time out, and an attempt that ends with it cannot find the leader."""
+
+    def put_for(seconds):
+        results = []
+        for _ in range(round(seconds / pause)):
+            clerk.put("k", "", timeout=2).addBoth(results.append)
+            cluster.run(pause)
+        return results
+
+    monkeypatch.setattr(fake, "LATENCY", round_trip / 2)
+    cluster.network.cut.update(dict.fromkeys(cluster.groups[1].endpoints, NotSent))
+    put_for(2.5)
+    cluster.network.cut.clear()
+    put_for(8)
+    assert {*put_for(2)} == {None}
+
+
+def test_a_large_call_that_has_waited_long_is_sent_between_smaller_ones(cluster, clerk, monkeypatch):
+    def put_smaller(count):
+        for _ in range(count):
+            clerk.put("k", "x" * (BATCH_BYTES // 2))
+
+    monkeypatch.setattr(fake, "LATENCY", 0.1)
+    cluster.result(clerk.put("k", "x" * BATCH_BYTES).addCallback(lambda _: put_smaller(1)))
+    for _ in range(5 * BATCHES_IN_FLIGHT_MAX):  # at different times, so that some are always in flight
+        put_smaller(1)
+        cluster.run(0.005)
+    large = clerk.put("k", "x" * BATCH_BYTES, timeout=1.4)
+    put_smaller(5 * BATCHES_IN_FLIGHT_MAX)
+    assert cluster.result(large) is None

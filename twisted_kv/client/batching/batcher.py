@@ -45,8 +45,9 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 """An attempt ends so long before the deadline of its call, since its answer decides which error the call gets."""
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
+ATTEMPT_DOUBLINGS_MAX: Final = 8
 LARGE_MARGIN: Final = 1.5
-"""A large call that has waited long is sent only if it has so many times the time left that it probably needs."""
+"""Safety factor for the estimated duration of a large call."""
 KEY_LOCKED: Final = "a transaction has locked a key"
 _REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
 """These calls do not wait for an upgrade of the servers, since older calls can do the same."""
@@ -133,7 +134,8 @@ class Batcher(ABC):
         self._timer: IDelayedCall | None = None
         self._stopped = False
         self._servers_num = 0
-        self._seconds_per_byte = 0.0  # of the last large write, had it been alone
+        self._large_in_flight = 0
+        self._seconds_per_byte = 0.0  # for one large request at a time; 0 if unknown
         self.level = 0
 
     def submit(self, call: Call) -> None:
@@ -191,14 +193,20 @@ class Batcher(ABC):
             self._calls_in_flight += request.call_count
             attempt = self._leader.attempt(request.verb, request.body, request.seconds_max)
             if len(request.body) > BATCH_BYTES:
-                attempt.addCallback(self._measure_large, len(request.body), self._clock.seconds(), self._in_flight)
+                self._large_in_flight += 1
+                attempt.addBoth(self._on_large_answer, len(request.body), self._clock.seconds(), self._in_flight)
             attempt.addCallbacks(self._on_answer, self._log_bug, (request,))
 
-    def _measure_large(self, answer: Any, size: int, sent_at: float, in_flight: int) -> Any:
-        """A request that was not executed has waited for others, and would also have waited if sent alone."""
+    def _on_large_answer(self, answer: Any, size: int, sent_at: float, in_flight: int) -> Any:
+        """Estimate the speed of large requests from the time that this one took.
+
+        An executed request has shared that time with the others in flight. A request that was not executed has
+        spent it waiting for other clients, so all of the time counts.
+        """
         if type(answer) is Outcomes:
             sharing = max(in_flight, self._in_flight) if Done in map(type, answer.outcomes) else 1
             self._seconds_per_byte = (self._clock.seconds() - sent_at) / (size * sharing)
+        self._large_in_flight -= 1
         return answer
 
     def _flush_in(self, seconds: float) -> None:
@@ -265,7 +273,7 @@ class Batcher(ABC):
             in_time = call.deadline > (retry_deadline_min if call.last_failure else deadline_min)
             if call.size > BATCH_BYTES and not call.settled and self._would_end_late(call, now):
                 call.last_failure, call.retry_after = "it has waited behind other large calls", RETRY_SECONDS_MIN
-                if self._in_flight and in_time:  # alone, it may still end in time
+                if self._large_in_flight and in_time:  # it may still end in time when the others have ended
                     passed.append(call)
             elif in_time and not call.settled and self._can_send(call):
                 if call.batch_calls_max < calls_max:
@@ -285,7 +293,7 @@ class Batcher(ABC):
         """Return whether a large call would probably get an unknown outcome, if it were sent now."""
         if call.maybe_executed or not self._leader.leader_known:
             return False
-        seconds_needed = LARGE_MARGIN * self._seconds_per_byte * call.size * (self._in_flight + 1)
+        seconds_needed = LARGE_MARGIN * self._seconds_per_byte * call.size * (self._large_in_flight + 1)
         return 0 < call.deadline - now < min(seconds_needed, call.timeout / 2)
 
     def _is_too_small(self, count: int) -> bool:
@@ -345,15 +353,15 @@ class Batcher(ABC):
     def _timeout_seconds(self, calls: Sequence[Call]) -> float:
         """Return the timeout of an attempt.
 
-        It ends with the last deadline of the calls, or with the first one while the leader is unknown.
+        It ends with the last deadline of the calls, or with the first one while the leader is unknown. After a long
+        outage, the first one is always near. So each timeout doubles the least time that an attempt gets.
         """
         start = self._clock.seconds() + DEADLINE_MARGIN_SECONDS
         latest = max([call.deadline for call in calls]) - start
         if self._leader.leader_known:
             return latest
-        return min(
-            latest, max(min([call.deadline for call in calls]) - start, RETRY_MARGIN_SECONDS - DEADLINE_MARGIN_SECONDS)
-        )
+        least = RETRY_MARGIN_SECONDS * (1 << min(self._leader.timeouts, ATTEMPT_DOUBLINGS_MAX))
+        return min(latest, max(min([call.deadline for call in calls]) - start, least - DEADLINE_MARGIN_SECONDS))
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None

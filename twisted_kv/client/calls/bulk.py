@@ -281,7 +281,8 @@ async def read_many(
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
             left = router.seconds_until(deadline)
-            seconds = min(left, max(left / 2, 3 * leader.latency))  # if it is silent, another one gets the rest
+            # If this server is silent, the single calls below need time to find the new leader.
+            seconds = min(left, max(left / 2, 3 * leader.latency))
             answer = await leader.attempt(KV_READ, body, seconds, left - seconds)
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}

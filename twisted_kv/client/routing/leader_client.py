@@ -160,6 +160,11 @@ class LeaderClient:
         return self._failed_rounds > 0
 
     @property
+    def timeouts(self) -> int:
+        """The number of attempts that have timed out on the present route since a request was last executed."""
+        return self._timeouts.get(self._current, 0)
+
+    @property
     def gid(self) -> int:
         """As given."""
         return self._gid
@@ -207,7 +212,7 @@ class LeaderClient:
         else:
             # A retry before the answer can have arrived would slow down a slow server even more.
             seconds += self._answer_seconds()
-            seconds *= 2 ** min(self._timeouts.get(index, 0), TIMEOUT_DOUBLINGS_MAX)
+            seconds *= 2 ** min(self.timeouts, TIMEOUT_DOUBLINGS_MAX)
             seconds += HELD_SECONDS.get(verb, 0.0) + self._extra_seconds
         timeout = max(0.0, min(seconds, seconds_max))
         limit = max(0.0, seconds_max) + overtime_seconds
