@@ -98,6 +98,14 @@ def test_the_memory_of_a_backup_does_not_grow_with_jobs_and_times_to_live(tmp_pa
     assert peak(30) < 1.2 * peak(6)
 
 
+def test_a_full_temporary_file_is_named_as_the_cause() -> None:
+    ends = key_pages.StoredEnds()
+    ends._database.execute("PRAGMA max_page_count = 5")
+    with pytest.raises(OSError, match=r"disk is full.*TMPDIR"):
+        ends.add({"key": "x" * 100_000})
+    ends.close()
+
+
 def test_users_come_back_with_their_rights_and_passwords(tmp_path: Path) -> None:
     with small_cluster() as old:
         admin = old.controller_clerk()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sqlite3
 from base64 import b64encode
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property
 from itertools import takewhile
 from typing import Annotated, Any, Final, NamedTuple
@@ -159,6 +160,14 @@ class _TemporaryTable:
         database.execute(f"CREATE TABLE rows ({self._COLUMNS})")
         return database
 
+    @contextmanager
+    def _opened(self) -> Iterator[sqlite3.Connection]:
+        """Raises OSError if the file cannot be written. A query writes too, when it sorts."""
+        try:
+            yield self._database
+        except sqlite3.OperationalError as error:
+            raise OSError(f"a temporary file cannot be written ({error}); set TMPDIR to a folder with space") from None
+
     def __bool__(self) -> bool:
         return "_database" in vars(self)
 
@@ -183,12 +192,14 @@ class JobOrder(_TemporaryTable):
             rows = [
                 (created.get(key, 0), key.encode(), _pack((page.values.pop(key), page.ttls.get(key)))) for key in late
             ]
-            self._database.executemany("INSERT INTO rows VALUES (?, ?, ?)", rows)
+            with self._opened() as database:
+                database.executemany("INSERT INTO rows VALUES (?, ?, ?)", rows)
 
     def release(self) -> Iterator[KeyPage]:
         """Yield the keys, the oldest first, and forget them."""
         if self:
-            found = self._database.execute("SELECT key, fields FROM rows ORDER BY created, key")
+            with self._opened() as database:
+                found = database.execute("SELECT key, fields FROM rows ORDER BY created, key")
             while rows := found.fetchmany(BATCH_ROWS):
                 yield KeyPage.of([StoredKey(key.decode(), *msgspec.msgpack.decode(fields)) for key, fields in rows])
         self.close()
@@ -201,9 +212,8 @@ class StoredEnds(_TemporaryTable):
 
     def add(self, rows: Mapping[str, Any]) -> None:
         """Add some rows."""
-        self._database.executemany(
-            "INSERT INTO rows VALUES (?, ?)", zip(map(str.encode, rows), rows.values(), strict=True)
-        )
+        with self._opened() as database:
+            database.executemany("INSERT INTO rows VALUES (?, ?)", [(name.encode(), rows[name]) for name in rows])
 
     def apply(self, values: dict[str, Value]) -> KeyPage:
         """Return the page of some keys of the shard."""
