@@ -18,7 +18,7 @@ from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner import many_runs, single_run
 from twisted_kv.simulation.runner.many_runs import plan_of
 from twisted_kv.simulation.runner.run_parameters import ENDINGS
-from twisted_kv.simulation.runner.single_run import SingleRun, run_seed
+from twisted_kv.simulation.runner.single_run import ClusterRun, SingleRun, run_seed
 from twisted_kv.simulation.workloads.administrators import Administrator
 from twisted_kv.simulation.world.world import World
 from twisted_kv.storage.log_store import LogStore
@@ -151,6 +151,13 @@ def test_notable_events_are_readable(small_runs):
     assert any(re.match(r"\[\d+ append\(.*\) \d+\] -> None", event.what) for event in events)
     stops = "".join(event.what for event in events if event.what.startswith("Stopped"))
     assert "/" not in stops.replace("I/O", ""), "no local path"
+
+
+def test_the_failed_call_of_a_server_to_itself_is_an_error_of_its_handler(tmp_path):
+    run = SingleRun(World(1), PLANS["calm"], SMALL, str(tmp_path))
+    run.on_log_event({"log_level": LogLevel.critical, "event": "call_broke", "log_failure": Failure(ValueError("x"))})
+    run.close()
+    assert [each.checker for each in ClusterRun.violations(run)] == ["handler errors"]
 
 
 def test_log_events_of_a_killed_process_are_ignored(tmp_path):
