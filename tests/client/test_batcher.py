@@ -243,22 +243,25 @@ def test_under_overload_leases_are_renewed_before_other_calls(cluster: FakeClust
     assert max(cluster.result(renewal) for renewal in renewals) < 1.0
 
 
-@pytest.mark.parametrize(("round_trip", "pause"), [(0.08, 0.01), (0.5, 0.2), (0.9, 0.05)])
-def test_steady_calls_from_far_away_succeed_again_after_a_long_outage(cluster, clerk, monkeypatch, round_trip, pause):
+@pytest.mark.parametrize(
+    ("round_trip", "per_second", "size"), [(0.08, 100, 0), (0.7, 5, 0), (0.5, 400, 0), (0.08, 20, BATCH_BYTES // 2)]
+)
+def test_steady_calls_from_afar_recover_from_an_outage(cluster, clerk, monkeypatch, round_trip, per_second, size):
     """The oldest call is then always about to time out, and an attempt that ends with it cannot find the leader."""
 
     def put_for(seconds):
         results = []
-        for _ in range(round(seconds / pause)):
-            clerk.put("k", "", timeout=2).addBoth(results.append)
-            cluster.run(pause)
+        for _ in range(round(seconds * per_second)):
+            clerk.put("k", value, timeout=4).addBoth(results.append)
+            cluster.run(1 / per_second)
         return results
 
+    value = "x" * size
     monkeypatch.setattr(fake, "LATENCY", round_trip / 2)
     cluster.network.cut.update(dict.fromkeys(cluster.groups[1].endpoints, NotSent))
-    put_for(2.5)
+    put_for(5)
     cluster.network.cut.clear()
-    put_for(8)
+    put_for(10)
     assert {*put_for(2)} == {None}
 
 

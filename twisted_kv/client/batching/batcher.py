@@ -45,7 +45,8 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 """An attempt ends so long before the deadline of its call, since its answer decides which error the call gets."""
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
-ATTEMPT_DOUBLINGS_MAX: Final = 8
+MARGIN_DOUBLINGS_MAX: Final = 4
+"""This allows for a round trip of almost 0.8 s. A server that hangs can delay the search for a leader by as much."""
 LARGE_MARGIN: Final = 1.5
 """Safety factor for the estimated duration of a large call."""
 KEY_LOCKED: Final = "a transaction has locked a key"
@@ -353,15 +354,19 @@ class Batcher(ABC):
     def _timeout_seconds(self, calls: Sequence[Call]) -> float:
         """Return the timeout of an attempt.
 
-        It ends with the last deadline of the calls, or with the first one while the leader is unknown. After a long
-        outage, the first one is always near. So each timeout doubles the least time that an attempt gets.
+        It ends with the last deadline of the calls, or with the first one while the leader is unknown. If calls keep
+        coming during a long outage, the oldest ones are always about to time out, and no answer could arrive before
+        that. So each timeout at a server doubles the least time of an attempt, which may then outlast its calls if
+        others are queued.
         """
         start = self._clock.seconds() + DEADLINE_MARGIN_SECONDS
         latest = max([call.deadline for call in calls]) - start
         if self._leader.leader_known:
             return latest
-        least = RETRY_MARGIN_SECONDS * (1 << min(self._leader.timeouts, ATTEMPT_DOUBLINGS_MAX))
-        return min(latest, max(min([call.deadline for call in calls]) - start, least - DEADLINE_MARGIN_SECONDS))
+        doublings = min(self._leader.timeouts, MARGIN_DOUBLINGS_MAX)
+        least = RETRY_MARGIN_SECONDS * (1 << doublings) - DEADLINE_MARGIN_SECONDS
+        seconds = max(min([call.deadline for call in calls]) - start, least)
+        return seconds if doublings and self._queue else min(latest, seconds)
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None

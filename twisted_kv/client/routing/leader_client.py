@@ -161,8 +161,11 @@ class LeaderClient:
 
     @property
     def timeouts(self) -> int:
-        """The number of attempts that have timed out on the present route since a request was last executed."""
-        return self._timeouts.get(self._current, 0)
+        """The number of attempts that have timed out on the present route since a request was last executed.
+
+        It is 0 while no connection can be made, since a longer attempt would not help then.
+        """
+        return 0 if self._current in self._unreachable else self._timeouts.get(self._current, 0)
 
     @property
     def gid(self) -> int:
