@@ -162,7 +162,7 @@ class _TemporaryTable:
 
     @contextmanager
     def _opened(self) -> Iterator[sqlite3.Connection]:
-        """Raises OSError if the file cannot be written. A query writes too, when it sorts."""
+        """Raises OSError if the file cannot be written. A query can write too, when it sorts or fills the cache."""
         try:
             yield self._database
         except sqlite3.OperationalError as error:
@@ -200,8 +200,8 @@ class JobOrder(_TemporaryTable):
         if self:
             with self._opened() as database:
                 found = database.execute("SELECT key, fields FROM rows ORDER BY created, key")
-            while rows := found.fetchmany(BATCH_ROWS):
-                yield KeyPage.of([StoredKey(key.decode(), *msgspec.msgpack.decode(fields)) for key, fields in rows])
+                while rows := found.fetchmany(BATCH_ROWS):
+                    yield KeyPage.of([StoredKey(key.decode(), *msgspec.msgpack.decode(rest)) for key, rest in rows])
         self.close()
 
 
@@ -220,6 +220,7 @@ class StoredEnds(_TemporaryTable):
         names, table = [name.encode() for name in (CLOCK_ROW, *values)], ExpiryTable()
         for first in range(0, len(names), BATCH_ROWS):
             some = names[first : first + BATCH_ROWS]
-            found = self._database.execute(f"SELECT * FROM rows WHERE name IN ({','.join('?' * len(some))})", some)
-            table.load({name.decode(): value for name, value in found})
+            with self._opened() as database:
+                found = database.execute(f"SELECT * FROM rows WHERE name IN ({','.join('?' * len(some))})", some)
+                table.load({name.decode(): value for name, value in found})
         return KeyPage.with_ends(values, {key: (table.remaining_ms(key), table.lease_of(key)) for key in table})

@@ -161,7 +161,7 @@ class ClusterRun(ABC):
         if event["log_level"] >= LogLevel.info and event.get("log_format"):
             facts = {} if failure is None or failure.type is None else {"failure": failure.type.__name__}
             self.world.trace.record_notable(self.world.clock.running, self._log_text(event), **facts)
-        if failure is not None and event.get("event") == "call_broke":  # a server has called its own handler
+        if failure is not None and event.get("event") == "call_broke":  # a handler has failed
             self.handler_errors.append(failure)
         elif failure is not None and failure.check(InjectedError, InjectedDiskFull) is None:
             violation = Violation(LOGGED_FAILURES, f"by {self.world.clock.running}: {failure.getTraceback()}")
