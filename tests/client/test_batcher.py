@@ -265,6 +265,15 @@ def test_steady_calls_from_afar_recover_from_an_outage(cluster, clerk, monkeypat
     assert {*put_for(2)} == {None}
 
 
+def test_a_server_that_hangs_does_not_keep_steady_calls_from_the_next_leader(cluster, clerk):
+    cluster.network.cut["g1a"], cluster.groups[1].leader, results = None, None, []
+    cluster.clock.callLater(4, setattr, cluster.groups[1], "leader", 1)
+    for number in range(250):
+        clerk.put("k", "", timeout=1).addBoth(lambda result, number=number: results.append((number, result)))
+        cluster.run(0.02)
+    assert {result for number, result in results if number * 0.02 > 3.3} == {None}
+
+
 def test_a_large_call_that_has_waited_long_is_sent_between_smaller_ones(cluster, clerk, monkeypatch):
     def put_smaller(count):
         for _ in range(count):

@@ -24,7 +24,7 @@ from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MIN
 from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
-from twisted_kv.client.routing.leader_client import SEARCHING_BYTES_MAX, LeaderClient
+from twisted_kv.client.routing.leader_client import ATTEMPT_SECONDS, SEARCHING_BYTES_MAX, LeaderClient
 from twisted_kv.constants import KIB, WAITING_SHARE
 from twisted_kv.errors import Reason, by_name
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
@@ -45,8 +45,6 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 """An attempt ends so long before the deadline of its call, since its answer decides which error the call gets."""
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
-MARGIN_DOUBLINGS_MAX: Final = 4
-"""This allows for a round trip of almost 0.8 s. A server that hangs can delay the search for a leader by as much."""
 LARGE_MARGIN: Final = 1.5
 """Safety factor for the estimated duration of a large call."""
 KEY_LOCKED: Final = "a transaction has locked a key"
@@ -356,17 +354,17 @@ class Batcher(ABC):
 
         It ends with the last deadline of the calls, or with the first one while the leader is unknown. If calls keep
         coming during a long outage, the oldest ones are always about to time out, and no answer could arrive before
-        that. So each timeout at a server doubles the least time of an attempt, which may then outlast its calls if
-        others are queued.
+        that. So an attempt at a slow server may outlast its calls. The outcome of such a write is unknown.
         """
         start = self._clock.seconds() + DEADLINE_MARGIN_SECONDS
         latest = max([call.deadline for call in calls]) - start
         if self._leader.leader_known:
             return latest
-        doublings = min(self._leader.timeouts, MARGIN_DOUBLINGS_MAX)
-        least = RETRY_MARGIN_SECONDS * (1 << doublings) - DEADLINE_MARGIN_SECONDS
-        seconds = max(min([call.deadline for call in calls]) - start, least)
-        return seconds if doublings and self._queue else min(latest, seconds)
+        if self._leader.is_slow:
+            return max(latest, ATTEMPT_SECONDS) if self._queue else latest
+        return min(
+            latest, max(min([call.deadline for call in calls]) - start, RETRY_MARGIN_SECONDS - DEADLINE_MARGIN_SECONDS)
+        )
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None

@@ -160,12 +160,13 @@ class LeaderClient:
         return self._failed_rounds > 0
 
     @property
-    def timeouts(self) -> int:
-        """The number of attempts that have timed out on the present route since a request was last executed.
+    def is_slow(self) -> bool:
+        """Whether an attempt at ``server`` has timed out, although it is alive: it has answered a later search.
 
-        It is 0 while no connection can be made, since a longer attempt would not help then.
+        There is no search in a group of one server, so a connection is enough there.
         """
-        return 0 if self._current in self._unreachable else self._timeouts.get(self._current, 0)
+        dead = self._search.silent if len(self._endpoints) > 1 else self._unreachable
+        return self._current < RELAYED and self._current in self._timeouts and self._current not in dead
 
     @property
     def gid(self) -> int:
@@ -215,7 +216,7 @@ class LeaderClient:
         else:
             # A retry before the answer can have arrived would slow down a slow server even more.
             seconds += self._answer_seconds()
-            seconds *= 2 ** min(self.timeouts, TIMEOUT_DOUBLINGS_MAX)
+            seconds *= 2 ** min(self._timeouts.get(index, 0), TIMEOUT_DOUBLINGS_MAX)
             seconds += HELD_SECONDS.get(verb, 0.0) + self._extra_seconds
         timeout = max(0.0, min(seconds, seconds_max))
         limit = max(0.0, seconds_max) + overtime_seconds
