@@ -127,6 +127,8 @@ class LeaderClient:
         self._failed_rounds = 0
         # Index → attempts that timed out. Counted per server: one that is cut off does not make the others slow.
         self._timeouts: dict[int, int] = {}
+        # The servers that were sent the whole of their last request, and did not answer it in time.
+        self._overdue: set[int] = set()
         self._busy_answers = 0
         self.latency = 0.0
         self.feature_level = 0
@@ -161,12 +163,12 @@ class LeaderClient:
 
     @property
     def is_slow(self) -> bool:
-        """Whether an attempt at ``server`` has timed out, although it is alive: it has answered a later search.
+        """Whether ``server`` has not answered its last request in time, but has answered a later search.
 
         There is no search in a group of one server, so a connection is enough there.
         """
         dead = self._search.silent if len(self._endpoints) > 1 else self._unreachable
-        return self._current < RELAYED and self._current in self._timeouts and self._current not in dead
+        return self._current in self._overdue and self._current not in dead
 
     @property
     def gid(self) -> int:
@@ -335,7 +337,9 @@ class LeaderClient:
             self._unreachable.add(index)
         else:
             self._unreachable.discard(index)
+        is_timeout = not is_unreachable and self._clock.seconds() >= sent_at + 0.99 * timeout
         if index < RELAYED:
+            (self._overdue.add if is_timeout and kind is NoAnswer else self._overdue.discard)(index)
             node = getattr(answer, "node", None)
             if node:
                 self._node_at[index] = node
@@ -349,7 +353,6 @@ class LeaderClient:
                 self._start_search()
             self._try_next(index, answer.leader)
         elif kind is NoAnswer or kind is NotReached:
-            is_timeout = not is_unreachable and self._clock.seconds() >= sent_at + 0.99 * timeout
             if is_timeout and not was_short and index == self._current:
                 self._timeouts[index] = self._timeouts.get(index, 0) + 1
             self._try_next(index)
@@ -469,7 +472,7 @@ class LeaderClient:
         """Use other servers from now on."""
         self._endpoints, self._current, self.leader_known = tuple(endpoints), 0, False
         self._tried, self._unreachable, self._node_at, self._foreign_clusters = set(), set(), {}, {}
-        self._asked_last, self._timeouts, self._wrong_servers = set(), {}, {}
+        self._asked_last, self._overdue, self._timeouts, self._wrong_servers = set(), set(), {}, {}
         self._leader_index, self._last_replaced = NO_INDEX, self._last_number
         self._search.cancel()
 
