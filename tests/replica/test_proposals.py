@@ -13,6 +13,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Begin, Operation, 
 from twisted_kv.state_machine.operations import PUT
 
 
+@pytest.mark.pure
 @pytest.mark.parametrize("kind", [Write, Begin])
 def test_a_write_is_not_logged_if_its_shard_has_left_while_it_waited(kind):
     logged, answers, turned_away = [], [], (WrongGroup(2, 1),)
