@@ -162,7 +162,11 @@ class _TemporaryTable:
 
     @contextmanager
     def _opened(self) -> Iterator[sqlite3.Connection]:
-        """Raises OSError if the file cannot be written. A query can write too, when it sorts or fills the cache."""
+        """Yield the connection to the temporary file.
+
+        Raises:
+            OSError: the file cannot be written. A query can write too, when it sorts or fills the cache.
+        """
         try:
             yield self._database
         except sqlite3.OperationalError as error:
