@@ -17,6 +17,7 @@ from twisted_kv.replica.handlers import relay
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.runner.recovery import RecoveryPhase
+from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.configuration import shard_of
@@ -51,6 +52,14 @@ class Setup:
         if isinstance(results[0], Failure):
             results[0].raiseException()
         return results[0]
+
+    def put_steadily(self, size: int, seconds: int, timeout: float) -> set[Any]:
+        """Put ten values a second; return the results that have arrived by the end."""
+        results: set[Any] = set()
+        for _ in range(10 * seconds):
+            self.clerk.put(self.key, size * "x", timeout=timeout).addBoth(results.add)
+            self.world.run_for(0.1)
+        return results
 
     def relay(self, name: str, request: Relay) -> Deferred[Any]:
         network = self.hub.at(self.world.host("caller"))
@@ -121,6 +130,31 @@ def test_transactions_and_moves_go_on_between_leaders_that_cannot_reach_each_oth
     setup.result(setup.cluster.controller_clerk("admin").move(shard_of(setup.key, 10), 101))
     assert setup.cluster.settle(20)
     assert (setup.cluster.leader(100), setup.cluster.leader(101)) == (setup.leader, other)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setup", [True], indirect=True, ids=["tcp"])
+def test_a_distant_clerk_uploads_through_a_follower_after_a_long_outage(setup: Setup) -> None:
+    """Its oldest call is then always about to time out, and its backlog is so large that it is sent in parts."""
+    setup.result(setup.clerk.put(setup.key, ""))
+    setup.hub.partition(["clerk"], setup.cluster.groups[100])
+    setup.put_steadily(40_000, 4, timeout=3)
+    distant = Conditions(request_seconds=(0.075, 0.075), reply_seconds=(0.075, 0.075))
+    for follower in setup.followers:
+        for link in (("clerk", follower), (follower, "clerk")):
+            setup.hub.restore_link(*link)
+            setup.hub.set_conditions(*link, distant)
+    setup.put_steadily(40_000, 8, timeout=3)
+    assert setup.put_steadily(40_000, 2, timeout=3) == {None}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setup", [True], indirect=True, ids=["tcp"])
+def test_uploads_to_a_silent_leader_do_not_delay_the_calls_to_the_next_one(setup: Setup) -> None:
+    setup.put_steadily(300_000, 1, timeout=0.3)
+    setup.hub.partition([setup.leader], ["clerk", *setup.followers])
+    setup.put_steadily(300_000, 1, timeout=0.3)
+    assert setup.put_steadily(300_000, 1, timeout=0.3) == {None}
 
 
 def test_a_backup_reads_through_a_follower(setup: Setup) -> None:

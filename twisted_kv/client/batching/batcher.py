@@ -354,7 +354,7 @@ class Batcher(ABC):
 
         It ends with the last deadline of the calls, or with the first one while the leader is unknown. If calls keep
         coming during a long outage, the oldest ones are always about to time out, and no answer could arrive before
-        that. So an attempt may outlast its calls if the server is alive, but has not answered its last request in time.
+        that. So an attempt may outlast its calls if an earlier one has timed out at a server that is alive.
         A write that times out during such an attempt has an unknown outcome.
         """
         start = self._clock.seconds() + DEADLINE_MARGIN_SECONDS

@@ -127,8 +127,6 @@ class LeaderClient:
         self._failed_rounds = 0
         # Index → attempts that timed out. Counted per server: one that is cut off does not make the others slow.
         self._timeouts: dict[int, int] = {}
-        # The servers that were sent the whole of their last request, and did not answer it in time.
-        self._overdue: set[int] = set()
         self._busy_answers = 0
         self.latency = 0.0
         self.feature_level = 0
@@ -163,12 +161,12 @@ class LeaderClient:
 
     @property
     def is_slow(self) -> bool:
-        """Whether ``server`` has not answered its last request in time, but has answered a later search.
+        """Whether an attempt on the present route has timed out, but ``server`` has answered a later search.
 
         There is no search in a group of one server, so a connection is enough there.
         """
         dead = self._search.silent if len(self._endpoints) > 1 else self._unreachable
-        return self._current in self._overdue and self._current not in dead
+        return self._current in self._timeouts and self._current % RELAYED not in dead
 
     @property
     def gid(self) -> int:
@@ -339,13 +337,12 @@ class LeaderClient:
             self._unreachable.discard(index)
         is_timeout = not is_unreachable and self._clock.seconds() >= sent_at + 0.99 * timeout
         if index < RELAYED:
-            (self._overdue.add if is_timeout and kind is NoAnswer else self._overdue.discard)(index)
             node = getattr(answer, "node", None)
             if node:
                 self._node_at[index] = node
             if type(result) is bytes:
                 self._search.silent.discard(index)
-            elif is_silence(result):
+            elif is_timeout or is_silence(result):
                 self._search.suspect(index)
                 self._start_search()
         if kind is NotLeading or kind is Unsettled:
@@ -472,7 +469,7 @@ class LeaderClient:
         """Use other servers from now on."""
         self._endpoints, self._current, self.leader_known = tuple(endpoints), 0, False
         self._tried, self._unreachable, self._node_at, self._foreign_clusters = set(), set(), {}, {}
-        self._asked_last, self._overdue, self._timeouts, self._wrong_servers = set(), set(), {}, {}
+        self._asked_last, self._timeouts, self._wrong_servers = set(), {}, {}
         self._leader_index, self._last_replaced = NO_INDEX, self._last_number
         self._search.cancel()
 
