@@ -157,6 +157,15 @@ def test_uploads_to_a_silent_leader_do_not_delay_the_calls_to_the_next_one(setup
     assert setup.put_steadily(300_000, 1, timeout=0.3) == {None}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("setup", [True], indirect=True, ids=["tcp"])
+def test_large_writes_that_a_slow_link_cannot_carry_have_a_known_outcome(setup: Setup) -> None:
+    setup.result(setup.clerk.put(setup.key, ""))
+    for server in setup.cluster.groups[100]:
+        setup.hub.set_conditions("clerk", server, Conditions(bytes_per_second=200_000))
+    assert {failure.type for failure in setup.put_steadily(600_000, 6, timeout=1)} == {Unavailable}
+
+
 def test_a_backup_reads_through_a_follower(setup: Setup) -> None:
     host = setup.world.host("backup")
     network, member = setup.hub.at(host), setup.cluster.newest_configuration().members[0]

@@ -355,14 +355,15 @@ class Batcher(ABC):
         It ends with the last deadline of the calls, or with the first one while the leader is unknown. If calls keep
         coming during a long outage, the oldest ones are always about to time out, and no answer could arrive before
         that. So an attempt may outlast its calls if an earlier one has timed out at a server that is alive.
-        A write that times out during such an attempt has an unknown outcome.
+        A write that times out during such an attempt has an unknown outcome. A large call is never outlasted, because
+        it probably times out on a link that is too slow, where a longer attempt would not help.
         """
         start = self._clock.seconds() + DEADLINE_MARGIN_SECONDS
         latest = max([call.deadline for call in calls]) - start
         if self._leader.leader_known:
             return latest
         if self._leader.is_slow:
-            return max(latest, ATTEMPT_SECONDS) if self._queue else latest
+            return max(latest, ATTEMPT_SECONDS) if self._queue and calls[0].size <= BATCH_BYTES else latest
         return min(
             latest, max(min([call.deadline for call in calls]) - start, RETRY_MARGIN_SECONDS - DEADLINE_MARGIN_SECONDS)
         )
