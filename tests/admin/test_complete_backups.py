@@ -123,6 +123,7 @@ def test_users_come_back_with_their_rights_and_passwords(tmp_path: Path) -> None
             group, version = new.run(admin.query()).members[0], new.run(admin.users()).version
             return differing_users(users, new.run(read_users(network, new.clock, group, version, 5)))
 
+        assert differing() == ["ann", "shop"]
         new.run(admin.set_user("ann", reads=["ann/"]))
         assert differing() == ["ann", "shop"]
         assert new.run(restore_users(admin, users, False, 5)) == (["shop"], ["ann"])

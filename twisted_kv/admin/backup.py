@@ -351,6 +351,8 @@ async def read_users(network: INetwork, clock: Any, member: GroupEntry, version:
     Raises:
         Unavailable: the group has no table of this version or a later one within the time.
     """
+    if not version:
+        return Users()  # a group stores no table before the first user is made
     deadline, taker = clock.seconds() + seconds, GroupSnapshots(network, clock, Random(), "", seconds)
     while clock.seconds() < deadline:
         for endpoint, cut in (await taker.take([member])).values():
