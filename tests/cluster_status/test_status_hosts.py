@@ -104,7 +104,7 @@ def test_on_one_host_servers_are_counted() -> None:
     assert lines_below_table(cluster("a", "aaa", ask="tcp:alias:101")) == [
         "controllers: survives no further failure",
         "group 7: survives 1 further failure",
-        "all servers are on machine a, so the cluster stops if it fails",
+        "all servers are on machine a, so the cluster stops if that machine fails",
     ]
 
 

@@ -99,5 +99,7 @@ def survived_lines(report: ClusterReport) -> list[str]:
         groups.setdefault(text, []).append("controllers" if group == "controller" else f"group {group}")
     lines = [f"{', '.join(names)}: {text}" for text, names in groups.items()]
     if len(report.hosts) == 1 and any(each.with_spares for each in report.survives):
-        lines.append(f"all servers are on machine {report.hosts[0].address}, so the cluster stops if it fails")
+        lines.append(
+            f"all servers are on machine {report.hosts[0].address}, so the cluster stops if that machine fails"
+        )
     return [*lines, *filter(None, [survival_text(report)])]
