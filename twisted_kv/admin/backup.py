@@ -352,7 +352,7 @@ async def read_users(network: INetwork, clock: Any, member: GroupEntry, version:
         Unavailable: the group has no table of this version or a later one within the time.
     """
     if not version:
-        return Users()  # a group stores no table before the first user is made
+        return Users()  # version 0 has no users, and groups store only tables of later versions
     deadline, taker = clock.seconds() + seconds, GroupSnapshots(network, clock, Random(), "", seconds)
     while clock.seconds() < deadline:
         for endpoint, cut in (await taker.take([member])).values():
