@@ -128,6 +128,9 @@ class ScriptedRoutes:
         self.actions: list[str] = []
         self.timeouts: list[float] = []
 
+    def default_timeout(self) -> float:
+        return 10.0
+
     async def count_shards(self, deadline: float) -> int:
         return self.shards
 
@@ -167,6 +170,15 @@ def test_a_lease_that_expires_between_its_second_grant_and_its_renewal_is_grante
     routes, results = ScriptedRoutes(BadRequest(Reason.NUMBER_IN_USE.value), None, 5000), list[Any]()
     ensureDeferred(Lease(routes, Clock(), 1, 5.0).include("k", 10.0)).addBoth(results.append)
     assert results == [None] and routes.actions == ["grant", "renew", "grant"]
+
+
+def test_a_repeated_grant_and_its_renewal_share_one_timeout() -> None:
+    granted, clock = Deferred[Any](), Clock()
+    routes = ScriptedRoutes(granted, 60_000)
+    ensureDeferred(Lease(routes, clock, 1, 60.0).include("k", 10.0))
+    clock.advance(4)
+    granted.errback(BadRequest(Reason.NUMBER_IN_USE.value))
+    assert routes.timeouts == [10.0, 6.0]
 
 
 def test_a_lease_that_ends_while_it_is_granted_keeps_no_keys() -> None:

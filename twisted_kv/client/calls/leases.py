@@ -12,8 +12,9 @@ from math import ceil, inf
 from typing import Any, Final, Protocol, TypeVar, cast, overload
 from weakref import ref
 
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
+from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.shared_work import SharedWork
@@ -162,11 +163,20 @@ class Lease:
         await self.revoke()
 
     def revoke(self) -> Deferred[None]:
-        """End the lease, which deletes its keys. Cancelling this ends only the waiting; a further call waits again."""
+        """End the lease, which deletes its keys. Cancelling this ends only the waiting; a further call waits again.
+
+        Fires after the Clerk's timeout at the latest. The revocation then continues until the lease has expired.
+        """
+        return self.end(self._router.default_timeout())
+
+    def end(self, wait_seconds: float = inf) -> Deferred[None]:
+        """Revoke the lease, and wait at most ``wait_seconds`` for the servers."""
         if self._revoked is None:
             self._revoked = ensureDeferred(self._revoke())
         waiting: Deferred[None] = Deferred()
         self._revoked.addBoth(_pass_on, waiting)
+        if not waiting.called and wait_seconds != inf:
+            waiting.addTimeout(wait_seconds, self._clock).addErrback(_ignore_timeout)
         return waiting
 
     def close(self) -> None:
@@ -181,7 +191,7 @@ class Lease:
         if self._revoked is None and not self.is_lost:
             self.close()
             self._revoked = self._delete_keys()
-        return self.revoke()
+        return self.end()
 
     async def include(self, key: str, deadline: float) -> None:
         """Grant the lease in the shard of a key, unless it is there already.
@@ -276,6 +286,7 @@ class Lease:
             await self._router.change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
         except BadRequest as error:
             # An earlier call may have granted it, and its answer was lost. That lease may expire at any moment.
+            timeout = max(SECONDS_LEFT_MIN, deadline - self._clock.seconds())
             if await self._router.change_lease(key, LeaseChange("renew", self.number), timeout) is None:
                 if reason_of(error) is not Reason.NUMBER_IN_USE:
                     raise
@@ -298,7 +309,7 @@ class Lease:
             self.close()
             return
         if self.is_dropped():
-            self.revoke()
+            self.end()
             return
         self.renewal_timer.start(min(self.ttl / RENEWALS, ends_at - now), self._check)
         for part in self._parts.values():
@@ -334,6 +345,10 @@ class Lease:
         timeout = min(self.ttl, CALL_SECONDS_MAX)
         requests = [self._router.change_lease(part.key, change, timeout) for part in parts.values()]
         return DeferredList(requests, consumeErrors=True).addCallback(lambda _: None)
+
+
+def _ignore_timeout(failure: Failure) -> None:
+    failure.trap(TimeoutError)
 
 
 def _pass_on(result: Any, waiting: Deferred[Any]) -> None:

@@ -133,7 +133,7 @@ class Router(KeyRouter):
 
         async def finish() -> None:
             await self._finish_work()
-            await self.wait_briefly([lease.revoke() for lease in [*self.leases] if lease.is_ended])
+            await self.wait_briefly([lease.end() for lease in [*self.leases] if lease.is_ended])
             await self.close_idle_sessions()
 
         return ensureDeferred(finish())

@@ -108,7 +108,8 @@ class Job:
     def finish(self) -> Deferred[None]:
         """Remove the job from the queue. Fails with LeaseLost if another worker may do it.
 
-        If this is cancelled, the job is given back, unless it was removed at the same moment.
+        During an outage, this call is retried for as long as the job's lease lasts. If it is cancelled, the job is
+        given back, unless it was removed at the same moment.
         """
         return ensureDeferred(self._queue._finish(self))
 
@@ -184,7 +185,7 @@ class Job:
         self._is_settled = self._may_be_removed = True
         if self.lease.ttl <= UNREVOKED_SECONDS_MAX:
             self.lease.forget()
-        self.lease.revoke()
+        self.lease.end()
 
     def return_unused(self) -> Deferred[None]:
         """Give back a job that the program has not got, so that this attempt does not count."""
@@ -201,22 +202,30 @@ class Job:
         return self.lease.revoke() if self.lease.is_ended or self.is_lost else ensureDeferred(give_back())
 
     async def _end_with(self, *steps: Put | Delete, timeout: float | None) -> None:
-        """Do the same, but raise the error of the steps."""
+        """Do the same, but raise the error of the steps. Both requests share the Clerk's timeout."""
+        clerk, router = self._queue._clerk, self._queue._router
+        deadline = router.deadline_after(None)
         try:
             own = Is(self.key_of("worker"), created=self.token)
-            await self._queue._clerk.transact([own], steps, timeout=timeout)
+            await clerk.transact([own], steps, timeout=timeout and min(timeout, clerk.timeout))
         except KVError:
-            await self.lease.revoke()
+            await self.lease.end(router.seconds_until(deadline))
             raise
         finally:
-            revoked = self.lease.revoke()
-        await revoked
+            self.lease.end()
+        await self.lease.end(router.seconds_until(deadline))
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         await self.leave_block(kind, error)
+
+
+class _IdleLock(Lock):
+    """The lock of the idle worker that watches for new jobs."""
+
+    _leave_seconds = 0.0  # the worker's next request needs the whole timeout
 
 
 class JobQueue:
@@ -324,7 +333,7 @@ class JobQueue:
 
     def _make_turn(self, ends_at: float) -> Lock:
         wait = None if ends_at == inf else self._seconds_until(ends_at)
-        return Lock(self._clerk, self._watch_requests, self._key("turn", ""), min(self._ttl, TURN_TTL_MAX), wait)
+        return _IdleLock(self._clerk, self._watch_requests, self._key("turn", ""), min(self._ttl, TURN_TTL_MAX), wait)
 
     def _seconds_until(self, ends_at: float) -> float:
         return max(0.0, ends_at - self._clock.seconds())
@@ -415,10 +424,10 @@ class JobQueue:
             taken = await lease.begin_by(self._prefix, partial(self._request_job, lease), deadline)
             taken = taken or await self._older_queue().take(lease)
         except BaseException:
-            lease.revoke()
+            lease.end()
             raise
         if not isinstance(taken, TakenJob):
-            lease.revoke()
+            lease.end()
             return taken
         value = taken.data if taken.text is None else taken.text
         job = Job(self, taken.name, value, taken.attempt, taken.token, lease)
@@ -460,7 +469,7 @@ class JobQueue:
             await self._remove(job)
         finally:
             # Also after an error or a cancelled wait: the job would stay with this worker as long as its process lives.
-            job.lease.revoke()
+            job.lease.end()
 
     async def _remove(self, job: Job) -> None:
         change = FinishJob(job.lease.number, job._name, job.token)
@@ -478,7 +487,7 @@ class JobQueue:
                 job._may_be_removed = may_be_removed or not error.definite
                 if job.lease.is_ended:
                     raise
-                await self._router.pause(GUARD_AFTER_SECONDS)
+                await self._router.pause(min(GUARD_AFTER_SECONDS, job.lease.seconds_left))
                 continue
             job._may_be_removed = finished.state == "removed" or (may_be_removed and finished.state == "absent")
             if not job._may_be_removed:

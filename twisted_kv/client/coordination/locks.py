@@ -140,6 +140,9 @@ class Lock(NotAwaitable):
         ttl: as given.
     """
 
+    _leave_seconds: float = RELEASE_SECONDS
+    """How long a failed ``acquire`` waits for the deletion of its key."""
+
     def __init__(
         self,
         clerk: KeyCalls,
@@ -225,7 +228,7 @@ class Lock(NotAwaitable):
             self._ending.callback(None)
         if self._released is None:
             return succeed(None)
-        return self._released.revoke().addTimeout(self._timeout, self._clock).addErrback(_ignore_timeout)
+        return self._released.end(self._timeout)
 
     def _lock_fence(self) -> Fence:
         """Return what ``Tx.require`` demands."""
@@ -254,15 +257,16 @@ class Lock(NotAwaitable):
                 token, revision = await self._queue(lease, ends_at, has_waited)
             except LeaseLost:
                 # The servers were out of reach for longer than the time to live, or somebody deleted the key.
-                lease.revoke()
+                lease.end()
                 self._former_key = self._key_of(lease)
                 has_waited = True
-            except Exception:
-                # Others wait until its key is deleted. If this Clerk were closed before, that would be after the ttl.
-                leaving = self.release() if self.lease is lease else lease.revoke()
-                # A cancellation of this wait replaces the error, since a caller may try again after an error.
-                with suppress(TimeoutError):
-                    await leaving.addTimeout(RELEASE_SECONDS, self._clock)
+            except Exception as error:
+                # Others wait until its key is deleted. After a timeout, that happens in the background.
+                leaving = self.release() if self.lease is lease else lease.end(self._timeout)
+                if isinstance(error, LockHeld) or not isinstance(error, Unavailable | Overloaded):
+                    # A cancellation of this wait replaces the error, since a caller may try again after an error.
+                    with suppress(TimeoutError):
+                        await leaving.addTimeout(self._leave_seconds, self._clock)
                 raise
             if self.lease is not lease:
                 raise LeaseLost("this lock was released while it was requested")
@@ -317,10 +321,10 @@ class Lock(NotAwaitable):
             try:
                 return await call()
             except (Unavailable, Overloaded, OutcomeUnknown):
-                is_over = ends_at is not None and self._clock.seconds() >= ends_at
-                if not has_waited or is_over or self._router.is_closed:
+                left = inf if ends_at is None else ends_at - self._clock.seconds()
+                if not has_waited or left <= 0 or self._router.is_closed:
                     raise
-            await self._router.pause(GUARD_AFTER_SECONDS)
+            await self._router.pause(min(GUARD_AFTER_SECONDS, left, lease.seconds_left))
             if lease.is_ended:
                 raise LeaseLost("the lease has ended")
 
@@ -421,10 +425,6 @@ class Lock(NotAwaitable):
         shards = await self._router.count_shards(self._clock.seconds() + self._timeout)
         after = encode_position(self._router.cluster, [ShardPosition(shard_of(self._prefix, shards), revision + 1)])
         return KeyWatch(self._watch_requests, prefix, after=after)
-
-
-def _ignore_timeout(failure: Failure) -> None:
-    failure.trap(TimeoutError)
 
 
 def first_of(waits: Sequence[Deferred[Any]]) -> Deferred[int]:

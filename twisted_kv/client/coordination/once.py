@@ -70,7 +70,8 @@ class Once(Lock):
     def finish(self) -> Deferred[None]:
         """Let nobody do it again within the time. Nothing happens if another client did it.
 
-        Fails with LeaseLost if the next client may have begun, since this one could not renew its lock.
+        Fails with LeaseLost if the next client may have begun, since this one could not renew its lock. During an
+        outage, this call is retried for as long as the lock lasts.
         """
         return ensureDeferred(self._finish())
 
