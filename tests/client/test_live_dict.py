@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import Any
 
 import pytest
+from twisted.internet.task import Clock
 
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.live_dict import LiveDict, PresentValues
@@ -100,6 +101,7 @@ def test_each_use_after_a_final_error_raises_it() -> None:
     """Else the program would go on with old values without knowing."""
 
     class Refused:
+        _clock = Clock()
         is_drained = False
         revision_of = attrgetter("revision")
 
@@ -195,3 +197,16 @@ def test_another_thread_sees_no_part_of_a_change() -> None:
     present.change({"a": "1", "b": "1"})
     present.change(Interrupted(c="2", a=None, b=None))
     assert seen == [({"c": "2"}, False)] * 3 and len(present) == 1
+
+
+@pytest.mark.slow
+def test_loading_may_exceed_the_timeout_while_pages_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("twisted_kv.client.calls.key_scans.PAGE_KEYS", 2)
+    with SimulatedCluster(groups=1, shards=2) as cluster:
+        clerk, values = cluster.clerk(), {f"config/{number}": "1" for number in range(200)}
+        cluster.run(clerk.put_many(values))
+        clerk.timeout, began = 0.2, cluster.now
+        settings = clerk.live_dict("config/")
+        cluster.run(settings.complete)
+        assert settings.copy() == values and cluster.now - began > 2 * clerk.timeout
+        cluster.run(clerk.close())
