@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from queue import Queue
 from threading import Event, Lock
 from typing import Any
@@ -12,13 +14,21 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint
-from twisted.internet.error import DNSLookupError
+from twisted.internet.error import ConnectionRefusedError, DNSLookupError, NoRouteError
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock
+from twisted.internet.testing import MemoryReactor, StringTransport
 from twisted.internet.threads import deferToThread
 from twisted.logger import globalLogPublisher
+from twisted.python.failure import Failure
 
+from tests.support.certificates import Certificates
 from tests.transport.pb_testing import LoopbackServer, echo, reactor_test
+from tests.transport.tls_server import TLSServer
+from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.errors import StartRefused
+from twisted_kv.hosts.certificates import fetch_authority
+from twisted_kv.transport.endpoints import client_endpoint
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.resolver import FAILING_MAX, LATE_SECONDS, NAMES_MAX, THREADS_MAX, Resolver, shared_resolver
 
@@ -242,7 +252,7 @@ async def test_hanging_names_do_not_use_the_threads_of_the_reactor(server: NameS
 @reactor_test()
 async def test_endpoints_connect_to_the_resolved_address(server: NameServer, endpoint: str) -> None:
     async with LoopbackServer({"echo": echo}) as served:
-        server.addresses["here.test"] = ["::2", "127.0.0.1"]
+        server.addresses["here.test"] = ["::1", "127.0.0.1"]
         assert await served.network.call(endpoint.format(served.port), "echo", b"body", 60) == b"body"
 
 
@@ -355,3 +365,82 @@ async def test_twisteds_hostname_endpoints_can_use_it(server: NameServer) -> Non
         assert protocol.transport.reactor is reactor
         protocol.transport.loseConnection()
     assert server.lookups == ["here.test"]
+
+
+class Dialler(ThreadedClock, MemoryReactor):
+    """Connects to a name with several addresses. An attempt stays pending, as if its packets were dropped."""
+
+    ADDRESSES = ("2001:db8::1", "192.0.2.1", "192.0.2.2", "2001:db8::2")
+
+    def __init__(self, server: NameServer, kind: str = "tcp", security: Any = None) -> None:
+        ThreadedClock.__init__(self)
+        MemoryReactor.__init__(self)
+        server.addresses["a.test"] = [*self.ADDRESSES]
+        self.results: list[Any] = []
+        endpoint = client_endpoint(self, f"{kind}:a.test:7001", security, Resolver(self))
+        self.connecting = endpoint.connect(Factory.forProtocol(Protocol)).addBoth(self.results.append)
+        self.turn()
+
+    @property
+    def attempts(self) -> dict[str, Any]:
+        """The factory for each address that was tried."""
+        return {host: factory for host, _, factory, *_ in self.tcpClients}
+
+
+@pytest.mark.parametrize("reachable", Dialler.ADDRESSES)
+@pytest.mark.parametrize("others", ["refuse", "drop"])
+@pytest.mark.parametrize("kind", ["tcp", "tls"])
+def test_every_address_of_a_name_is_tried(
+    server: NameServer, tmp_path: Path, kind: str, others: str, reachable: str
+) -> None:
+    security = load_security(Credentials(Certificates(tmp_path / "certs").ca)) if kind == "tls" else None
+    dialler = Dialler(server, kind, security)
+    while reachable not in dialler.attempts:
+        assert dialler.seconds() < 1.5
+        if others == "refuse":
+            [*dialler.attempts.values()][-1].clientConnectionFailed(None, Failure(ConnectionRefusedError()))
+        dialler.advance(0.1)
+    dialler.attempts[reachable].buildProtocol(None).makeConnection(StringTransport())
+    assert [type(each) for each in dialler.results] == [Protocol]
+    assert others == "refuse" or all(each.stoppedConnecting for each in dialler.connectors[:-1])
+    assert dialler.getDelayedCalls() == []
+
+
+def test_failed_addresses_cost_no_delay_and_the_first_one_gives_the_error(server: NameServer) -> None:
+    dialler = Dialler(server)
+    dialler.attempts["192.0.2.1"].clientConnectionFailed(None, Failure(ConnectionRefusedError()))
+    for address in ("2001:db8::1", "192.0.2.2", "2001:db8::2"):
+        dialler.attempts[address].clientConnectionFailed(None, Failure(NoRouteError()))
+    assert dialler.results[0].check(ConnectionRefusedError) and dialler.getDelayedCalls() == []
+
+
+def test_a_slow_address_can_still_connect_after_the_others_have_failed(server: NameServer) -> None:
+    dialler = Dialler(server)
+    dialler.pump([1] * 4)
+    slow, *others = dialler.attempts.values()
+    for other in others:
+        other.clientConnectionFailed(None, Failure(NoRouteError()))
+    slow.buildProtocol(None).makeConnection(StringTransport())
+    assert [type(each) for each in dialler.results] == [Protocol]
+
+
+def test_cancelling_a_connection_stops_all_its_attempts(server: NameServer) -> None:
+    dialler = Dialler(server)
+    dialler.advance(0.3)
+    dialler.connecting.cancel()
+    assert [each.stoppedConnecting for each in dialler.connectors] == [True, True]
+    assert len(dialler.results) == 1 and dialler.getDelayedCalls() == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@reactor_test()
+async def test_clients_and_joining_hosts_reach_the_second_address(server: NameServer, tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path / "certs")
+    server.addresses["here.test"] = ["127.0.0.2", "127.0.0.1"]
+    async with TLSServer(certificates.of("node/1", "here.test")) as tls:
+        with socket.socket() as refusing:
+            refusing.bind(("127.0.0.2", tls.served.port))
+            assert await tls.call_as(Credentials(certificates.ca), "here.test") == b"hello"
+            with pytest.raises(StartRefused, match="belongs to another cluster"):
+                await fetch_authority(tls.served.reactor, f"tls:here.test:{tls.served.port}", b"")

@@ -40,6 +40,7 @@ from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.endpoints import client_endpoint
+from twisted_kv.transport.resolver import shared_resolver
 from twisted_kv.transport.tls import HOST_PREFIX, Identity, identity_of, owner_of
 
 VALID_DAYS: Final = 30
@@ -327,7 +328,9 @@ async def fetch_authority(reactor: Any, gateway: str, fingerprint: bytes) -> byt
         StartRefused: it belongs to another authority.
     """
     reader = _ChainReader()
-    endpoint = wrapClientTLS(ssl.CertificateOptions(), client_endpoint(reactor, "tcp" + gateway.removeprefix("tls")))
+    resolver = shared_resolver(reactor)
+    plain = client_endpoint(reactor, "tcp" + gateway.removeprefix("tls"), resolver=resolver)
+    endpoint = wrapClientTLS(ssl.CertificateOptions(), plain)
     factory = Factory.forProtocol(lambda: reader)
     factory.noisy = False
     try:
@@ -335,6 +338,9 @@ async def fetch_authority(reactor: Any, gateway: str, fingerprint: bytes) -> byt
         chain = await reader.chain.addTimeout(CONNECT_SECONDS, reactor)
     except Exception as error:
         raise Unavailable(f"the host at {gateway} does not answer: {error}") from None
+    finally:
+        if resolver is not None:
+            resolver.close()
     for certificate in chain:
         if certificate.fingerprint(hashes.SHA256()) == fingerprint:
             return certificate.public_bytes(_PEM)

@@ -11,12 +11,13 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain, zip_longest
 from typing import Any, ClassVar, Final
 from weakref import WeakValueDictionary
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.address import IPv4Address, IPv6Address
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.error import DNSLookupError
 from twisted.internet.interfaces import (
     IDelayedCall,
@@ -31,11 +32,17 @@ from twisted.internet.interfaces import (
     IStreamClientEndpoint,
 )
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 from zope.interface import implementer
 
+from twisted_kv.scheduling.tasks import Timer
+
 LATE_SECONDS: Final = 0.5
 """A look-up that takes longer is late: the addresses found before are used meanwhile."""
+
+NEXT_ADDRESS_SECONDS: Final = 0.25
+"""The head start of a connection attempt over the attempt for the next address."""
 
 THREADS_MAX: Final = 32
 FAILING_MAX: Final = 16
@@ -227,15 +234,61 @@ class NameEndpoint:
         self._dial = dial
 
     def connect(self, protocolFactory: IProtocolFactory) -> Deferred[Any]:
-        """Connect to its first IPv4 address, or to its first IPv6 address if there is no other."""
+        """Connect to the first address that accepts. IPv4 and IPv6 addresses alternate, starting with IPv4."""
 
         def dial(addresses: Addresses) -> Deferred[Any]:
             if not addresses:
                 raise DNSLookupError(f"no address is known for {self._name}")
-            _, (host, *_) = min(addresses, key=lambda address: address[0] != socket.AF_INET)
-            return self._dial(host).connect(protocolFactory)
+            by_family = [[host for family, (host, *_) in addresses if family == each] for each in _KINDS]
+            hosts = [*filter(None, chain(*zip_longest(*by_family)))]
+            race = _AddressRace(self._resolver._reactor, hosts, lambda host: self._dial(host).connect(protocolFactory))
+            return race.result
 
         return self._resolver.addresses(self._name).addCallback(dial)
+
+
+class _AddressRace:
+    """Staggered connection attempts, of which the first to succeed cancels the others ("Happy Eyeballs").
+
+    Twisted's HostnameEndpoint does this for ``tls:``. It waits out its delay even after a refusal, which would slow
+    down the detection of a dead server.
+
+    Attributes:
+        result: fires with the connected protocol, or fails with the error of the first address.
+    """
+
+    def __init__(self, clock: IReactorTime, hosts: Sequence[str], connect: Callable[[str], Deferred[Any]]) -> None:
+        self._hosts = hosts
+        self._connect = connect
+        self._timer = Timer(clock)
+        self._attempts: list[Deferred[Any]] = []
+        self._failures: dict[int, Failure] = {}
+        self.result: Deferred[Any] = Deferred()
+        self.result.addBoth(self._stop)
+        self._try_next()
+
+    def _try_next(self) -> None:
+        self._timer.stop()
+        index = len(self._attempts)
+        if index + 1 < len(self._hosts):
+            self._timer.start(NEXT_ADDRESS_SECONDS, self._try_next)
+        self._attempts.append(attempt := maybeDeferred(self._connect, self._hosts[index]))
+        attempt.addCallbacks(self.result.callback, self._on_failed, errbackArgs=(index,))
+
+    def _on_failed(self, failure: Failure, index: int) -> None:
+        if self.result.called:
+            return
+        self._failures[index] = failure
+        if len(self._attempts) < len(self._hosts):
+            self._try_next()
+        elif len(self._failures) == len(self._hosts):
+            self.result.errback(self._failures[0])
+
+    def _stop(self, result: Any) -> Any:
+        self._timer.stop()
+        for attempt in self._attempts:
+            attempt.cancel()
+        return result
 
 
 @implementer(IReactorPluggableNameResolver, IReactorTCP, IReactorTime)
