@@ -7,7 +7,6 @@ a browser on this machine can reach a server that has no authentication.
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable
 from http import HTTPStatus
 from io import BytesIO
@@ -15,10 +14,9 @@ from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
-from twisted.internet.interfaces import IProtocol, IPushProducer, IReactorTime, ITCPTransport
+from twisted.internet.interfaces import IProtocol, IPushProducer, IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
-from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
@@ -63,8 +61,6 @@ BODY_BYTES_MAX: Final = 4 * COMMAND_BYTES_MAX // 3 + MIB
 """A transaction of the largest size, in base64."""
 UNAUTHENTICATED_BODY_BYTES_MAX: Final = 64 * KIB
 BODIES_BYTES_MAX: Final = 128 * MIB
-KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 3}
-"""Options of a socket, in seconds and probes; macOS calls the first one as the second. The default is two hours."""
 
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
 JSON: Final = b"application/json"
@@ -194,6 +190,7 @@ class EtcdFactory(BoundedFactory):
     """
 
     protocol: Any = EtcdConnection
+    vanished_seconds = IDLE_SECONDS
 
     def __init__(
         self, listener: IListener, clock: IReactorTime, make_grpc: Callable[[], IProtocol] | None, connections_max: int
@@ -211,20 +208,6 @@ class EtcdFactory(BoundedFactory):
     def acceptableProtocols(self) -> list[bytes]:
         """Return the protocols for ALPN. Clients of gRPC offer only the second one; those of JSON may offer both."""
         return [b"http/1.1"] if self.make_grpc is None else [b"http/1.1", b"h2"]
-
-    def registerProtocol(self, p: HttpConnection) -> None:
-        """Send small messages at once, and let the system find out if the client of a watch has vanished."""
-        connection: Any = p
-        while isinstance(connection, ProtocolWrapper):  # TLS is one, too
-            connection = connection.transport
-        is_tcp = ITCPTransport.providedBy(connection)
-        if is_tcp:
-            connection.setTcpNoDelay(True)
-            connection.setTcpKeepAlive(True)
-            for name, value in KEEPALIVE.items():
-                if hasattr(socket, name):
-                    connection.getHandle().setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-        super().registerProtocol(p)
 
 
 class Calls(Resource):

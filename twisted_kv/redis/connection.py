@@ -37,6 +37,7 @@ from twisted_kv.redis.state import RedisClient, RedisListener
 from twisted_kv.scheduling.twisted_internals import early_writer
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
+from twisted_kv.transport.tcp_options import set_tcp_options
 
 AHEAD_BYTES: Final = 1 * MIB
 """With so many bytes of requests that wait for the store, no more are read."""
@@ -97,9 +98,7 @@ class RedisConnection(Protocol):
         if not listener.access.is_enabled:
             self.client.login = self.client.certified = listener.access.certified(transport)
         self._write = early_writer(transport)
-        if hasattr(self.client.peer, "port"):
-            transport.setTcpNoDelay(True)
-            transport.setTcpKeepAlive(True)
+        set_tcp_options(transport)
         transport.registerProducer(self, True)
         if not self._connections.add(self):
             if not listener.access.is_enabled:  # TLS would wait for the handshake

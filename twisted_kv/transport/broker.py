@@ -37,6 +37,7 @@ from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolVio
 from twisted_kv.transport.chunks import PING
 from twisted_kv.transport.jelly import Jelly, PlainOnly, PlainValue, from_jelly, to_jelly
 from twisted_kv.transport.rate_limited_log import escape
+from twisted_kv.transport.tcp_options import set_tcp_options
 from twisted_kv.transport.wire_errors import error_to_send, from_wire, internal_error, to_wire
 
 if TYPE_CHECKING:
@@ -154,8 +155,7 @@ class LimitedBroker(pb.Broker):
     # ── connection ─────────────────────────────────────────────────────────────────────────────────
 
     def connectionMade(self) -> None:
-        for switch in ("setTcpNoDelay", "setTcpKeepAlive"):
-            getattr(self.transport, switch, lambda on: None)(True)
+        set_tcp_options(self.transport)
         self.transport.registerProducer(self, True)
         self._write = early_writer(self.transport)
         pb.Broker.connectionMade(self)

@@ -19,6 +19,8 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request, Site
 from zope.interface import implementer
 
+from twisted_kv.transport.tcp_options import VANISHED_SECONDS, set_tcp_options
+
 TEXT: Final = b"text/plain; charset=utf-8"
 GET_METHODS: Final = (b"GET", b"HEAD")
 POST_METHODS: Final = (b"POST",)
@@ -217,6 +219,7 @@ class BoundedFactory(WrappingFactory):
     noisy = False
     protocol = HttpConnection
     connections_max = CONNECTIONS_MAX
+    vanished_seconds = VANISHED_SECONDS
 
     def close_excess(self) -> None:
         """Close a connection if there is one too many."""
@@ -224,6 +227,10 @@ class BoundedFactory(WrappingFactory):
             oldest = next(connection for connection in self.protocols if connection.is_idle)
             del self.protocols[oldest]
             oldest.abortConnection()
+
+    def registerProtocol(self, p: ProtocolWrapper) -> None:
+        set_tcp_options(p, self.vanished_seconds)
+        super().registerProtocol(p)
 
     def unregisterProtocol(self, p: ProtocolWrapper) -> None:
         self.protocols.pop(p, None)

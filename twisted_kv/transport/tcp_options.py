@@ -1,0 +1,34 @@
+"""The socket options of all TCP connections: no Nagle delay, and keepalive probes that detect a vanished peer."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from typing import Any, Final
+
+from twisted.internet.interfaces import ITCPTransport
+from twisted.protocols.policies import ProtocolWrapper
+
+VANISHED_SECONDS: Final = 300
+"""By default, the kernel sends its first probe after two hours. NATs and load balancers drop idle flows far sooner."""
+PROBES: Final = 3
+PROBE_SECONDS: Final = 30
+
+
+def set_tcp_options(transport: Any, vanished_seconds: int = VANISHED_SECONDS) -> None:
+    """Send small messages immediately, and close an idle connection ``vanished_seconds`` after its peer has vanished.
+
+    The transport may be wrapped, for example by TLS. A transport that is not TCP is left unchanged.
+    """
+    while isinstance(transport, ProtocolWrapper):
+        transport = transport.transport
+    idle = vanished_seconds - PROBES * PROBE_SECONDS
+    # TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
+    options = {"TCP_KEEPIDLE": idle, "TCP_KEEPALIVE": idle, "TCP_KEEPINTVL": PROBE_SECONDS, "TCP_KEEPCNT": PROBES}
+    is_socket = ITCPTransport.providedBy(transport)
+    with suppress(OSError):  # a Unix socket, or a connection that the peer has already reset
+        for switch in ("setTcpNoDelay", "setTcpKeepAlive"):
+            getattr(transport, switch, lambda on: None)(True)
+        for name, value in options.items():
+            if is_socket and hasattr(socket, name):
+                transport.getHandle().setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
