@@ -25,7 +25,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies
 from twisted.logger import globalLogPublisher
 
-from tests.support import tiers
+from tests.support import tiers, time_limits
 
 SETTLING_SECONDS = 60.0
 PROCESSES_MAX = 4
@@ -56,7 +56,8 @@ settings.register_profile("ci", NO_DEADLINE, derandomize=False, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "steady"))
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(time_limits)
     parser.addoption("--part", metavar="K/N", type=tiers.parse_part, help="run only the K-th of N parts of the tests")
 
 
