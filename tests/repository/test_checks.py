@@ -24,9 +24,12 @@ class Checks:
         (path / ".ci" / "stage").write_text(STAGE)
         (path / ".gitignore").write_text("build\n")
         (path / "build").mkdir()
+        self.commit()
+
+    def commit(self) -> None:
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
         for words in (["init", "-q"], ["add", "."], [*identity, "commit", "-qm", "first"]):
-            subprocess.run(["git", *words], cwd=path, check=True, capture_output=True)
+            subprocess.run(["git", *words], cwd=self.path, check=True, capture_output=True)
 
     def run(self, *words: str) -> tuple[int, list[str]]:
         """Return the exit status, and the stages that have run."""
@@ -55,7 +58,36 @@ def test_every_change_gets_the_same_stages_and_a_failure_stops_no_other(checks: 
 def test_a_change_selects_the_stages_that_concern_it(checks: Checks) -> None:
     assert checks.run("since", "HEAD") == (0, [])
     checks.write("twisted_kv/web/new.py", "")
-    assert checks.run("since", "HEAD") == (0, ["growth", "console", *[f"long:{part}/8" for part in range(1, 9)]])
+    assert checks.run("since", "HEAD") == (
+        0,
+        ["growth", "console", "examples", *[f"long:{part}/8" for part in range(1, 9)]],
+    )
+
+
+def test_prose_comments_and_docstrings_select_only_the_examples(checks: Checks) -> None:
+    checks.write("twisted_kv/web/page.py", '"""Old."""\nTEXT = "a"\n')
+    checks.commit()
+    checks.write("twisted_kv/web/page.py", '"""New."""\n\nTEXT = "a"  # why\n"""More."""\n')
+    checks.write("tests/chaos/README.md", "new")
+    assert checks.run("since", "HEAD") == (0, [])
+    checks.write("docs/operate/hosts.md", "new")
+    assert checks.run("since", "HEAD") == (0, ["examples"])
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("twisted_kv/page.py", 'TEXT = "b"'),
+        ("twisted_kv/page.py", "TEXT = ("),
+        ("tests/upgrades/recipes.md", "test data"),
+        ("docs/deploy/systemd/kv-host.service", "[Unit]"),
+    ],
+)
+def test_strings_test_data_and_deployment_files_are_code(checks: Checks, name: str, text: str) -> None:
+    checks.write(name, 'TEXT = "a"')
+    checks.commit()
+    checks.write(name, text)
+    assert "long:1/8" in checks.run("since", "HEAD")[1]
 
 
 def test_all_goes_on_where_it_has_failed_and_leaves_out_only_what_is_named(checks: Checks) -> None:
@@ -68,6 +100,10 @@ def test_all_goes_on_where_it_has_failed_and_leaves_out_only_what_is_named(check
     assert checks.run("all", "--except", "hosts") == (0, [])
     assert checks.run("hosts") == (0, ["hosts"])
     checks.write("README.md", "changed")
+    checks.commit()
+    quick = ["tests", "slow", "simulation", "lint", "docs", "short-upgrade", "examples"]
+    assert checks.run("all", "--except", "hosts") == (0, quick)
+    checks.write("setup.py", "changed")
     assert checks.run("all", "--except", "hosts") == (0, [name for name in everything if name != "hosts"])
 
 
