@@ -16,6 +16,7 @@ from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commit_commands import HeldRequest
 from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 from twisted_kv.testing import SimulatedCluster
 
@@ -172,6 +173,37 @@ def test_large_text_that_is_not_ascii_waits_for_a_permit_and_is_refused_in_time(
     calls = [clerk.put(TAG, "中" * 230_000, timeout=1.2) for clerk in clerks]
     results = store.run(DeferredList(calls, consumeErrors=True))
     assert {succeeded or result.type for succeeded, result in results} == {True, Overloaded}
+
+
+@pytest.mark.parametrize("work", ["one shard", "large", "deletion", "deletion with a large value"])
+def test_a_large_value_does_not_wait_for_unrelated_long_work(store, monkeypatch, work):
+    """Nor does it wait behind another large value that has to wait for that work."""
+    (free, other, *_), large = other_tags(store), "x" * 700_000
+    steps = store.puts(TAG, store.gid, number=400)
+    if work.startswith("deletion"):
+        store.run(store.clerk.transact((), steps, timeout=60))
+        monkeypatch.setattr(slices, "LARGER_STEP_WORK", slices.KEY_WORK)
+        monkeypatch.setattr(key_table, "DELETED_AT_ONCE", 1)
+        deletion = (Step("d", TAG, end=TAG + "~"), Step("p", TAG, large if "large" in work else ""))
+        call = store.clerk.router.execute(TAG, Transaction((), deletion), 60)
+    else:
+        call = store.clerk.transact((), [*steps, Put(TAG, large if work == "large" else "")], timeout=60)
+    store.wait_until(lambda: store.machine().held, 20)
+    related = [store.cluster.clerk().put(TAG, large, ttl=ttl, timeout=60) for ttl in (None, 100)]
+    store.cluster.pass_time(0.1)
+    clerk = store.cluster.clerk()
+    store.run(clerk.put(free, large))
+    store.run(clerk.put(free, large, ttl=100))
+    store.run(clerk.put_many({free: large, other: ""}, atomic=True))
+    assert not call.called
+    store.run(DeferredList([call, *related], fireOnOneErrback=True))
+
+
+def test_a_large_value_does_not_wait_for_one_that_needs_a_dead_group(store):
+    store.cluster.kill(store.cluster.leader(store.other_gid))
+    store.keep_busy([Put(TAG, "x" * 700_000), *store.puts("far", store.other_gid, number=1)])
+    store.wait_until(lambda: store.machine().spanning.homed(), 5)
+    store.run(store.clerk.put(other_tags(store)[0], "x" * 700_000, timeout=1))
 
 
 def test_a_large_value_that_waits_for_a_lock_keeps_no_permit(store):

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress, takewhile
-from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -24,7 +23,7 @@ from twisted_kv.replica.handlers.base import (
     Handlers,
 )
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
-from twisted_kv.replica.handlers.long_work import LongWork, NeedsPermit, Patience
+from twisted_kv.replica.handlers.long_work import LARGE_VALUE, LongWork, NeedsPermit, Patience, lane_keys
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log import proposals
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
@@ -78,6 +77,7 @@ class CheckedWrite(NamedTuple):
         body: the encoded command.
         extents: place of an operation → its extent, unless it changes just one key.
         end_permit: given if the batch is one long operation that has a permit (long_work).
+        is_large_value: whether that permit is for its bytes only.
     """
 
     command: Write
@@ -85,6 +85,7 @@ class CheckedWrite(NamedTuple):
     extents: dict[int, Extent]
     caller: Caller | None
     end_permit: Callable[[], None] | None = None
+    is_large_value: bool = False
 
     def part(self, is_kept: Iterable[bool]) -> CheckedWrite:
         """Return a batch with some of the operations, and without extents."""
@@ -190,13 +191,17 @@ class GroupWrites(Handlers):
 
         Two-phase commit takes several times the work of one entry, so fewer keys make it long.
         """
-        if size_of(operation.value or "") > proposals.LARGE_BYTES:
-            return inf
         if caller is not None and caller.long_calls and (known := caller.long_calls.get(self._id_of(operation))):
             return known[1]  # its client sends it again and again while it waits
         steps = count_many_steps(operation.value) if operation.verb in TRANSACTION_VERBS else 0
-        is_shared = steps and operation.verb == TRANSACT_SPANNING and len(self._machine.serving) < self._limits()[1]
-        return steps if is_shared or is_long(steps) else 0
+        is_large = size_of(operation.value or "") > proposals.LARGE_BYTES
+        if is_long(steps) or (steps and self._is_cross_group(operation)):
+            return max(steps, lane_keys()) if is_large else steps
+        return LARGE_VALUE if is_large else 0
+
+    def _is_cross_group(self, operation: Operation) -> bool:
+        """Return whether an operation may involve other groups."""
+        return operation.verb == TRANSACT_SPANNING and len(self._machine.serving) < self._limits()[1]
 
     def _id_of(self, operation: Operation) -> TransactionId:
         return shard_of(operation.key, self._limits()[1] or 1), operation.session, operation.sequence
@@ -242,7 +247,10 @@ class GroupWrites(Handlers):
 
     def write_again(self, write: CheckedWrite, proceed: Proceed, patience: Patience) -> Deferred[Any]:
         """Execute a long operation that has given up its permit, when it has a new one."""
-        keys = self._size_if_long(write.command.operations[0], None) or sum(e.keys for e in write.extents.values())
+        counted = sum([extent.keys for extent in write.extents.values()])
+        keys = self._size_if_long(write.command.operations[0], None) or counted
+        if keys == LARGE_VALUE and not write.is_large_value:
+            keys = lane_keys()
         return ensureDeferred(self._write_long(write, keys, proceed, patience))
 
     async def _write_long(self, write: CheckedWrite, keys: float, proceed: Proceed, patience: Patience) -> Any:
@@ -255,20 +263,24 @@ class GroupWrites(Handlers):
             return self._outcomes(turned_away)
         id_ = self._id_of(operation)
         if spanning.has_begun(id_, write.command.caller):
-            return await self._check_steps(write._replace(end_permit=lambda: None), proceed)
+            return await self._check_steps(write._replace(end_permit=lambda: None, is_large_value=False), proceed)
         if self._turns is not None and self._turns.reserved and _turn_of(operation) in self._turns.reserved:
             patience = patience._replace(blocks_locks=True)
         try:
-            if not await self.long_work.begin(write.caller, id_, keys, patience):
+            if not await self.long_work.begin(write.caller, id_, keys, patience, self._is_cross_group(operation)):
                 return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
         except Overloaded as error:
             return Rejected(self._node, "Overloaded", error.text)
         end_permit = partial(self.long_work.end, id_)
         try:
-            return await self._check_steps(write._replace(end_permit=end_permit), proceed)
+            permitted = write._replace(end_permit=end_permit, is_large_value=keys == LARGE_VALUE)
+            return await self._check_steps(permitted, proceed)
+        except NeedsPermit:  # its ranges or nested steps have many keys, so it changes lanes
+            end_permit()
         finally:
             is_decided = lambda: not self._is_leader() or not spanning.are_open([id_])  # noqa: E731
             self._long_polls.wait_until(is_decided, PERMIT_SECONDS_MAX).addCallback(lambda _: end_permit())
+        return await self._write_long(write, lane_keys(), proceed, patience)
 
     def _check_composite(self, write: CheckedWrite) -> Work[Refused | None]:
         """Check the steps of transactions, and fill in the extents."""
@@ -308,7 +320,7 @@ class GroupWrites(Handlers):
 
     def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
         """Log the operations that can be executed now. The others get LOCKED, and come again in a held request."""
-        command, body, extents, caller, end_permit = write
+        command, body, extents, caller, end_permit, _ = write
         turned_away = self._machine.wrong_group_outcomes(command)
         if turned_away is not None:
             return self._answer(self._outcomes(turned_away))
@@ -357,8 +369,13 @@ class GroupWrites(Handlers):
         """Log the operation that has a permit. If it has many keys, it holds its shard, or is only begun if it has
         several (long_parts)."""
         (operation,), body, hold, held = write.command.operations, write.body, None, self._machine.held
+        if write.is_large_value:
+            if is_long(keys):
+                return fail(NeedsPermit(keys, operation))
+            if held and self._machine.uses_held(write.command):
+                return self._answer(answer((LOCKED,)))  # it waits without its permit
         # The keys of a range are not counted while its shard is held, so their number alone does not decide.
-        if is_long(keys) or (write.extents and held):
+        elif is_long(keys) or (write.extents and held):
             if operation.verb != TRANSACT_SPANNING:
                 hold = Hold(frozenset(used_shards(write.command, len(self._machine.configuration.shards))))
             elif self._machine.level >= PIECES_LEVEL and (held or not self.long_work.is_hurried(keys)):

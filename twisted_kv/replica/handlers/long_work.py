@@ -4,6 +4,9 @@ A request is long if it has many keys or many bytes. It waits for a *permit* bef
 the leader little, and the request has no effect until then. The permits go to the callers in turn, and to the requests
 of one caller in the order of their arrival.
 
+Requests compete only within their *lane*. Work on many keys uses the CPU, whereas a large value uses links and disks,
+so neither waits for the other. Large values that need other groups have a third lane, since those may be slow.
+
 Transactions that have permits can wait for a request that has none: for a large value, which has given up its permit
 while its key was locked, or for the commit of a function that has a turn. Such requests have a second limit of the same
 size, so that they do not wait for these transactions.
@@ -27,9 +30,12 @@ from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.group.extents import piece_keys
 
 PIECES_MAX: Final = 10
-"""No permit is given while the requests that have one are as large as so many pieces."""
+"""A lane gives no permit while the requests that have one are as large as this many pieces."""
+LARGE_VALUE: Final = inf
+"""The size in keys of a request that is long only because of its bytes. It fills its lane alone."""
 REMEMBERED_MAX: Final = 4096
 """Of the calls of one caller. A call that its client has given up is remembered until it is the oldest of so many."""
+_LANES: Final = ("keys", "values", "cross-group values")
 
 
 class NeedsPermit(Exception):
@@ -61,6 +67,7 @@ class _LongRequest:
     keys: float
     since: float
     blocks_locks: bool
+    lane: str
 
 
 class LongWork:
@@ -81,16 +88,20 @@ class LongWork:
             del calls[next(iter(calls))]
         return since
 
-    async def begin(self, caller: Caller | None, name: Hashable, keys: float, patience: Patience) -> bool:
+    async def begin(
+        self, caller: Caller | None, name: Hashable, keys: float, patience: Patience, is_cross_group: bool = False
+    ) -> bool:
         """Wait for a permit, and return whether the request has got one. It must then call ``end``.
 
         Args:
             name: of the call, and the same in all its attempts.
+            is_cross_group: whether it is a transaction that may involve other groups.
         Raises:
             Overloaded: the call has too little time left.
         """
         clock, caller = self._long_polls.clock, caller or self._own
-        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys), patience.blocks_locks)
+        lane = "keys" if keys != LARGE_VALUE else "cross-group values" if is_cross_group else "values"
+        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys), patience.blocks_locks, lane)
         caller.permitted_at = min(caller.permitted_at, clock.seconds())
         latest = request.since + WAITING_SHARE * (patience.deadline - request.since)
         self._waiting[request] = None
@@ -126,7 +137,7 @@ class LongWork:
 
         In pieces it takes twice the work. That is too much while others wait, unless it is very long.
         """
-        return bool(self._waiting) and keys < PIECES_MAX * piece_keys()
+        return keys < lane_keys() and any(each.lane == "keys" for each in self._waiting)
 
     def _give_permits(self) -> None:
         while ready := self._find_ready():
@@ -138,12 +149,15 @@ class LongWork:
 
     def _find_ready(self) -> list[_LongRequest]:
         """Return the waiting requests for which there is room."""
-        if _has_room(self._permitted):
-            return [*self._waiting]
-        if _has_room([each for each in self._permitted if each.blocks_locks]):
-            return [each for each in self._waiting if each.blocks_locks]
-        return []
+        full = _full_lanes(self._permitted)
+        full_for_blockers = _full_lanes([each for each in self._permitted if each.blocks_locks])
+        return [each for each in self._waiting if each.lane not in (full_for_blockers if each.blocks_locks else full)]
 
 
-def _has_room(permitted: list[_LongRequest]) -> bool:
-    return sum([each.keys for each in permitted]) < PIECES_MAX * piece_keys()
+def lane_keys() -> int:
+    """Return the number of keys that fill a lane."""
+    return PIECES_MAX * piece_keys()
+
+
+def _full_lanes(permitted: list[_LongRequest]) -> list[str]:
+    return [lane for lane in _LANES if sum([each.keys for each in permitted if each.lane == lane]) >= lane_keys()]

@@ -146,9 +146,9 @@ class TransactionHandlers(Handlers):
             return submit(write)
 
         done = self._turns.hold(calls, seconds, seconds_left, execute)
-        # A write that waits gives up its permit and asks again later, unless it is a transaction behind one that makes
-        # progress.
-        if write.end_permit and not calls[0].is_admitted and (not write.extents or self._is_stuck(calls[0])):
+        # A write that waits gives up its permit and asks again later, unless it has many keys and is behind a
+        # transaction that makes progress.
+        if write.end_permit and not calls[0].is_admitted and (write.is_large_value or self._is_stuck(calls[0])):
             has_given_up = True
             write.end_permit()
         return done

@@ -7,6 +7,9 @@ Each command waits for its turn in one queue (fair_queue). Two kinds of commands
 - A command whose execution takes long *holds* its shards. The leader applies it beside the later commands, and until
   then proposes none that uses these shards. Commands on different shards commute, so the followers reach the same
   state although they apply all of them in order. There is one hold at a time.
+
+A command that has begun its fragments never waits for a hold, since all other large commands would wait with it. So it
+begins only when no hold is in its way, and no such hold begins before its last fragment.
 """
 
 from __future__ import annotations
@@ -25,11 +28,11 @@ from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.scheduling.callers import BEGUN_WORK, Caller
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.extents import piece_keys
+from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.slices import Work, returning
 
 LARGE_BYTES = 640 * KIB
@@ -72,18 +75,18 @@ class _Proposal:
     """A command that waits.
 
     Attributes:
-        logged: the command or its last fragment; None: it needs fragments, of which none is logged yet.
-        blocked_by: the hold whose shards it uses, if it has met one.
+        is_large: whether it needs fragments.
+        shards: the shards that it uses; None until it has met a hold.
     """
 
-    __slots__ = ("blocked_by", "command", "has_waited", "hold", "logged")
+    __slots__ = ("command", "has_waited", "hold", "is_large", "shards")
 
-    def __init__(self, command: bytes, logged: bytes | None, hold: Hold | None) -> None:
+    def __init__(self, command: bytes, is_large: bool, hold: Hold | None) -> None:
         self.command = command
-        self.logged = logged
+        self.is_large = is_large
         self.hold = hold
         self.has_waited = False
-        self.blocked_by: Hold | None = None
+        self.shards: frozenset[int] | None = None
 
 
 class Proposals:
@@ -111,14 +114,15 @@ class Proposals:
         self._pending = pending
         self._on_released = on_released
         self._queue = FairQueue(parts.clock, WINDOW_BYTES * max(ELECTION_TICKS, parts.election_ticks) // ELECTION_TICKS)
-        self._is_fragmenting = self._is_releasing = False
+        self._fragmenting: _Proposal | None = None
+        self._is_releasing = False
         self.hold: Hold | None = None
 
     def submit(self, command: bytes, caller: Caller | None, hold: Hold | None, keys: int) -> Deferred[Any]:
         """As ``Replica.submit``."""
         is_large = len(command) > LARGE_BYTES and self._may_fragment(command)
         size = len(command) + (keys and keys * PIECE_BYTES // piece_keys())
-        return self._enqueue(_Proposal(command, None if is_large else command, hold), caller, size)
+        return self._enqueue(_Proposal(command, is_large, hold), caller, size)
 
     def release(self, hold: Hold) -> None:
         """End a hold. All that have waited for its shards go on before the next long request may hold any."""
@@ -141,36 +145,42 @@ class Proposals:
         start, is_blocked = partial(self._start, proposal), partial(self._is_blocked, proposal, caller)
         if caller is None:
             done = self._queue.run_duty(start, is_blocked)
-        elif caller is not BEGUN_WORK and proposal.logged is not None:
+        elif caller is not BEGUN_WORK and not proposal.is_large:
             done = self._queue.run(caller.writes, size, start, is_blocked)
         else:  # a hold lasts long, and a large command needs the window for its fragments
-            is_plain = proposal.hold is None and proposal.logged is not None
+            is_plain = proposal.hold is None and not proposal.is_large
             done = self._queue.run_piece(size if is_plain else 0, start, is_blocked)
         proposal.has_waited = True
         return done
 
     def _is_blocked(self, proposal: _Proposal, caller: Caller | None) -> bool:
-        if proposal.logged is None:
-            return self._is_fragmenting
-        if proposal.hold is not None:
-            return self.hold is not None or (self._is_releasing and caller is not None)
-        if self.hold is None:
-            return False
-        if proposal.blocked_by is not self.hold and self._machine.uses_held(GROUP_COMMANDS.decode(proposal.command)):
-            proposal.blocked_by = self.hold
-        return proposal.blocked_by is self.hold
+        fragmenting = self._fragmenting
+        if fragmenting is not None and (proposal.is_large or self._conflicts(fragmenting, proposal.hold)):
+            return True
+        if proposal.hold is not None and self._is_releasing and caller is not None:
+            return True
+        return self._conflicts(proposal, self.hold)
+
+    def _conflicts(self, proposal: _Proposal, hold: Hold | None) -> bool:
+        """Return whether a command cannot be logged during a hold."""
+        if hold is None or proposal.hold is not None:
+            return hold is not None
+        if proposal.shards is None:
+            count = len(self._machine.configuration.shards)
+            proposal.shards = frozenset(used_shards(GROUP_COMMANDS.decode(proposal.command), count))
+        return not hold.shards.isdisjoint(proposal.shards)
 
     def _start(self, proposal: _Proposal) -> Deferred[Any]:
         """Log a command. A write without fragments is not logged if all its shards have left while it waited."""
-        if proposal.logged is None:
-            return ensureDeferred(self._submit_fragments(proposal.command, proposal.hold))
-        if proposal.has_waited and self._is_group and proposal.logged is proposal.command:
+        if proposal.is_large:
+            return ensureDeferred(self._submit_fragments(proposal))
+        if proposal.has_waited and self._is_group:
             write = GROUP_COMMANDS.decode(proposal.command)
             if isinstance(write, Write) and (turned_away := self._machine.wrong_group_outcomes(write)) is not None:
                 return succeed(turned_away)
         if proposal.hold is not None:
-            return self._append_held(proposal.logged, proposal.hold)
-        return self._append(proposal.logged)
+            return self._append_held(proposal.command, proposal.hold)
+        return self._append(proposal.command)
 
     def _may_fragment(self, command: bytes) -> bool:
         """A SetMembers stays whole, since recovery looks for it in the entries of a log."""
@@ -182,8 +192,9 @@ class Proposals:
             return True
         return False
 
-    async def _submit_fragments(self, command: bytes, hold: Hold | None) -> Any:
-        """Log all fragments. The last one executes the command, so the rules for the command apply to that one."""
+    async def _submit_fragments(self, proposal: _Proposal) -> Any:
+        """Log all fragments. The last one executes the command, unless an earlier one was lost."""
+        command, hold = proposal.command, proposal.hold
         id_, starts = self._random.getrandbits(63), range(0, len(command), FRAGMENT_BYTES)
 
         def encode(number: int) -> bytes:
@@ -196,20 +207,21 @@ class Proposals:
             finally:
                 started.callback(None)
 
-        last, self._is_fragmenting, pieces = len(starts) - 1, True, []
+        failures: list[Failure] = []
+        last, self._fragmenting = len(starts) - 1, proposal
         try:
             for number in range(last):  # only one waits at a time, so other pieces go in between
                 started: Deferred[None] = Deferred()
-                pieces.append(self._queue.run_piece(FRAGMENT_BYTES, partial(log, number, started)))
+                self._queue.run_piece(FRAGMENT_BYTES, partial(log, number, started)).addErrback(failures.append)
                 await started
-            try:
-                await wait_for_all(pieces)
-            except (LeadershipLost, Overwritten):
-                raise Overwritten from None  # without its last fragment the command has no effect
-            reply = await self._enqueue(_Proposal(command, encode(last), hold), BEGUN_WORK, FRAGMENT_BYTES)
+                if failures:
+                    failures[0].trap(LeadershipLost, Overwritten)
+                    raise Overwritten  # without its last fragment the command has no effect
+            applied = self._append(encode(last)) if hold is None else self._append_held(encode(last), hold)
         finally:
-            self._is_fragmenting = False
+            self._fragmenting = None
             self._queue.advance()
+        reply = await applied
         if reply is INCOMPLETE:
             raise Overwritten
         return reply
