@@ -10,6 +10,7 @@ from twisted_kv import Get, Increment, Put
 from twisted_kv.client.batching import batcher
 from twisted_kv.errors import KVError, OutcomeUnknown, Overloaded, Unavailable, WrongType
 from twisted_kv.replica.handlers import long_work
+from twisted_kv.replica.handlers.long_parts import LongParts
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
@@ -175,11 +176,11 @@ def test_large_text_that_is_not_ascii_waits_for_a_permit_and_is_refused_in_time(
     assert {succeeded or result.type for succeeded, result in results} == {True, Overloaded}
 
 
-@pytest.mark.parametrize("work", ["one shard", "large", "deletion", "deletion with a large value"])
+@pytest.mark.parametrize("work", ["one shard", "large", "all shards", "deletion", "deletion with a large value"])
 def test_a_large_value_does_not_wait_for_unrelated_long_work(store, monkeypatch, work):
     """Nor does it wait behind another large value that has to wait for that work."""
     (free, other, *_), large = other_tags(store), "x" * 700_000
-    steps = store.puts(TAG, store.gid, number=400)
+    steps = store.puts("key" if work == "all shards" else TAG, store.gid, number=400)
     if work.startswith("deletion"):
         store.run(store.clerk.transact((), steps, timeout=60))
         monkeypatch.setattr(slices, "LARGER_STEP_WORK", slices.KEY_WORK)
@@ -416,13 +417,29 @@ def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(st
 
 
 @pytest.mark.pure
-def test_a_transaction_that_locks_in_several_requests_votes_on_a_shard_at_most_twice(store, monkeypatch):
+def test_a_transaction_that_locks_in_several_requests_votes_on_each_shard_once(store, monkeypatch):
     spanning, votes = store.machine().spanning, []
     vote = type(spanning).vote
     monkeypatch.setattr(type(spanning), "vote", lambda *arguments: votes.append(arguments[3]) or vote(*arguments))
     store.slow_down_disk(0.4)
     store.run(store.clerk.transact((), store.puts("key", store.gid, number=60), timeout=30))
-    assert max(map(votes.count, votes)) == 2
+    assert max(map(votes.count, votes)) == 1
+
+
+@pytest.mark.pure
+def test_a_leader_forgets_the_half_locked_part_of_an_aborted_transaction(store, monkeypatch):
+    kept, take = [], LongParts.take_unfinished
+    monkeypatch.setattr(LongParts, "take_unfinished", lambda own, step: kept.append(own._unfinished) or take(own, step))
+    store.slow_down_disk(0.4)
+    steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid, number=60)]
+    store.clerk.transact((), steps, timeout=2).addErrback(lambda _: None)
+    store.wait_until(lambda: store.machine().spanning.has_locks, 5)
+    store.cluster.partition(store.cluster.groups[store.gid], store.cluster.groups[store.other_gid])
+    store.cluster.pass_time(10)
+    assert any(kept)
+    store.cluster.heal()
+    store.cluster.settle()
+    assert not any(kept)
 
 
 @pytest.mark.pure

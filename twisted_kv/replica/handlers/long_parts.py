@@ -5,11 +5,13 @@ part can be locked or finished in only some of its shards if others are moving. 
 
 A request locks pieces only for a short time, and then answers UNDECIDED for the parts that are not complete. The home
 repeats it if the transaction is still open. So the home sees the progress, and the work of an aborted transaction ends.
+The leader keeps the decoded part and the votes of its shards in between, so the next request repeats no work.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -19,12 +21,13 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted_kv.constants import MIB
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.group_handlers import NOTHING, GroupHandlers
+from twisted_kv.replica.handlers.lock_queue import QueuedCall
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.scheduling.callers import BEGUN_WORK
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, UNDECIDED, Done, Outcome
-from twisted_kv.state_machine.commit_commands import VOTES, CommitSteps, Decide, FinishPart, LockPart
+from twisted_kv.state_machine.commit_commands import VOTES, CommitSteps, Decide, FinishPart, LockPart, TransactionId
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.extents import Extent, extent_of, in_pieces, is_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -34,7 +37,7 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 LOCKING_SECONDS: Final = 0.3
 LOCKING_BYTES_PER_SECOND: Final = MIB
-"""A request takes locks for LOCKING_SECONDS, and longer if its parts are large, since each repetition checks them."""
+"""A request takes locks for LOCKING_SECONDS, and longer if its parts are large, since each repetition sends them."""
 PIECES_AT_ONCE: Final = 2
 """Of one request: one is applied while the next one is saved."""
 
@@ -51,6 +54,30 @@ class ShardWork(NamedTuple):
     extent: Extent
 
 
+class CheckedPart:
+    """A valid LockPart, and the progress of locking it in pieces.
+
+    Attributes:
+        call: its keys and shards for the lock queue.
+        shards: key → shard; empty until the part is divided.
+        left: each shard that has not voted → its steps and their extent.
+        votes: those of the other shards. They stay valid, because locked keys do not change.
+    """
+
+    def __init__(self, step: LockPart, transaction: Transaction, call: QueuedCall, level: int) -> None:
+        self.step = step
+        self.transaction = transaction
+        self.call = call
+        self.extent = extent_of(transaction)
+        self.shards: dict[str, int] = {}
+        self.left: dict[int, tuple[Transaction, Extent]] = {}
+        self.votes = ShardVotes(level)
+
+    def new_call(self) -> QueuedCall:
+        """Return a call that has not been in the lock queue yet."""
+        return QueuedCall(self.call.access, self.call.shards, self.step.id, turn=self.call.turn)
+
+
 class LongParts(Handlers):
     """Executes steps of two-phase commit in pieces. The methods return the answer to the request.
 
@@ -63,31 +90,44 @@ class LongParts(Handlers):
         self._machine = machine
         self._spanning = machine.spanning
         self._keys = keys
+        self._unfinished: dict[TransactionId, CheckedPart] = {}
+        self._long_polls.observe(self._forget_ended)
 
     def _group_facts(self) -> tuple[int, int]:
         return self._machine.servers_num, self._machine.level
 
-    async def lock(self, steps: Sequence[LockPart], parts: Sequence[Transaction | None], needed: Sequence[bool]) -> Any:
+    def take_unfinished(self, step: LockPart) -> CheckedPart | None:
+        """Return the part with which a repeated step continues, if there is one. Only one request gets it."""
+        part = self._unfinished.pop(step.id, None)
+        return part if part is not None and part.step == step else None
+
+    def _forget_ended(self) -> None:
+        for id_, part in [*self._unfinished.items()]:
+            if not (self._is_leader() and self._spanning.has_lock(id_, part.call.shards)):
+                del self._unfinished[id_]
+
+    async def lock(self, parts: Sequence[CheckedPart], admitted: Sequence[bool], needed: Sequence[bool]) -> Any:
         """Lock parts, and answer with their votes. A part stops when one of its shards cannot be locked.
 
         Its other locks then stay until the request is repeated, or until its home says that they are not needed.
 
         Args:
-            parts: of the steps, decoded; None: it has to wait.
+            admitted: whether the lock queue has admitted each. Otherwise it has to wait.
             needed: whether each may take locks. Otherwise it is only voted on.
         """
-        failed: dict[int, Outcome] = {place: LOCKED for place, part in enumerate(parts) if part is None}
-        shards, by_shard, work = await in_turns(self._divide(parts), self._clock)
+        steps = [part.step for part in parts]
+        failed: dict[int, Outcome] = {place: LOCKED for place, is_admitted in enumerate(admitted) if not is_admitted}
+        work = await in_turns(self._divide(parts, admitted), self._clock)
         await self._keys.prepare([each.extent for each in work])
-        # The missing locks come first, so that only the last request of several has to vote on all shards.
+        # After a change of leader, some shards have a lock but no vote. The missing locks come first.
         work.sort(key=lambda each: self._spanning.has_lock(steps[each.place].id, (each.shard,)))
-        votes = {place: ShardVotes(self._machine.level) for place in shards}
 
         def vote_on(piece: Sequence[ShardWork]) -> Work[None]:
             for place, shard, _ in piece:
-                vote = yield from self._spanning.vote(steps[place], by_shard[place][shard], (shard,))
+                vote = yield from self._spanning.vote(steps[place], parts[place].left[shard][0], (shard,))
                 if isinstance(vote, Done):
-                    votes[place].add(shard, VOTES.decode(vote.value))
+                    parts[place].votes.add(shard, VOTES.decode(vote.value))
+                    del parts[place].left[shard]
                 else:
                     failed.setdefault(place, vote or LOCKED)
 
@@ -99,7 +139,7 @@ class LongParts(Handlers):
                 failed.update({each.place: UNDECIDED for each in whole if each.place not in failed})
             piece = [each for each in whole if each.place not in failed]
             locks = [
-                replace(steps[place], part=TRANSACTIONS.encode(by_shard[place][shard]))
+                replace(steps[place], part=TRANSACTIONS.encode(parts[place].left[shard][0]))
                 for place, shard, _ in piece
                 if needed[place] and not self._spanning.has_lock(steps[place].id, (shard,))
             ]
@@ -111,25 +151,27 @@ class LongParts(Handlers):
             return refusal
         outcomes: list[Outcome] = []
         for place, part in enumerate(parts):
-            if part is not None and place not in failed:
-                outcomes.append(Done(VOTES.encode(await in_turns(votes[place].join(part, shards[place]), self._clock))))
+            if place not in failed:
+                vote = await in_turns(part.votes.join(part.transaction, part.shards), self._clock)
+                outcomes.append(Done(VOTES.encode(vote)))
             else:
                 outcomes.append(failed[place])
+                if failed[place] is UNDECIDED:
+                    self._unfinished[part.step.id] = part
         return self._outcomes(tuple(outcomes))
 
-    def _divide(
-        self, parts: Sequence[Transaction | None]
-    ) -> Work[tuple[dict[int, dict[str, int]], dict[int, dict[int, Transaction]], list[ShardWork]]]:
-        """Return for the place of each part the shards of its keys and its steps in each shard, and all the work."""
-        shards, by_shard, work = {}, {}, []
-        for place, part in enumerate(parts):
-            if part is not None:
-                shards[place] = yield from self._spanning.shards_of(part)
-                by_shard[place] = part.split(shards[place])
-                for shard, some in sorted(by_shard[place].items()):
-                    work.append(ShardWork(place, shard, extent_of(some)))
-                    yield work[-1].extent.keys * PASS_WORK
-        return shards, by_shard, work
+    def _divide(self, parts: Sequence[CheckedPart], admitted: Sequence[bool]) -> Work[list[ShardWork]]:
+        """Divide the admitted parts by shard, unless an earlier request has, and return the work that is left."""
+        work: list[ShardWork] = []
+        for place, part in compress(enumerate(parts), admitted):
+            if not part.shards:
+                part.shards = yield from self._spanning.shards_of(part.transaction)
+                for shard, some in sorted(part.transaction.split(part.shards).items()):
+                    extent = extent_of(some)
+                    part.left[shard] = some, extent
+                    yield extent.keys * PASS_WORK
+            work += [ShardWork(place, shard, extent) for shard, (_, extent) in part.left.items()]
+        return work
 
     def work_to_finish(self, steps: Sequence[FinishPart | Decide]) -> list[ShardWork]:
         """Return the work for the locks that these steps name."""

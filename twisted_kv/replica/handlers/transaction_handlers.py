@@ -18,7 +18,7 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers, ScanQuery
 from twisted_kv.replica.handlers.group_writes import CheckedWrite, call_of_write
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
-from twisted_kv.replica.handlers.long_parts import LongParts
+from twisted_kv.replica.handlers.long_parts import CheckedPart, LongParts
 from twisted_kv.replica.handlers.long_work import Patience
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.work_queue import in_turns, never
@@ -49,7 +49,7 @@ from twisted_kv.state_machine.commit_commands import (
     TakeTurn,
 )
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, SHARING_LEVEL, SPANNING_LEVEL
-from twisted_kv.state_machine.group.extents import extent_of, may_be_long
+from twisted_kv.state_machine.group.extents import may_be_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
@@ -136,7 +136,7 @@ class TransactionHandlers(Handlers):
         return self._queue.run([call], until - self._clock.seconds(), partial(self._keys.read_part, scan, has_permit))
 
     def _queue_write(self, patience: Patience, deadline: float, write: CheckedWrite) -> Deferred[Any]:
-        calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.command.operations]
+        calls = [self._exclusive(self._located(call_of_write(each), each.key)) for each in write.command.operations]
         seconds, seconds_left = [each - self._clock.seconds() for each in (patience.until, deadline)]
         has_given_up, submit = False, partial(self._keys.submit_write, calls=calls)
 
@@ -164,11 +164,11 @@ class TransactionHandlers(Handlers):
         call.shards = {*shards_of(all_keys, len(self._machine.configuration.shards))}
         return call
 
-    def _exclusive(self, call: QueuedCall, *keys: str) -> QueuedCall:
+    def _exclusive(self, call: QueuedCall) -> QueuedCall:
         """Prepare a write or a lock for the queue. Below SHARING_LEVEL it excludes others also from what it reads."""
         if self._machine.level < SHARING_LEVEL:
             call.access = Access.exclusive(call.access.used)
-        return self._turns.mark(self._located(call, *keys))
+        return self._turns.mark(call)
 
     async def _take_turn(self, request: TakeTurn, caller: str, seconds_left: float) -> Any:
         if referred := self._refer_to_leader():
@@ -249,16 +249,17 @@ class TransactionHandlers(Handlers):
                 return ensureDeferred(self._long_parts.finish(steps, work))
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
-    def _check_parts(
-        self, steps: Sequence[LockPart], is_own: bool
-    ) -> Work[Refused | list[tuple[Transaction, QueuedCall]]]:
-        """Return the decoded parts with their calls, or why one is invalid.
+    def _check_parts(self, steps: Sequence[LockPart], is_own: bool) -> Work[Refused | list[CheckedPart]]:
+        """Return the decoded parts, or why one is invalid.
 
         The home has checked the whole transaction. But this group may be older than the one that was the home then.
         """
         configuration, level = self._machine.configuration, self._machine.level
         checked = []
         for step in steps:
+            if (unfinished := self._long_parts.take_unfinished(step)) is not None:
+                checked.append(unfinished)
+                continue
             part: Transaction | Refused
             if is_own and level == FEATURE_LEVEL:
                 part = TRANSACTIONS.decode(step.part)
@@ -271,9 +272,9 @@ class TransactionHandlers(Handlers):
                 return part
             parts = part.when + part.then + part.otherwise
             yield len(parts) * PASS_WORK
-            call = QueuedCall(access_of(parts), locks_for=step.id)
+            call = QueuedCall(access_of(parts), locks_for=step.id, turn=turn_of(step.part))
             yield len(parts) * PASS_WORK
-            checked.append((part, call))
+            checked.append(CheckedPart(step, part, self._located(call), level))
         return checked
 
     async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
@@ -283,22 +284,19 @@ class TransactionHandlers(Handlers):
         if isinstance(checked, Refused):
             return await self._keys.refuse(checked)
         if command.is_probe:
-            behind = [self._ages.is_behind_old_lock(call.access) for _, call in checked]
+            behind = [self._ages.is_behind_old_lock(part.call.access) for part in checked]
             return self._outcomes(tuple([LOCKED if each else Done(None) for each in behind]))
-        extents = [extent_of(part) for part, _ in checked]
+        extents = [part.extent for part in checked]
         await self._keys.prepare(extents)
         spanning = self._machine.spanning
-        calls = [call for _, call in checked]
-        for step, call in zip(steps, calls, strict=True):
-            call.turn = turn_of(step.part)
-            self._exclusive(call)
+        calls = [self._exclusive(part.new_call()) for part in checked]
 
         def vote() -> Work[Any]:
             votes: list[Outcome] = []
-            for step, (part, call) in zip(steps, checked, strict=True):
+            for part, call in zip(checked, calls, strict=True):
                 outcome = None
                 if self._machine.held.isdisjoint(call.shards):
-                    outcome = yield from spanning.vote(step, part, sorted(call.shards))
+                    outcome = yield from spanning.vote(part.step, part.transaction, sorted(call.shards))
                 votes.append(outcome or LOCKED)
             return self._outcomes(tuple(votes))
 
@@ -312,10 +310,10 @@ class TransactionHandlers(Handlers):
             pairs = [*zip(steps, calls, strict=True)]
             is_needed = [call.is_admitted and spanning.needs_lock(step.id, call.shards) for step, call in pairs]
             if may_be_long(extents):
-                parts = [part if call.is_admitted else None for part, call in checked]
+                admitted = [call.is_admitted for call in calls]
                 has_begun = is_own or any(spanning.has_lock(step.id, call.shards) for step, call in pairs)
                 refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))
-                return refusal or ensureDeferred(self._long_parts.lock(steps, parts, is_needed))
+                return refusal or ensureDeferred(self._long_parts.lock(checked, admitted, is_needed))
             if needed := tuple(compress(steps, is_needed)):
                 return self._submit(GROUP_COMMANDS.encode(CommitSteps(needed)), lambda _: self._run(vote(), never))
             return self._refer_to_leader() or self._run(vote(), never)
