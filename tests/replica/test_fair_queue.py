@@ -171,3 +171,15 @@ def test_many_requests_may_end_at_once():
     waiting = [queue.run(share, 10 * KIB, lambda: succeed(True)) for _ in range(2000)]
     first.callback(None)
     assert all(each.result is True for each in waiting)
+
+
+def test_pieces_have_half_of_their_window_while_callers_send_commands():
+    queue, running = FairQueue(Clock(), 4 * KIB), []
+    for _ in range(20):
+        queue.run_piece(KIB, lambda: running.append(Deferred()) or running[-1])
+    counts = [len(running)]
+    queue.run(Share(), 1, lambda: succeed(None))
+    for _ in range(8):
+        running.pop(0).callback(None)
+        counts.append(len(running))
+    assert counts == [4, 3, 2, 2, 2, 2, 2, 2, 4]

@@ -8,8 +8,8 @@ Three ranks go in this order:
    is start-time fair queueing (Goyal, Vin and Cheng, 1996).
 
 Pieces and callers each have a *window*: only so many bytes of them are in progress. So neither can stop the other, and
-a small command waits behind little. The windows are fixed. They do not follow the measured delay, because a leader
-cannot tell a slow link from a long queue.
+a small command waits behind little. The windows do not follow the measured delay, because a leader cannot tell a slow
+link from a long queue. The window of the pieces is halved while callers send commands.
 
 A duty starts at once, and so does a small command of a caller that has few of them in progress. A command that is
 *blocked*, for example by a held shard, is passed over and takes no room in a window. Reads have a queue of their own.
@@ -41,6 +41,8 @@ WAIT_BYTES_PER_SECOND: Final = 2 * MIB
 """A caller's request is refused after it has waited for WAIT_SECONDS, and longer according to its size. The client
 would soon send it again in any case, and then not know whether it was executed."""
 WAITING_BYTES_MAX: Final = 64 * MIB
+QUIET_WINDOWS: Final = 2
+"""After a caller's command, the window of the pieces stays halved for this many windows of bytes."""
 RETRY_SECONDS: Final = 0.05
 _OVERLOADED: Final = "the leader has more requests than it can execute"
 _DUTY: Final = 0
@@ -71,13 +73,14 @@ class FairQueue:
     Deferred of that call has fired. They return a Deferred with the same result.
 
     Args:
-        window_bytes: of the callers. The pieces have half as much.
+        window_bytes: of the callers, and of the pieces.
     """
 
     def __init__(self, clock: IReactorTime, window_bytes: int) -> None:
         self._clock = clock
         self._window = window_bytes
         self._running_bytes = self._piece_bytes = self._small_bytes = self._waiting_bytes = 0
+        self._halved_for_bytes = 0
         # The virtual time: what a caller would have used if it had always been waiting.
         self._now = 0
         self._count = 0
@@ -102,6 +105,7 @@ class FairQueue:
             whatever ``start`` raises if it is called at once.
         """
         cost = size + REQUEST_BYTES
+        self._halved_for_bytes = QUIET_WINDOWS * self._window
         if share.small_bytes + cost <= SMALL_BYTES and self._small_bytes < ALL_SMALL_BYTES:
             done = self.run_duty(start, is_blocked) if is_blocked() else start()
             share.small_bytes += cost
@@ -145,7 +149,8 @@ class FairQueue:
             if (start := request.start) is None:
                 continue
             _stop_timer(request)
-            is_full = rank == _PIECE and request.cost > 0 and 2 * self._piece_bytes >= self._window
+            piece_window = self._window // 2 if self._halved_for_bytes > 0 else self._window
+            is_full = rank == _PIECE and request.cost > 0 and self._piece_bytes >= piece_window
             if is_full or request.is_blocked():
                 passed.append((_PIECE if rank == _PIECE else _DUTY, begins_at, number, count, request))
             else:
@@ -201,6 +206,8 @@ class FairQueue:
 
     def _end(self, result: Any, share: Share | None, cost: int) -> Any:
         self._count_running(share, -cost)
+        if share is None:
+            self._halved_for_bytes -= cost
         if self._waiting:
             self.advance()
         return result
