@@ -8,10 +8,21 @@ from itertools import chain, islice
 from typing import Any
 
 import pytest
+from twisted.internet.defer import CancelledError, fail
 
 from tests.simulation.test_sim_cluster import ClusterSetup
 from tests.support.limited_cluster import VALUE, limited_cluster
-from twisted_kv import BadRequest, Clerk, GroupFull, KeyTooLong, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
+from twisted_kv import (
+    BadRequest,
+    Clerk,
+    GroupFull,
+    KeyTooLong,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+    ValueTooLarge,
+    WrongType,
+)
 from twisted_kv.admin.import_export import load
 from twisted_kv.client.calls import bulk
 from twisted_kv.simulation.world.links import Conditions
@@ -296,3 +307,58 @@ def test_large_values_that_need_nearly_all_of_their_timeout_together_are_all_sen
     setup.wait(clerk.put("{tag}", ""))
     setup.cluster.hub.set_conditions("far", *setup.cluster.groups[100], Conditions(bytes_per_second=1.2e6))
     assert setup.wait(clerk.put_many({f"{{tag}}{number}": "x" * 600_000 for number in range(17)})) is None
+
+
+@pytest.mark.slow
+def test_large_values_use_the_whole_window_of_an_idle_group_whose_members_are_far_apart() -> None:
+    with SimulatedCluster(groups=1, controllers=1, shards=16) as cluster:
+        clerk = plain_clerk(cluster)
+        cluster.run(clerk.put("first", ""))
+        cluster.network(delay=(0.030, 0.0315))
+        began = cluster.now
+        cluster.run(clerk.put_many({f"photo/{number}": bytes(1 << 20) for number in range(30)}))
+        assert cluster.now - began < 30 * 3 * 0.06, "a value fills two windows"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sizes", "shards"),
+    [([700_000] * 40, 2), ([100_000] * 300, 2), ([1] * 2000 + [700_000] * 30, 2), ([1] * 5000, 1), ([1] * 6000, 1024)],
+    ids=["large", "medium", "mixed", "one shard", "many shards"],
+)
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_distant_caller_does_not_overload_an_idle_group(sizes: list[int], shards: int, is_recorded: bool) -> None:
+    """All keys together need longer than the timeout. A Clerk that records its calls writes them one by one."""
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=shards) as cluster:
+        clerk = cluster.clerk() if is_recorded else plain_clerk(cluster)
+        cluster.run(clerk.put("0", ""))
+        cluster.network(delay=(0.2, 0.2))
+        cluster.run(clerk.put_many({str(number): "x" * size for number, size in enumerate(sizes)}, timeout=3))
+        assert cluster.run(clerk.count("")) == len(sizes)
+
+
+@pytest.mark.parametrize("accepted", [0, 3])
+def test_overloaded_keys_are_sent_again_only_while_others_get_through(cluster: SimulatedCluster, accepted: int) -> None:
+    clerk, running, keys = plain_clerk(cluster), set[str](), [f"throttled{accepted}/{n}" for n in range(10)]
+
+    def put(key: str) -> Any:
+        if len(running) == accepted:
+            return fail(Overloaded("too many"))
+        running.add(key)
+        return clerk.append(key, "x").addCallback(lambda _: running.remove(key))
+
+    writer = bulk.BulkWriter(clerk.router, None, put)
+    cluster.run(writer.write(dict.fromkeys(keys, "x"), {}))
+    assert [*writer.failed] == ([] if accepted else keys)
+    assert cluster.run(clerk.get_many(keys)) == dict.fromkeys(keys if accepted else (), "x")
+
+
+def test_a_cancelled_call_sends_no_more_pieces(cluster: SimulatedCluster) -> None:
+    clerk = plain_clerk(cluster)
+    cluster.run(clerk.put("first", ""))
+    writing = clerk.put_many({f"cancelled/{number}": "x" * 600_000 for number in range(5)})
+    writing.cancel()
+    with pytest.raises(CancelledError):
+        cluster.run(writing)
+    cluster.pass_time(2)
+    assert cluster.run(clerk.count("cancelled/")) == 0

@@ -1,9 +1,12 @@
 """The router of a fake Clerk, which passes every key to the Clerk's own ``put``, as for servers of an old version."""
 
+from twisted.internet.task import Clock
+
 
 class SingleCalls:
     def __init__(self, clerk):
         self._clerk = clerk
+        self.clock = Clock()
 
     def deadline_after(self, timeout):
         return timeout

@@ -4,6 +4,10 @@ Writes go in *rounds*. The keys of a round are divided by their shards into *pie
 (state_machine/bulk_writes). Several pieces are in flight, but so few that other clients hardly wait for them. Reads
 send a request with many keys to the leader of each group.
 
+The timeout of a piece begins when it is sent, so a piece must not wait long behind the others. The bytes in flight are
+therefore limited by a *window*, which grows while pieces finish quickly and shrinks otherwise. Keys that are
+rejected as Overloaded are sent again as long as others get through.
+
 Whatever this short way cannot do is repeated with the calls on single keys. That covers older servers, missing rights
 and full groups, and for reads also locks, moving shards and lost leaders. So these cases have one set of rules.
 """
@@ -14,9 +18,11 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby, islice
+from math import inf
 from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
+from twisted.internet.defer import Deferred, DeferredList, DeferredQueue, ensureDeferred
+from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, plain_text
 from twisted_kv.client.calls.leases import Seconds, to_ms
@@ -24,13 +30,14 @@ from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.codec import Malformed
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
 from twisted_kv.errors import (
     BadRequest,
     GroupFull,
     KVError,
     NotAuthorized,
     OutcomeUnknown,
+    Overloaded,
     Reason,
     Unavailable,
     by_name,
@@ -56,9 +63,11 @@ PIECE_KEYS_MIN: Final = 3
 """Fewer keys cost less in single calls."""
 KEYS_IN_FLIGHT: Final = 2000
 BYTES_IN_FLIGHT: Final = 1 * MIB
-"""The timeout of a piece begins when it is queued, so on a slow link it must not wait behind many megabytes."""
-KEYS_IN_FLIGHT_MIN: Final = 256
-"""So many keys are in flight even if they exceed BYTES_IN_FLIGHT. Otherwise large values would leave groups idle."""
+"""The initial window, and twice the smallest one. A piece that is larger than the window is sent alone."""
+CALL_BYTES: Final = 1 * KIB
+"""Each call takes this much of the window besides its keys and values, since a round trip carries only so many."""
+QUICK_SHARE: Final = 0.15
+"""A piece is quick if it takes less than this share of its timeout, and of the default timeout."""
 PROBED_KEYS_MAX: Final = 16
 """The rights for so few keys are checked one by one."""
 READ_KEYS: Final = 250
@@ -68,6 +77,8 @@ T = TypeVar("T")
 Changes = dict[str, Value | None]
 """Key → its new value; None deletes the key."""
 SingleCall = Callable[[str], Deferred[Any]]
+Lane = Sequence[tuple[int | None, Changes]]
+"""Pieces with their shards, which are sent one after the other. A piece without a shard consists of single calls."""
 
 
 class BulkWriter:
@@ -89,6 +100,8 @@ class BulkWriter:
         self._single = single
         self._ttls: Mapping[str, Seconds] = {}
         self._outage: KVError | None = None
+        self._window_bytes = BYTES_IN_FLIGHT
+        self._written_at = -inf
         self.written = self.deleted = 0
         self.failed: dict[str, KVError] = {}
 
@@ -120,8 +133,22 @@ class BulkWriter:
             return
         count = await self._router.count_shards(self._router.deadline_after(self._timeout))
         self._ttls = ttls
-        # The pieces of a lane are sent one after the other. A piece without a shard consists of single calls.
-        lanes: list[Sequence[tuple[int | None, Changes]]] = []
+        await self._write_lanes(self._divide(changes, count, in_order))
+        while self._is_only_throttled():
+            left = {key: value for key, value in changes.items() if key in self.failed}
+            self.failed, self._outage, self._written_at = {}, None, -inf
+            await self._write_lanes(self._divide(left, count, in_order))
+
+    def _is_only_throttled(self) -> bool:
+        """Return whether all failed keys were rejected as Overloaded although the servers are making progress."""
+        is_recent = self._router.clock.seconds() - self._written_at < self._timeout_seconds() / 2
+        return is_recent and {*map(type, self.failed.values())} == {Overloaded}
+
+    def _timeout_seconds(self) -> float:
+        return self._router.deadline_after(self._timeout) - self._router.clock.seconds()
+
+    def _divide(self, changes: Changes, count: int, in_order: bool) -> list[Lane]:
+        lanes: list[Lane] = []
         singles: Changes = {} if self._single is None else changes
         for shard, own in _by_shard(changes, count).items() if self._single is None else ():
             pieces = [*_in_parts(own, PIECE_KEYS, PIECE_BYTES)] if len(own) >= PIECE_KEYS_MIN else []
@@ -131,13 +158,44 @@ class BulkWriter:
                 lanes += [[(shard, piece)] for piece in pieces]
             else:
                 singles.update(own)
-        lanes += [[(None, piece)] for piece in _in_parts(singles, PIECE_KEYS, ROUND_BYTES)]
-        fitting = max(KEYS_IN_FLIGHT_MIN, BYTES_IN_FLIGHT * len(changes) // max(1, _size(changes)))
-        workers = min(KEYS_IN_FLIGHT, fitting) * sum(map(len, lanes)) // len(changes)
-        await _side_by_side(lanes, self._write_lane, workers)
+        return lanes + [[(None, piece)] for piece in _in_parts(singles, PIECE_KEYS, PIECE_BYTES)]
 
-    async def _write_lane(self, pieces: Sequence[tuple[int | None, Changes]]) -> None:
-        for shard, piece in pieces:
+    async def _write_lanes(self, lanes: Sequence[Lane]) -> None:
+        """Start each lane when its largest piece fits into the window, and wait for all of them."""
+        ended: DeferredQueue[tuple[int, int, Failure | None]] = DeferredQueue()
+        started: list[Deferred[None]] = []
+        keys_in_flight = bytes_in_flight = 0
+
+        def on_ended(failure: Failure | None, keys: int, size: int) -> None:
+            ended.put((keys, size, failure))
+
+        async def wait_for_one() -> None:
+            nonlocal keys_in_flight, bytes_in_flight
+            keys, size, failure = await ended.get()
+            if failure is not None:
+                failure.raiseException()
+            keys_in_flight, bytes_in_flight = keys_in_flight - keys, bytes_in_flight - size
+
+        try:
+            for lane in lanes:
+                keys = max([len(piece) for _, piece in lane])
+                size = max([_size(piece) + CALL_BYTES * (len(piece) if shard is None else 1) for shard, piece in lane])
+                while keys_in_flight and (
+                    keys_in_flight + keys > KEYS_IN_FLIGHT or bytes_in_flight + size > self._window_bytes
+                ):
+                    await wait_for_one()
+                keys_in_flight, bytes_in_flight = keys_in_flight + keys, bytes_in_flight + size
+                writing = self._write_lane(lane, size, bytes_in_flight)
+                started.append(ensureDeferred(writing).addBoth(on_ended, keys, size))
+            while keys_in_flight:
+                await wait_for_one()
+        finally:
+            for each in started:
+                each.cancel()
+
+    async def _write_lane(self, lane: Lane, size: int, bytes_in_flight: int) -> None:
+        for shard, piece in lane:
+            began = self._router.clock.seconds()
             if shard is not None and not self._level_of(shard):  # each answer of a group contains its level
                 first = next(iter(piece))
                 await self._write_singly({first: piece[first]})
@@ -145,6 +203,14 @@ class BulkWriter:
             is_short_way = shard is not None and len(piece) > 1 and self._level_of(shard) >= BULK_LEVEL
             if not (is_short_way and self._outage is None and await self._write_together(piece)):
                 await self._write_singly(piece)
+            self._resize_window(began, size, bytes_in_flight)
+
+    def _resize_window(self, began: float, size: int, bytes_in_flight: int) -> None:
+        """Set the window to what would have been quick at the speed of this piece. It grows by at most two pieces."""
+        now = self._router.clock.seconds()
+        quick_seconds = QUICK_SHARE * min(self._timeout_seconds(), CALL_TIMEOUT_SECONDS)
+        fitting = bytes_in_flight * quick_seconds / (now - began) if now > began else ROUND_BYTES
+        self._window_bytes = max(BYTES_IN_FLIGHT // 2, int(min(fitting, self._window_bytes + 2 * size)))
 
     def _level_of(self, shard: int) -> int:
         leader = self._router.leader_of(shard)
@@ -165,6 +231,7 @@ class BulkWriter:
                 return False
             self._fail(piece, error)
         else:
+            self._note_progress(None)
             self.written += len(piece)
             self.deleted += deleted
         return True
@@ -175,7 +242,7 @@ class BulkWriter:
             return
         single = self._single
         calls = [self._begin(key, value) if single is None else single(key) for key, value in piece.items()]
-        ended: Any = await DeferredList(calls, consumeErrors=True)
+        ended: Any = await DeferredList([call.addCallback(self._note_progress) for call in calls], consumeErrors=True)
         for key, (succeeded, result) in zip(piece, ended, strict=True):
             if succeeded:
                 self.written += 1
@@ -184,6 +251,10 @@ class BulkWriter:
                 self._fail([key], result.value)
             else:
                 result.raiseException()
+
+    def _note_progress(self, result: T) -> T:
+        self._written_at = self._router.clock.seconds()
+        return result
 
     def _begin(self, key: str, value: Value | None) -> Deferred[Any]:
         if value is not None and key in self._ttls:
