@@ -7,8 +7,11 @@ from typing import Any
 
 import pytest
 
-from twisted_kv import NotAuthorized
+from twisted_kv import NotAuthorized, Unavailable
+from twisted_kv.client.calls import bulk
 from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.state_machine.commands import Read
+from twisted_kv.state_machine.group import client_requests
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -72,6 +75,46 @@ def test_a_call_on_many_keys_changes_none_after_the_right_to_one_was_revoked(clu
             with pytest.raises(NotAuthorized) as caught:
                 cluster.run(call(dict.fromkeys(keys, "2")))
             assert caught.value.definite and cluster.run(admin.get_many(keys)) == dict.fromkeys(keys, "1")
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("is_old", [False, True])
+def test_the_permission_check_is_cheap_and_logs_no_denial_for_allowed_keys(cluster, monkeypatch, is_old) -> None:
+    """Older servers ignore the question about permissions, and get one transaction for each shard."""
+    prefixes, clerk, denials, probes = [chr(0x4E00 + number) for number in range(50)], plain_clerk(cluster), [], []
+    cluster.run(
+        cluster.controller_clerk().set_user("words", writes=[*prefixes, *["w" + each for each in prefixes[:9]]])
+    )
+    cluster.pass_time(5)
+    clerk.router.caller, clerk.router.may_lack_rights = "user:words", True
+    denied, transact = client_requests.AccessDenied, clerk.router.transact
+    monkeypatch.setattr(client_requests, "AccessDenied", lambda *facts: denials.append(facts) or denied(*facts))
+    monkeypatch.setattr(clerk.router, "transact", lambda *steps: probes.append(steps) or transact(*steps))
+    if is_old:
+        monkeypatch.setattr(bulk, "Read", lambda *fields, permissions=False: Read(*fields))
+    values = {f"{each}{number}": "" for each in prefixes for number in range(5)}
+    values |= {"w" + key: "" for key in [*values][:45]}
+    cluster.run(clerk.put_many(values))
+    assert not denials and len(probes) == (clerk.router.known_shards if is_old else 0)
+    with pytest.raises(NotAuthorized, match="the key is 'word'"):
+        cluster.run(clerk.delete_many([*values, "word"]))
+    assert denials and cluster.run(clerk.delete_many(values)) == len(values)
+
+
+def test_the_permission_check_follows_moved_shards_and_ends_within_the_timeout() -> None:
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=8) as cluster:
+        clerk, values = plain_clerk(cluster), dict.fromkeys(map(str, range(100)), "")
+        clerk.router.may_lack_rights = True
+        cluster.run(clerk.put_many(values))
+        cluster.run(cluster.controller_clerk().leave([101]))
+        cluster.settle()
+        cluster.kill(*cluster.groups[101])
+        assert cluster.run(clerk.delete_many(values)) == 100
+        cluster.pause(*cluster.groups[100])
+        began = cluster.now
+        with pytest.raises(Unavailable):
+            cluster.run(clerk.put_many(values, timeout=3))
+        assert cluster.now - began < 3.1
 
 
 def test_the_keys_of_a_small_call_of_a_user_get_revisions_of_their_own(cluster: SimulatedCluster, web: Any) -> None:

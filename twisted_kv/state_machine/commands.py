@@ -248,12 +248,15 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     """Read keys. Result: a tuple with Done(value or None), WrongGroup or Refused for each key.
 
     ``entries``: return the Entry of each key (state_machine/keys/records) in place of its value.
+    ``permissions``: read no keys, and return Done(the served shards) and Done(the prefixes that the caller may write).
+    An older server ignores this field, so the result of a request without keys is empty.
     """
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)]
     caller: str = ""
     cluster: str = ""
     entries: bool = False
+    permissions: bool = False
 
 
 class Scan(msgspec.Struct, frozen=True, array_like=True, tag="s"):

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import groupby, islice
+from itertools import islice
 from math import inf
 from typing import Any, Final, TypeVar
 
@@ -47,11 +47,11 @@ from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
-from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key, check_write
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
+from twisted_kv.state_machine.transactions import steps_max
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 ROUND_KEYS = 16_000
@@ -68,8 +68,10 @@ CALL_BYTES: Final = 1 * KIB
 """Each call takes this much of the window besides its keys and values, since a round trip carries only so many."""
 QUICK_SHARE: Final = 0.15
 """A piece is quick if it takes less than this share of its timeout, and of the default timeout."""
-PROBED_KEYS_MAX: Final = 16
-"""The rights for so few keys are checked one by one."""
+PERMISSIONS_SECONDS: Final = 2.0
+"""A group that has not returned the permissions by then may have left. The probes find the new owners of its shards."""
+PROBES_IN_FLIGHT: Final = 60
+"""A longer queue would be subject to load shedding (batching/load_shedding)."""
 READ_KEYS: Final = 250
 READS_IN_FLIGHT: Final = 4
 
@@ -196,11 +198,11 @@ class BulkWriter:
     async def _write_lane(self, lane: Lane, size: int, bytes_in_flight: int) -> None:
         for shard, piece in lane:
             began = self._router.clock.seconds()
-            if shard is not None and not self._level_of(shard):  # each answer of a group contains its level
+            if shard is not None and not _level_of(self._router, shard):  # each answer of a group contains its level
                 first = next(iter(piece))
                 await self._write_singly({first: piece[first]})
                 piece = dict(islice(piece.items(), 1, None))
-            is_short_way = shard is not None and len(piece) > 1 and self._level_of(shard) >= BULK_LEVEL
+            is_short_way = shard is not None and len(piece) > 1 and _level_of(self._router, shard) >= BULK_LEVEL
             if not (is_short_way and self._outage is None and await self._write_together(piece)):
                 await self._write_singly(piece)
             self._resize_window(began, size, bytes_in_flight)
@@ -211,10 +213,6 @@ class BulkWriter:
         quick_seconds = QUICK_SHARE * min(self._timeout_seconds(), CALL_TIMEOUT_SECONDS)
         fitting = bytes_in_flight * quick_seconds / (now - began) if now > began else ROUND_BYTES
         self._window_bytes = max(BYTES_IN_FLIGHT // 2, int(min(fitting, self._window_bytes + 2 * size)))
-
-    def _level_of(self, shard: int) -> int:
-        leader = self._router.leader_of(shard)
-        return 0 if leader is None else leader.feature_level
 
     async def _write_together(self, piece: Changes) -> bool:
         """Send one operation; return False if it was refused, so that the keys must be written singly."""
@@ -298,35 +296,73 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         if max(map(len, filter(None, checked.values())), default=0) > router.value_bytes_max // 4:
             return await checked_changes(router, checked, verb, timeout)
     if router.may_lack_rights and len(checked) > 1:
-        await _check_rights(router, sorted(checked), verb, timeout)
+        for part in _in_parts(dict.fromkeys(checked), ROUND_KEYS, ROUND_BYTES):
+            await _check_permissions(router, part, timeout)
     return checked
 
 
-async def _check_rights(router: Router, keys: Sequence[str], verb: str, timeout: float | None) -> None:
-    """Raise NotAuthorized unless the user may change all of these sorted keys.
+async def _check_permissions(router: Router, keys: Changes, timeout: float | None) -> None:
+    """Raise NotAuthorized unless the user may write all of these keys.
 
-    Servers tell nobody their rights, but check them also for steps that are not executed. A right is a prefix, so one
-    such step usually covers all keys.
+    Each group is asked which prefixes the user may write, since groups learn of a change at different moments. The keys
+    that no answer covers are probed: they are forbidden, their shard has moved, or their group is old or unresponsive.
     """
+    deadline = router.deadline_after(timeout)
+    by_shard = _by_shard(keys, await router.count_shards(deadline))
+    asks_until = router.clock.seconds() + min(router.seconds_until(deadline) / 2, PERMISSIONS_SECONDS)
+    writable: dict[int, tuple[str, ...]] = {}
+    errors: list[KVError] = []
 
-    async def probe(key: str) -> None:
+    async def ask(leader: LeaderClient) -> None:
+        body = READS.encode(Read((), router.caller, router.cluster, permissions=True))
+        with suppress(KVError):
+            answer, _ = await leader.call(KV_READ, body, asks_until, is_write=False)
+            if isinstance(answer, Outcomes):
+                match answer.outcomes:
+                    case (Done(shards), Done(prefixes)):
+                        writable.update(dict.fromkeys(shards, tuple(prefixes)))
+
+    async def probe(piece: Changes) -> None:
+        nonlocal deadline
         try:
-            await router.transact((), (), (Delete(key) if verb == DELETE else Put(key, ""),), timeout)
-        except GroupFull:
-            pass
-        except OutcomeUnknown as error:
-            raise Unavailable("the call timed out before any key was written; a group does not answer") from error
+            if not errors:
+                await _probe(router, [*piece], router.seconds_until(deadline))
+                deadline = router.deadline_after(timeout)
+        except KVError as error:
+            errors.append(error)
 
-    if len(keys) <= PROBED_KEYS_MAX:
-        await wait_for_all([ensureDeferred(probe(key)) for key in keys])
-        return
-    if prefix := common_prefix(keys[0], keys[-1] + "\0"):
-        with suppress(NotAuthorized):
-            await probe(prefix)
-            return
-        await probe(keys[0])
-    parts = [[*part] for _, part in groupby(keys, lambda key: key[: len(prefix) + 1])]
-    await wait_for_all([ensureDeferred(_check_rights(router, part, verb, timeout)) for part in parts])
+    await wait_for_all([ensureDeferred(ask(leader)) for leader in router.leaders_of(by_shard)])
+    pieces: list[Changes] = []
+    for shard, own in by_shard.items():
+        allowed = writable.get(shard, ())
+        if uncovered := [key for key in own if not key.startswith(allowed)]:
+            keys_max = min(PIECE_KEYS, steps_max(_level_of(router, shard)))
+            pieces += _in_parts(dict.fromkeys(uncovered), keys_max, PIECE_BYTES)
+    if pieces:
+        fitting = min(KEYS_IN_FLIGHT // max(map(len, pieces)), BYTES_IN_FLIGHT // max(map(_size, pieces)))
+        await _side_by_side(pieces, probe, min(fitting, PROBES_IN_FLIGHT))
+    if errors:
+        raise errors[0]
+
+
+async def _probe(router: Router, keys: Sequence[str], timeout: float) -> None:
+    """Check keys of one shard with a transaction. Servers also check the steps that are not executed."""
+    try:
+        await router.transact((), (), [*map(Delete, keys)], timeout)
+    except GroupFull:
+        pass
+    except OutcomeUnknown as error:
+        raise Unavailable("the call timed out before any key was written; a group does not answer") from error
+    except NotAuthorized:
+        if half := len(keys) // 2:  # the error should name the key
+            await _probe(router, keys[:half], timeout)
+            await _probe(router, keys[half:], timeout)
+        raise
+
+
+def _level_of(router: Router, shard: int) -> int:
+    leader = router.leader_of(shard)
+    return 0 if leader is None else leader.feature_level
 
 
 def _plain_value(value: Any) -> Any:

@@ -35,6 +35,7 @@ from twisted_kv.state_machine.commands import (
     OPENS,
     READS,
     SCANS,
+    Done,
     KeepHistory,
     Open,
     RangePage,
@@ -163,6 +164,8 @@ class GroupHandlers(GroupWrites):
         query = READS.decode(body)
         if foreign := self._wrong_cluster(query.cluster):
             return foreign
+        if query.permissions:
+            return self._read(Read(()), lambda _: self._permissions_of(query.caller))
         for key in query.keys:
             refused = check_key(key)
             if refused is not None:
@@ -172,6 +175,10 @@ class GroupHandlers(GroupWrites):
         if outcomes is not None:
             return self._answer(self._outcomes(outcomes))
         return self._in_turn(partial(self._read_keys, query))
+
+    def _permissions_of(self, caller: str) -> Outcomes:
+        writable = self._machine.users.prefixes_to_write(caller)
+        return self._outcomes((Done(sorted(self._machine.serving)), Done(writable)))
 
     def _read_keys(self, query: Read) -> Deferred[Any]:
         """Read keys. Those in held shards get LOCKED, so that they do not delay the others."""

@@ -58,6 +58,7 @@ from twisted_kv.state_machine.keys.transaction_checks import check_request, chec
 from twisted_kv.state_machine.operations import CHANGE_JOB, PUT, WRITE_BULK, size_of
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
+from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     Outcomes,
     Rejected,
@@ -111,6 +112,9 @@ class IGroupMachine(Protocol):
 
     @property
     def servers_num(self) -> int: ...
+
+    @property
+    def users(self) -> Users: ...
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None: ...
 
