@@ -200,6 +200,14 @@ def test_a_large_value_does_not_wait_for_unrelated_long_work(store, monkeypatch,
     store.run(DeferredList([call, *related], fireOnOneErrback=True))
 
 
+def test_a_large_value_for_a_held_shard_is_refused_in_time(store):
+    store.run(store.clerk.put(TAG, ""))
+    store.keep_busy(store.puts(TAG, store.gid, number=600))
+    store.wait_until(lambda: store.machine().held, 20)
+    with pytest.raises(Overloaded):
+        store.run(store.clerk.put(TAG, "x" * 700_000, timeout=1.5))
+
+
 def test_a_large_value_does_not_wait_for_one_that_needs_a_dead_group(store):
     store.cluster.kill(store.cluster.leader(store.other_gid))
     store.keep_busy([Put(TAG, "x" * 700_000), *store.puts("far", store.other_gid, number=1)])
@@ -529,7 +537,7 @@ def test_a_large_value_for_a_dead_group_is_unavailable_after_a_slow_one(store):
 
 def test_a_transaction_is_not_aborted_while_another_group_locks_its_keys(store):
     steps = [*store.puts("home", store.gid, number=1), *store.puts("far", store.other_gid, number=50)]
-    store.slow_down_disk(0.3, store.other_gid)
+    store.slow_down_disk(0.4, store.other_gid)
     began = store.cluster.now
     store.run(store.clerk.transact((), steps, timeout=30))
     assert store.cluster.now > began + 2 and store.machine().spanning.aborted == 0

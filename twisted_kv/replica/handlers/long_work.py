@@ -80,10 +80,10 @@ class LongWork:
         self._permitted: list[_LongRequest] = []
         self._waiting: dict[_LongRequest, None] = {}
 
-    def note_arrival(self, caller: Caller | None, name: Hashable, keys: float) -> float:
-        """Remember that a call needs a permit, and return since when it does."""
+    def note_arrival(self, caller: Caller | None, name: Hashable, keys: float, since: float = inf) -> float:
+        """Remember that a call needs a permit, and return since when it does. ``since``: an earlier arrival."""
         calls = (caller or self._own).long_calls
-        since, _ = calls.setdefault(name, (self._long_polls.clock.seconds(), keys))
+        since, _ = calls.setdefault(name, (min(since, self._long_polls.clock.seconds()), keys))
         if len(calls) > REMEMBERED_MAX:
             del calls[next(iter(calls))]
         return since

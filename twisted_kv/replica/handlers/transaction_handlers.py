@@ -148,7 +148,8 @@ class TransactionHandlers(Handlers):
         done = self._turns.hold(calls, seconds, seconds_left, execute)
         # A write that waits gives up its permit and asks again later, unless it has many keys and is behind a
         # transaction that makes progress.
-        if write.end_permit and not calls[0].is_admitted and (write.is_large_value or self._is_stuck(calls[0])):
+        has_few_keys = write.is_large_value or not write.extents
+        if write.end_permit and not calls[0].is_admitted and (has_few_keys or self._is_stuck(calls[0])):
             has_given_up = True
             write.end_permit()
         return done
