@@ -14,7 +14,7 @@ from tests.admin.test_restore import no_preparation, take_backup
 from tests.support.real_processes import RealServers, run_kv
 from twisted_kv.admin.restore import restore
 from twisted_kv.admin.restore_comparison import KeySelection, check_restore
-from twisted_kv.admin.restore_marks import MARK_PREFIX, delete_marks, put_marks
+from twisted_kv.admin.restore_marks import MARK_PREFIX, delete_marks, find_marks, put_marks
 from twisted_kv.blocking import Clerk
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.errors import CommandRefused
@@ -155,7 +155,7 @@ def test_no_backup_is_taken_until_each_restore_has_ended(tmp_path: Path) -> None
             assert cluster.run(put_marks(clerk, configuration, prefixes, 5))
         marks = cluster.run(marks_in(clerk))
         assert sorted(configuration.shards[shard_of(key, 4)] for key in marks) == [100, 100, 101, 101]
-        [other] = cluster.run(delete_marks(clerk, ["shop/"], 5))
+        [other] = cluster.run(delete_marks(clerk, cluster.run(find_marks(clerk, 5)), ["shop/"], 5))
         with pytest.raises(CommandRefused, match="while a restore of 'web/' is unfinished") as refusal:
             take_backup(cluster, tmp_path / "b", is_regular=True)
         assert str(refusal.value) == other and not (tmp_path / "b").exists()
@@ -169,10 +169,21 @@ def test_the_search_for_marks_may_take_longer_than_the_timeout() -> None:
         clerk = cluster.clerk()
         cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), [""], 5))
         cluster.pause(*cluster.groups[100])
-        deleting = cluster.start(delete_marks(clerk, [""], 5))
+        finding = cluster.start(find_marks(clerk, 5))
         cluster.pass_time(7)
         cluster.resume(*cluster.groups[100])
-        assert cluster.run(deleting) == cluster.run(marks_in(clerk)) == []
+        assert cluster.run(delete_marks(clerk, cluster.run(finding), [""], 5)) == cluster.run(marks_in(clerk)) == []
+
+
+@pytest.mark.pure
+def test_the_end_of_a_restore_sorts_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    with small_cluster() as cluster:
+        clerk = cluster.clerk()
+        cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), [""], 5))
+        marks = cluster.run(find_marks(clerk, 5))
+        monkeypatch.delattr("twisted_kv.state_machine.keys.key_order.KeyOrder.sort")
+        assert cluster.run(delete_marks(clerk, marks, [""], 5)) == []
+        assert marks and not cluster.run(clerk.get_many(marks))
 
 
 def test_a_backup_by_hand_is_taken_during_a_restore_and_says_so(mistake: Mistake, tmp_path: Path) -> None:

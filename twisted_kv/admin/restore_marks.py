@@ -28,7 +28,7 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transactio
 MARK_PREFIX: Final = "unfinished-restore/"
 is_mark: Final = re.compile(MARK_PREFIX + "[0-9a-f]{8}/[0-9]+").fullmatch
 SEARCH_SECONDS: Final = 300.0
-"""Before its first scan, a leader sorts all its keys. That takes seconds for each million that was restored."""
+"""Before its first scan, a leader sorts all its keys. That takes seconds for each million."""
 
 
 async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequence[str], timeout: float) -> bool:
@@ -51,17 +51,22 @@ async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequen
     return True
 
 
-async def delete_marks(clerk: Clerk, prefixes: Sequence[str], timeout: float) -> list[str]:
-    """Delete the marks of this restore, and of earlier ones within its prefixes. Return what the others have begun."""
+async def find_marks(clerk: Clerk, timeout: float) -> dict[str, Value]:
+    """Return all marks. A restore calls this before its writes, so that the leaders need not sort the restored keys."""
     found = clerk.items(MARK_PREFIX, timeout=max(timeout, SEARCH_SECONDS))
-    marks = {key: value async for key, value in found if is_mark(key)}
+    return {key: value async for key, value in found if is_mark(key)}
+
+
+async def delete_marks(clerk: Clerk, marks: Mapping[str, Value], prefixes: Sequence[str], timeout: float) -> list[str]:
+    """Delete the marks of this restore, and of earlier ones within its prefixes. Return what the others have begun."""
     others = {
         key: value
         for key, value in marks.items()
         if not (key.startswith(_name_of(prefixes)) or all(each.startswith((*prefixes,)) for each in _read(value)))
     }
     await clerk.delete_many([*marks.keys() - others.keys()], timeout=timeout)
-    return [*{_unfinished_text(*mark): None for mark in others.items()}]
+    unfinished = await clerk.get_many(others, timeout=timeout)
+    return [*{_unfinished_text(*mark): None for mark in unfinished.items()}]
 
 
 def find_unfinished_restore(values: Mapping[str, Value]) -> str:

@@ -42,7 +42,7 @@ from twisted_kv.admin.restore import (
     wait_for_a_group,
 )
 from twisted_kv.admin.restore_comparison import KeySelection, check_restore
-from twisted_kv.admin.restore_marks import delete_marks, put_marks
+from twisted_kv.admin.restore_marks import delete_marks, find_marks, put_marks
 from twisted_kv.cli import command_runner, render
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import (
@@ -449,7 +449,7 @@ class _Restore:
         self._total = self._manifest.keys if self._selection.is_all else None
         self._scope = "" if self._selection.is_all else f" with {' or '.join(self.names.values())}"
         self._origin = f"the backup of {self._manifest.begun}, which has {self._manifest.keys} keys"
-        self._is_marked = False
+        self._marks: dict[str, str | bytes] = {}
 
     async def write(self, clients: CommandClients) -> int:
         """Restore it."""
@@ -469,7 +469,7 @@ class _Restore:
             )
             replaces = self.mode in ("overwrite", "replace")
             users = None if self.users is None else await restore_users(admin, self.users, replaces, timeout)
-            for other in await delete_marks(clerk, self._selection.prefixes, timeout) if self._is_marked else ():
+            for other in await delete_marks(clerk, self._marks, self._selection.prefixes, timeout):
                 write_error(f"warning: {other}")
         if manifest.cluster not in ("", clerk.cluster) and is_all:
             await record_restore(admin, reactor, manifest.cluster, timeout, write_error)
@@ -506,7 +506,8 @@ class _Restore:
         if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
             await raise_revisions(clerk, clients.reactor, clients.network, revision, timeout, write_error)
         try:
-            self._is_marked = await put_marks(clerk, configuration, self._selection.prefixes, timeout)
+            if await put_marks(clerk, configuration, self._selection.prefixes, timeout):
+                self._marks = await find_marks(clerk, timeout)
         except (NotAuthorized, GroupFull) as error:
             text = f"this restore cannot keep regular backups from being taken before it has ended: {error.text}"
             if self.mode == "replace":
