@@ -16,8 +16,10 @@ from twisted.logger import formatEvent, globalLogPublisher
 
 from tests.support.certificates import Certificates, Chain
 from twisted_kv import Clerk, Credentials, credentials
+from twisted_kv.cli.commands.security import _write_credentials
 from twisted_kv.credentials import LOGIN, load_security, make_login
 from twisted_kv.errors import BadRequest, NotAuthorized
+from twisted_kv.settings.client_environment import read_credentials_file
 from twisted_kv.transport import scram, tls
 from twisted_kv.transport.scram import Challenge
 
@@ -282,6 +284,38 @@ def test_the_hash_is_computed_once_for_all_clerks(monkeypatch: pytest.MonkeyPatc
         credentials._hash_once.cache_clear()  # as the logins of many other users do
     assert costs == [COST]
     assert len({nonce for name, _, nonce, _ in server.calls[::2]}) == 5, "each login has its own nonce"
+
+
+def stored_login(hashed_secret: str, secret: str = "open sesame") -> Any:
+    credentials._hash_once.cache_clear()
+    return make_login(Credentials("ca.pem", user="bob", secret=secret, hashed_secret=hashed_secret))
+
+
+def test_a_login_with_a_credentials_file_computes_no_hash(
+    certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server, file = Server(), tmp_path / "bob.toml"
+    _write_credentials(file, certificates.of("admin/alice"), ["tls:a:1"], "bob", "open sesame", server.verifier)
+    credentials._hash_once.cache_clear()
+    monkeypatch.delattr(scram, "hash_secret")
+    _, found = read_credentials_file(str(file))
+    assert log_in(server, login=make_login(found)) is None
+    assert found.hashed_secret not in repr(found)
+
+
+def test_a_stale_or_damaged_hash_falls_back_to_the_password() -> None:
+    right = scram.store_hash("open sesame", SALT, COST)
+    stale = [("old", SALT, COST), ("open sesame", b"t" * 16, COST), ("open sesame", SALT, 2 * COST)]
+    for text in [*[scram.store_hash(*each) for each in stale], right[:-1], right[:-8] + "0" * 8, "ä:", "argon2:x"]:
+        assert log_in(Server(), login=stored_login(text)) is None
+    assert isinstance(log_in(Server(), login=stored_login(right, "edited")), NotAuthorized)
+
+
+def test_a_stored_hash_does_not_lower_the_minimum_cost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scram, "COST_MIN", 2 * COST)
+    server = Server()
+    assert "too low" in log_in(server, login=stored_login(scram.store_hash("open sesame", SALT, COST))).text
+    assert [call[0] for call in server.calls] == [LOGIN]
 
 
 def test_a_relayed_login_fails() -> None:

@@ -48,6 +48,8 @@ class Credentials:
             certificate any cluster of the authority is accepted.
         bound: whether the login is bound to its TLS connection (RFC 9266), so that no proxy can use it. Set it to False
             if a proxy terminates TLS between client and server.
+        hashed_secret: from a credentials file; it saves computing the slow hash of ``secret``. It is ignored unless it
+            matches both ``secret`` and the server's hash parameters.
     """
 
     authority: str | os.PathLike[str]
@@ -57,6 +59,7 @@ class Credentials:
     secret: str | None = None
     label: str | None = None
     bound: bool = True
+    hashed_secret: str | None = None
 
     def __post_init__(self) -> None:
         if self.key is not None and self.certificate is None:
@@ -93,15 +96,16 @@ def make_login(credentials: Credentials | None) -> Login | None:
     if credentials is None or credentials.user is None:
         return None
     assert credentials.secret is not None
-    return _Login(credentials.user, credentials.secret, credentials.bound).log_in
+    return _Login(credentials.user, credentials.secret, credentials.hashed_secret or "", credentials.bound).log_in
 
 
 class _Login:
     """Logs in with SCRAM."""
 
-    def __init__(self, user: str, secret: str, bound: bool) -> None:
+    def __init__(self, user: str, secret: str, hashed_secret: str, bound: bool) -> None:
         self._user = user
         self._secret = secret
+        self._hashed_secret = hashed_secret
         self._bound = bound
         self._hash = lru_cache(maxsize=1)(_hash_once)  # the shared hashes may be those of other users by now
 
@@ -137,8 +141,9 @@ class _Login:
             raise NotAuthorized(
                 f"the server asks for a cost of {challenge.cost}, which is too low to protect the password"
             )
+        stored = scram.load_hash(self._hashed_secret, self._secret, challenge.salt, challenge.cost)
         try:
-            return self._hash(self._secret, challenge.salt, challenge.cost)
+            return stored or self._hash(self._secret, challenge.salt, challenge.cost)
         except ValueError as error:
             raise NotAuthorized(f"the server asks for {error}") from None
 

@@ -31,6 +31,7 @@ class CredentialsFile(msgspec.Struct, frozen=True):
 
     Attributes:
         authority: the certificate of the authority as PEM; "" if the cluster has no TLS.
+        hashed_secret: from ``scram.store_hash``. Versions up to 0.3.0 neither write nor read it.
     """
 
     controllers: tuple[str, ...]
@@ -38,6 +39,7 @@ class CredentialsFile(msgspec.Struct, frozen=True):
     secret: str = ""
     label: str = ""
     authority: str = ""
+    hashed_secret: str = ""
 
     @property
     def text(self) -> str:
@@ -56,8 +58,10 @@ def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]
         raise BadRequest(f"the file of credentials {path} cannot be read: {error.strerror}") from None
     except (ValueError, msgspec.ValidationError) as error:
         raise BadRequest(f"{path} is not a file that twisted-kv user set --out has written: {error}") from None
+    if not file.authority:
+        return file.controllers, None
     login = file.user or None, file.secret or None, file.label or None
-    return file.controllers, Credentials(path, None, None, *login) if file.authority else None
+    return file.controllers, Credentials(path, None, None, *login, hashed_secret=file.hashed_secret or None)
 
 
 def find_controllers(controllers: Endpoints | None, credentials: Credentials | None = None) -> Sequence[str]:

@@ -31,6 +31,7 @@ BOUND: Final = "p"
 """The login is bound to the connection."""
 
 _BLOCK: Final = 8
+_CHECKSUM_BYTES: Final = 8
 _MEMORY_SLACK: Final = 1 << 20
 
 
@@ -68,6 +69,29 @@ def make_verifier(secret: str, salt: bytes, cost: int = COST) -> Verifier:
 
 verifier_of = make_verifier
 """The documented name, for ``ControllerClerk.set_user``."""
+
+
+def store_hash(secret: str, salt: bytes, cost: int) -> str:
+    """Return the hash of a secret as text, which a client may keep with the secret (RFC 5802 §5.1).
+
+    The text is sufficient to log in, and allows fast guesses of the secret: it needs the same protection.
+    """
+    return _hash_text(secret, salt, cost, hash_secret(secret, salt, cost))
+
+
+def load_hash(text: str, secret: str, salt: bytes, cost: int) -> bytes | None:
+    """Return the hash in a text of ``store_hash``; None if it is damaged, or for another secret, salt or cost."""
+    try:
+        salted = bytes.fromhex(text.rpartition(":")[2])
+        return salted if hmac.compare_digest(text.encode(), _hash_text(secret, salt, cost, salted).encode()) else None
+    except ValueError:
+        return None
+
+
+def _hash_text(secret: str, salt: bytes, cost: int, salted: bytes) -> str:
+    parameters = f"scrypt:{cost}:{salt.hex()}"
+    checksum = _hmac(salted, f"{parameters}:{secret}".encode())[:_CHECKSUM_BYTES]
+    return f"{parameters}:{checksum.hex()}:{salted.hex()}"
 
 
 def proof_data(

@@ -207,7 +207,8 @@ def set_user(
         if before is not None and (lost := _lost_rights(before, User(name, **rights))):
             write_error(f"warning: {name} has only the rights given here, and no longer {shlex.join(lost)}")
         if out is not None:
-            _write_credentials(out, options.credentials, endpoints, name, secret or "")
+            assert secret is not None and verifier is not None
+            _write_credentials(out, options.credentials, endpoints, name, secret, verifier)
         if options.as_json:
             render.write_json({"user": name, "secret": None if out else generated})
         elif out is not None or generated is not None:
@@ -243,12 +244,15 @@ async def _endpoints_for_clients(admin: HostAdmin) -> list[str]:
     return [*admin.controllers]
 
 
-def _write_credentials(path: Path, own: Credentials | None, endpoints: list[str], user: str, secret: str) -> None:
+def _write_credentials(
+    path: Path, own: Credentials | None, endpoints: list[str], user: str, secret: str, verifier: Verifier
+) -> None:
     file = CredentialsFile(tuple(endpoints))
     if own is not None:
         security: Any = load_security(own)
         label = own.label or str(getattr(security.identity(), "label", ""))
-        file = CredentialsFile(tuple(endpoints), user, secret, label, security.authorities())
+        hashed_secret = scram.store_hash(secret, verifier.salt, verifier.cost)
+        file = CredentialsFile(tuple(endpoints), user, secret, label, security.authorities(), hashed_secret)
     write_durably(path.absolute(), file.text.encode())
 
 
