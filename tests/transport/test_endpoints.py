@@ -239,3 +239,19 @@ def test_a_unix_path_keeps_its_brackets():
     reactor = MemoryReactorClock()
     client_endpoint(reactor, "unix:/run/[a]").connect(Factory())
     assert reactor.unixClients[0][0] == "/run/[a]"
+
+
+@pytest.mark.parametrize("text", ["tls:127.0.0.1:1", "tls:[::1]:7001", "tls:KV-1.example.org:7001"])
+def test_ordinary_tls_endpoints_are_checked_without_a_search_for_plugins(text, monkeypatch):
+    check_endpoint(text)
+    monkeypatch.delattr("twisted.internet.endpoints.getPlugins")
+    check_secured(text)
+
+
+@pytest.mark.parametrize(
+    "rest", ["a:0", "a:65536", "a:x", ":1", "a", "-a:1", "a-:1", "a..b:1", "ab--c:1", "a b:1", "a" * 64 + ":1", "a:1:x"]
+)
+def test_invalid_tls_endpoints_are_rejected_with_and_without_credentials(rest):
+    for check in (check_endpoint, check_secured):
+        with pytest.raises(ValueError, match="bad endpoint"):
+            check(f"tls:{rest}")

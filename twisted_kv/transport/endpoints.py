@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from twisted.internet.abstract import isIPAddress
+from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.endpoints import clientFromString, quoteStringArgument, serverFromString
 from twisted.internet.interfaces import IReactorPluggableNameResolver
 from zope.interface import implementer
@@ -37,6 +37,8 @@ _BRACKETED = re.compile(r"(?<=[:=])\[([0-9A-Za-z:.%_-]+)\](?=:|$)")
 INT_ERROR: Final = re.compile(r"invalid literal for int\(\) with base \d+: (.*)")
 """What Python says of a text that is no number."""
 _WITHOUT_KIND = re.compile(r"(\[[^]]+\]|[^:]+):\d+")
+_HOST_LABEL = re.compile(r"[0-9A-Za-z](?:[0-9A-Za-z]|-(?=[0-9A-Za-z])){0,62}")
+_HOST_CHARACTERS_MAX: Final = 253
 
 _SHAPES: Final = {"tcp": "tcp:HOST:PORT", "tls": "tls:HOST:PORT", "unix": "unix:PATH"}
 """Usual forms of client endpoints, for messages."""
@@ -90,6 +92,10 @@ def check_endpoint(text: str) -> None:
         ValueError: one line that says what is wrong.
     """
     client_endpoint(_UnusedReactor(), text)
+    _check_host_and_port(text)
+
+
+def _check_host_and_port(text: str) -> None:
     kind, positional, named = _split(text)
     if kind in ("tcp", "tls"):
         try:
@@ -109,9 +115,20 @@ def check_secured(text: str) -> None:
     Raises:
         ValueError: as for ``check_endpoint``, or it does not use TLS.
     """
-    check_endpoint(text)
+    # Twisted's parser for "tls" searches all plugin directories on each use, which costs more than a handshake.
+    (_check_host_and_port if _is_ordinary_tls(text) else check_endpoint)(text)
     if _split(text)[0] != "tls":
         raise ValueError(f"bad endpoint {text!r}: credentials need TLS, so write tls:HOST:PORT")
+
+
+def _is_ordinary_tls(text: str) -> bool:
+    """Return whether an endpoint is ``tls:HOST:PORT`` with an IP address or a host name that is certainly valid."""
+    kind, positional, named = _split(text)
+    if kind != "tls" or named or len(positional) != 2 or not positional[1].isdecimal():
+        return False
+    host = positional[0].replace("\\:", ":")
+    is_name = len(host) <= _HOST_CHARACTERS_MAX and all(map(_HOST_LABEL.fullmatch, host.split(".")))
+    return is_name or (host.isascii() and isIPv6Address(host))
 
 
 def client_endpoint(
