@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -69,6 +70,13 @@ class Credentials:
 
     def __repr__(self) -> str:
         return f"Credentials(authority={str(self.authority)!r}, certificate={self.certificate!r}, user={self.user!r})"
+
+
+def preload_tls() -> None:
+    """Do the one-time setup of TLS, if it is installed, so that processes that are forked later need not repeat it."""
+    with suppress(ImportError):
+        import_module("twisted_kv.transport.tls")
+        import_module("twisted.internet.ssl").CertificateOptions()  # initializes OpenSSL, and caches the cipher list
 
 
 def load_security(credentials: Credentials | None) -> TlsContext | None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 import ssl as stdlib_ssl
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -204,3 +206,37 @@ def test_invalid_identity_uris(uri: str) -> None:
 def test_an_identity_can_be_parsed_from_its_uri() -> None:
     identity = Identity("prod", "group", "100/2")
     assert identity_from(str(identity)) == identity
+
+
+@reactor_test()
+async def test_connections_to_a_host_share_a_context_but_no_keys(certificates: Certificates) -> None:
+    security, contexts = load_security(Credentials(certificates.ca)), []
+
+    def login(call: Any, transport: Any) -> Any:
+        return succeed(contexts.append(transport.getHandle().get_context()))
+
+    async with TLSServer(certificates.of("node/1")) as server:
+        for _ in range(2):
+            network = PBNetwork(server.served.reactor, security=security, login=login)
+            await network.call(f"tls:127.0.0.1:{server.served.port}", "echo", b"x", 60.0)
+            await network.close()
+    assert contexts[0] is contexts[1] and len({*server.bindings}) == 2
+
+
+FIRST_CALL = """
+import sys
+from twisted_kv.blocking import Clerk, Credentials, Unavailable
+before = {*sys.modules}
+try:
+    Clerk(sys.argv[1], credentials=Credentials(sys.argv[2])).get("key", timeout=0.1)
+except Unavailable:
+    print([name for name in {*sys.modules} - before if name.startswith("twisted")])
+"""
+
+
+@pytest.mark.process
+def test_the_first_connection_imports_nothing(certificates: Certificates) -> None:
+    """Each forked worker would repeat the imports."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        words = [sys.executable, "-c", FIRST_CALL, f"tls:127.0.0.1:{server.getsockname()[1]}", certificates.ca]
+        assert subprocess.check_output(words, text=True, timeout=120) == "[]\n"

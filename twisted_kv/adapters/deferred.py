@@ -54,7 +54,7 @@ class Clerk(clerk.Clerk):
         RuntimeError: an asyncio program needs the client of ``twisted_kv.asyncio``.
 
     The timers of a Clerk ignore steps of the wall clock, so that leases are renewed in time. The first call to a
-    ``tls:`` endpoint installs Twisted's default reactor, so install another one before. The calls that return an
+    ``tls:`` endpoint may install Twisted's default reactor, so install another one before. The calls that return an
     iterator or a lock raise the error of an invalid argument; the others return it in their Deferred.
 
     Every call returns a Deferred. If it is cancelled, the call is not sent again, but an attempt that was already sent

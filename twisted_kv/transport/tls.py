@@ -22,8 +22,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from OpenSSL.crypto import X509
 from OpenSSL.SSL import TLS1_3_VERSION, VERIFY_CLIENT_ONCE, VERIFY_PEER, Connection, Context
 from twisted.internet import ssl
+from twisted.internet.abstract import isIPAddress
 from twisted.internet.defer import Deferred, fail
-from twisted.internet.endpoints import HostnameEndpoint, wrapClientTLS, wrapServerTLS
+from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint, wrapClientTLS, wrapServerTLS
 from twisted.internet.interfaces import (
     IOpenSSLServerConnectionCreator,
     IProtocolFactory,
@@ -44,6 +45,8 @@ HOST_PREFIX: Final = "host-"
 HOST_ATTRIBUTE: Final = x509.NameOID.ORGANIZATIONAL_UNIT_NAME
 """In the subject of each certificate of a kv-host and of its servers, with that name as its value."""
 REVOKED: Final = "the certificate is revoked, because its host was removed from the cluster ({})"
+CACHED_HOSTS_MAX: Final = 64
+"""All outgoing connections to a host share one OpenSSL context. Each still has a full handshake."""
 
 
 class Files(NamedTuple):
@@ -164,6 +167,7 @@ class TlsContext:
         self._trouble = trouble
         self._files: Files | None = None
         self._context: Context | None = None
+        self._client_options = lru_cache(CACHED_HOSTS_MAX)(_client_options)
         self._revoked: frozenset[str] = frozenset()
         # The transport of each connection whose certificate was checked → its identity and its owner.
         self._peers: WeakKeyDictionary[Any, tuple[Identity | None, str]] = WeakKeyDictionary()
@@ -210,7 +214,9 @@ class TlsContext:
 
     def client_endpoint(self, reactor: Any, host: str, port: int, **options: Any) -> IStreamClientEndpoint:
         """Return an endpoint that connects to a server over TLS; the options are those of HostnameEndpoint."""
-        return _Outgoing(self._read, host, HostnameEndpoint(reactor, host, port, **options), reactor)
+        # HostnameEndpoint spends much CPU time on choosing among the addresses of a name.
+        kind = TCP4ClientEndpoint if isIPAddress(host) and not options else HostnameEndpoint
+        return _Outgoing(self._read, self._client_options, host, kind(reactor, host, port, **options), reactor)
 
     def problem_with(self, transport: Any) -> str:
         """Return why the server that was dialled is not one of our cluster; "": it is.
@@ -292,7 +298,15 @@ class _Incoming:
 class _Outgoing:
     """Uses the newest files for each outgoing connection."""
 
-    def __init__(self, read: Callable[[], Files], host: str, endpoint: IStreamClientEndpoint, clock: Any) -> None:
+    def __init__(
+        self,
+        read: Callable[[], Files],
+        options_for: Callable[[Files, str], Any],
+        host: str,
+        endpoint: IStreamClientEndpoint,
+        clock: Any,
+    ) -> None:
+        self._options_for = options_for
         self._read = read
         self._host = host
         self._endpoint = endpoint
@@ -301,14 +315,7 @@ class _Outgoing:
     def connect(self, factory: IProtocolFactory) -> Deferred[Any]:
         try:
             files = self._read()
-            own = _own(files) if files.certificate else None
-            options = ssl.optionsForClientTLS(
-                self._host,
-                trustRoot=_trusted(files),
-                clientCertificate=own,
-                # Twisted takes only the first certificate from clientCertificate.
-                extraCertificateOptions={"extraCertChain": _intermediate(files)} if own else None,
-            )
+            options = self._options_for(files, self._host)
         except ValueError as error:
             return fail(error)
         dialled: Deferred[Any] = wrapClientTLS(options, self._endpoint, clock=self._clock).connect(factory)
@@ -327,6 +334,17 @@ class _Outgoing:
 @lru_cache(maxsize=8)
 def _identity_in(pem: bytes) -> Identity | None:
     return identity_of(x509.load_pem_x509_certificate(pem))
+
+
+def _client_options(files: Files, host: str) -> Any:
+    own = _own(files) if files.certificate else None
+    return ssl.optionsForClientTLS(
+        host,
+        trustRoot=_trusted(files),
+        clientCertificate=own,
+        # Twisted takes only the first certificate from clientCertificate.
+        extraCertificateOptions={"extraCertChain": _intermediate(files)} if own else None,
+    )
 
 
 def _context_of(files: Files) -> Context:
