@@ -6,6 +6,7 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
+from twisted.protocols.policies import WrappingFactory
 
 from tests.transport.pb_testing import MemoryTransport, Wire, echo, encoded, message
 from twisted_kv.errors import NotAuthorized
@@ -417,6 +418,57 @@ def test_unauthenticated_connections_are_aborted_in_time():
     wire.call("enter")
     advance(wire.clock, 60)
     assert not wire.aborted and wire.call("echo", b"x") == [b"x"]
+
+
+HANDSHAKE = (encoded(b"pb"), encoded([b"version", 6]), message(b"login", []), message(b"enter", [], 2))
+
+
+def wrapped_connection(factory):
+    """Return the socket of a new connection that has a layer like TLS below the broker."""
+    transport = MemoryTransport(WrappingFactory(factory).buildProtocol(None))
+    transport.protocol.makeConnection(transport)
+    return transport
+
+
+def test_a_handshake_that_makes_progress_may_take_twenty_seconds():
+    wire = authenticating_wire()
+    slow = wrapped_connection(wire.factory)
+    for data in HANDSHAKE:
+        advance(wire.clock, 5)
+        assert not slow.aborted
+        slow.protocol.dataReceived(data)
+    advance(wire.clock, 60)
+    assert not slow.aborted
+
+
+@pytest.mark.parametrize("steps", [1, 2, 3])
+def test_input_that_completes_no_new_step_does_not_prolong_a_handshake(steps):
+    wire = authenticating_wire()
+    stuck = wrapped_connection(wire.factory)
+    stuck.protocol.dataReceived(b"".join(HANDSHAKE[:steps]))
+    for _ in range(6):
+        assert not stuck.aborted
+        stuck.protocol.dataReceived(b"\x01" if steps == 1 else HANDSHAKE[steps - 1])
+        advance(wire.clock, 1)
+    assert stuck.aborted
+
+
+def test_handshakes_in_progress_are_evicted_neither_by_each_other_nor_by_idle_sockets():
+    factory, burst = authenticating_wire().factory, []
+    for _ in range(300):
+        burst.append(wrapped_connection(factory))
+        burst[-1].protocol.dataReceived(HANDSHAKE[0])
+    idle = [wrapped_connection(factory) for _ in range(1000)]
+    assert not any(each.aborted for each in burst)
+    assert sum(not each.aborted for each in idle) == CONNECTION_LIMITS.unauthenticated_max
+
+
+def test_handshakes_in_progress_are_limited():
+    clock = Clock()
+    limits = CONNECTION_LIMITS._replace(unauthenticated_max=2, handshakes_max=4)
+    factory = ServerFactory(Dispatcher({}, {}, clock, authenticate=EchoSession), clock, limits)
+    wires = [Wire(clock=clock, factory=factory) for _ in range(6)]
+    assert [wire.aborted for wire in wires] == [True] * 2 + [False] * 4
 
 
 def test_unauthenticated_connections_have_lower_limits():

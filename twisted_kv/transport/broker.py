@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.protocol import connectionDone
+from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 from twisted.spread import banana, pb
 
@@ -105,6 +106,8 @@ class LimitedBroker(pb.Broker):
         queued_bytes: data that wait because the transport is full.
         calls: number of pending calls of the other side.
         end_reason: why TLS or a timeout ended the connection, else "".
+        on_handshake_step: called after a client's first TLS data, the negotiation, its first call, and its
+            authentication. Other input is not reported, so it cannot prolong a handshake.
     """
 
     transport: Any
@@ -139,6 +142,8 @@ class LimitedBroker(pb.Broker):
         self.is_negotiated = False
         self.is_authenticated = welcome is None
         self._welcome = welcome
+        self.on_handshake_step: Callable[[], None] = lambda: None
+        self._awaits_login = welcome is not None
         self.received_at = self.called_at = self.drained_at = clock.seconds()
         self.calls = 0
         self.end_reason = ""
@@ -158,6 +163,8 @@ class LimitedBroker(pb.Broker):
         set_tcp_options(self.transport)
         self.transport.registerProducer(self, True)
         self._write = early_writer(self.transport)
+        if not self.is_authenticated and isinstance(self.transport, ProtocolWrapper):
+            _notify_of_first_data(self.transport, self.on_handshake_step)
         pb.Broker.connectionMade(self)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -264,6 +271,7 @@ class LimitedBroker(pb.Broker):
             raise ProtocolViolation("another version of Perspective Broker")
         if not self.is_negotiated:
             shorten_tls_reads(self.transport)
+            self.on_handshake_step()
         self.is_negotiated = True
         self._decoder.budget = ANSWER if self.isClient else REQUEST if self.is_authenticated else UNAUTHENTICATED
         if self._welcome is not None:
@@ -273,6 +281,7 @@ class LimitedBroker(pb.Broker):
         """The other side is authenticated: the limits for requests apply from now on."""
         self.is_authenticated = True
         self._decoder.budget = REQUEST
+        self.on_handshake_step()
 
     # ── calls of the other side (server) ───────────────────────────────────────────────────────────
 
@@ -282,6 +291,9 @@ class LimitedBroker(pb.Broker):
         size = self._decoder.size
         if name != _PING:
             self.called_at = self.received_at
+            if self._awaits_login:
+                self._awaits_login = False
+                self.on_handshake_step()
         self.calls += 1
         self._call_bytes += size
         result: Any
@@ -495,6 +507,17 @@ class LimitedBroker(pb.Broker):
 
     def unserialize(self, sexp: Jelly, perspective: Any = None) -> PlainValue:
         return from_jelly(sexp)
+
+
+def _notify_of_first_data(tls: Any, notify: Callable[[], None]) -> None:
+    """Call ``notify`` when a TLS transport first receives data, which the protocol above it does not see."""
+
+    def receive(data: bytes) -> None:
+        del tls.dataReceived  # the method of its class applies again
+        notify()
+        tls.dataReceived(data)
+
+    tls.dataReceived = receive
 
 
 def _refuse_command(*ignored: object) -> NoReturn:

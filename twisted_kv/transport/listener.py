@@ -1,8 +1,9 @@
 """Accepts connections, limits their number, and closes those that are idle, stuck or not authenticated in time.
 
-At the limit a new connection replaces the oldest unauthenticated one, else the one that was silent longest, else one
-that only waits, as clients do that watch keys. So none of these can lock out other servers, which are never silent for
-long. Only a few connections are accepted per reactor turn, so that many new ones do not delay the heartbeats of a
+At the limit a new connection replaces an unauthenticated one, else the one that was silent longest, else one that only
+waits, as clients do that watch keys. So none of these can lock out other servers, which are never silent for long.
+Handshakes that make progress have a higher limit than idle ones, so that clients that start together do not evict each
+other. Only a few connections are accepted per reactor turn, so that many new ones do not delay the heartbeats of a
 leader.
 """
 
@@ -31,6 +32,8 @@ CHECK_AGAIN_SECONDS: Final = 0.05
 CLOSED_PER_CHECK: Final = 20
 WAITING_SECONDS: Final = 30.0
 """After so long without another call, a connection with a pending call only waits. Its client repeats the call."""
+STALLED_SECONDS: Final = 3.0
+"""A handshake makes progress if it has completed a step within this time."""
 ACCEPTED_PER_TURN: Final = 8
 """With TLS each takes up to a millisecond. Twisted's own limit starts at 100 and grows."""
 
@@ -40,8 +43,10 @@ class ConnectionLimits(NamedTuple):
 
     Attributes:
         connections_max: connections at a time.
-        unauthenticated_max: of these, unauthenticated ones.
-        authentication_seconds: time to negotiate and authenticate.
+        unauthenticated_max: of these, unauthenticated ones, unless they make progress.
+        handshakes_max: unauthenticated ones, including those that make progress.
+        authentication_seconds: time for each of the four steps of a handshake: to begin TLS, to negotiate, to begin
+            the login, and to complete it.
         idle_seconds: silence without a pending call, after which a connection is closed.
         stuck_seconds: the same with unread answers or an incomplete request.
         closing_seconds: time to read pending answers when the server stops.
@@ -50,6 +55,7 @@ class ConnectionLimits(NamedTuple):
 
     connections_max: int = CONNECTIONS_DEFAULT_MIN
     unauthenticated_max: int = 200
+    handshakes_max: int = 1000
     authentication_seconds: float = 5.0
     idle_seconds: float = 1800.0
     stuck_seconds: float = 30.0
@@ -64,6 +70,52 @@ def log_connections_exceeded(logger: RateLimitedLogger, option: str, limit: int)
     """Log that a connection is closed because the port of this option has too many."""
     text = "Closing a connection: {option} has reached its limit of {limit}; raise --connections-max or ulimit -n"
     logger.warn(text, event="connections_exceeded", option=option, limit=limit)
+
+
+class _Handshakes:
+    """The unauthenticated connections of one port.
+
+    Attributes:
+        progressed_at: connection → the time of its start or of its latest step, oldest first.
+    """
+
+    def __init__(self, clock: IReactorTime, limits: ConnectionLimits) -> None:
+        self._clock = clock
+        self._limits = limits
+        self.progressed_at: dict[LimitedBroker, float] = {}
+        # Those that have not completed any step, oldest first.
+        self._not_begun: dict[LimitedBroker, None] = {}
+
+    def add(self, broker: LimitedBroker) -> None:
+        """Track a new connection until it is authenticated or discarded."""
+        self.progressed_at[broker] = self._clock.seconds()
+        self._not_begun[broker] = None
+        broker.on_handshake_step = partial(self._on_step, broker)
+
+    def discard(self, broker: LimitedBroker) -> None:
+        """Forget a connection."""
+        self.progressed_at.pop(broker, None)
+        self._not_begun.pop(broker, None)
+
+    def idle_longest(self) -> LimitedBroker | None:
+        """Return the connection that has gone longest without progress."""
+        return next(iter(self.progressed_at), None)
+
+    def excess(self) -> LimitedBroker | None:
+        """Return the connection that a new one must replace; None if the limits allow one more."""
+        if len(self._not_begun) >= self._limits.unauthenticated_max:
+            return next(iter(self._not_begun))
+        if (broker := self.idle_longest()) is None:
+            return None
+        is_stalled = self._clock.seconds() - self.progressed_at[broker] >= STALLED_SECONDS
+        limit = self._limits.unauthenticated_max if is_stalled else self._limits.handshakes_max
+        return broker if len(self.progressed_at) >= limit else None
+
+    def _on_step(self, broker: LimitedBroker) -> None:
+        if broker in self.progressed_at:
+            self.discard(broker)
+            if not broker.is_authenticated:
+                self.progressed_at[broker] = self._clock.seconds()
 
 
 class ServerFactory(pb.PBServerFactory):
@@ -88,8 +140,7 @@ class ServerFactory(pb.PBServerFactory):
         self._unread = Unread()
         # Connection → its root object and the time of its start, oldest first.
         self._connections: dict[LimitedBroker, tuple[ConnectionRoot, float]] = {}
-        # Connections that were not authenticated at the last check, oldest first.
-        self._unauthenticated: dict[LimitedBroker, None] = {}
+        self._handshakes = _Handshakes(clock, limits)
         self._next_check = Timer(clock)
         self._close_timeout = Timer(clock)
         self._is_stopping = False
@@ -120,7 +171,7 @@ class ServerFactory(pb.PBServerFactory):
         broker.notifyOnDisconnect(lambda: self._lost(broker))
         self._connections[broker] = (root, self._clock.seconds())
         if not broker.is_authenticated:
-            self._unauthenticated[broker] = None
+            self._handshakes.add(broker)
         if not self._next_check.is_running:
             self._next_check.start(CHECK_SECONDS, self._check)
         return broker
@@ -138,14 +189,12 @@ class ServerFactory(pb.PBServerFactory):
         return emptied
 
     def _make_room(self) -> bool:
-        if len(self._unauthenticated) >= self._limits.unauthenticated_max:
-            self._unauthenticated = {broker: None for broker in self._unauthenticated if not broker.is_authenticated}
-        is_full = len(self._unauthenticated) >= self._limits.unauthenticated_max
-        if not is_full and len(self._connections) < self._limits.connections_max:
-            return True
-        if not is_full:
+        leaving, why = self._handshakes.excess(), "it has not authenticated"
+        if leaving is None:
+            if len(self._connections) < self._limits.connections_max:
+                return True
             log_connections_exceeded(self._limit_logger, "--listen", self._limits.connections_max)
-        leaving, why = self._oldest_unauthenticated(), "it has not authenticated"
+            leaving = self._handshakes.idle_longest()
         if leaving is None:
             idle = (broker for broker in self._connections if not broker.calls)
             leaving, why = min(idle, key=lambda broker: broker.received_at, default=None), "it has been idle longest"
@@ -160,12 +209,9 @@ class ServerFactory(pb.PBServerFactory):
         self._lost(leaving)
         return True
 
-    def _oldest_unauthenticated(self) -> LimitedBroker | None:
-        return next((broker for broker in self._unauthenticated if not broker.is_authenticated), None)
-
     def _lost(self, broker: LimitedBroker) -> None:
         root, _ = self._connections.pop(broker, (None, 0.0))
-        self._unauthenticated.pop(broker, None)
+        self._handshakes.discard(broker)
         if root is not None:
             root.connection_lost()
         self._finish_close()
@@ -190,7 +236,7 @@ class ServerFactory(pb.PBServerFactory):
                 if not self._is_stopping:  # otherwise it has ``closing_seconds``
                     broker.abort()  # it was idle, and the other side does not close its end
             elif not (broker.is_negotiated and broker.is_authenticated):
-                if now - made_at > self._limits.authentication_seconds:
+                if now - self._handshakes.progressed_at.get(broker, made_at) > self._limits.authentication_seconds:
                     broker.cut(f"it did not {'authenticate' if broker.is_negotiated else 'negotiate'} in time")
                     overdue += 1
                     if overdue == CLOSED_PER_CHECK:
