@@ -114,6 +114,10 @@ class Children:
         """Send a signal to a process and to those that it has started, such as the servers of a host."""
         os.killpg(self._running[name].pid, signum)
 
+    def terminate(self, name: str) -> None:
+        """Ask a process to stop; ``wait`` returns its status."""
+        self._running[name].terminate()
+
     def kill(self, name: str) -> None:
         """Kill a process; ``wait`` still returns its status."""
         self._running[name].kill()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ from benchmarks.shared.trees import OWN, Tree
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 COMMAND_SECONDS: Final = 900.0
+PROBE_SECONDS: Final = 1.0
 
 
 class Hosts:
@@ -80,9 +82,22 @@ class Hosts:
         """Wait until the servers and shards of all hosts are in place."""
         self.run("host", "list", f"--hosts={len(self.names)}")
 
-    def run(self, *words: str) -> Any:
-        """Run ``twisted-kv`` as an administrator, and return its output. Raises Failed."""
-        command = python("twisted_kv.cli", f"--data={self.data}", f"--timeout={TIMEOUT_SECONDS:g}", "--json", *words)
+    def wait_until_serving(self, name: str) -> None:
+        """Wait until all servers of a host have caught up. Raises Failed."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while True:
+            try:
+                self.run("probe", "--serving", host=name)
+                return
+            except Failed:
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(PROBE_SECONDS)
+
+    def run(self, *words: str, host: str = "") -> Any:
+        """Run ``twisted-kv`` as the administrator of a host, by default the first; return its output. Raises Failed."""
+        data = self._workspace.servers / host if host else self.data
+        command = python("twisted_kv.cli", f"--data={data}", f"--timeout={TIMEOUT_SECONDS:g}", "--json", *words)
         result = subprocess.run(
             self._tree.command(*command), capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False
         )
