@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
 
+from twisted_kv.server_process import reactor_setup
 from twisted_kv.server_process.reactor_lag import PROBE_SECONDS, RECENT_SECONDS, WARN_SECONDS, ReactorLag
 
 
@@ -82,3 +84,28 @@ def test_it_can_be_closed_twice(clock: Clock) -> None:
     lag.close()
     lag.close()
     assert not clock.getDelayedCalls()
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_server_measures_short_blocks_with_few_wake_ups(monkeypatch: pytest.MonkeyPatch, is_frozen: bool) -> None:
+    """The block is between two timers: either a request takes long, or the process wakes up late."""
+    clock, blocks, polls = Clock(), [0.03], []
+
+    def poll(_: Any, timeout: float) -> tuple[int, float]:
+        polls.append(timeout)
+        due = clock.seconds() + timeout
+        clock.rightNow = due + (blocks.pop() if blocks else 0)
+        return 0, clock.seconds() if is_frozen else due
+
+    clock.runUntilCurrent = clock.timeout = clock.stop = None
+    monkeypatch.setattr(reactor_setup, "time", SimpleNamespace(monotonic=clock.seconds))
+    monkeypatch.setattr(reactor_setup, "poll", poll)
+    loop = reactor_setup.ServerLoop(clock)
+    clock.take_longest_turn = loop.take_longest_turn
+    clock.advance(5)
+    lag = ReactorLag(clock)
+    loop.poll(0.001)
+    while clock.seconds() < 6:
+        loop.poll(max(0, clock.getDelayedCalls()[0].getTime() - clock.seconds()))
+        clock.advance(0)
+    assert lags(lag) == (30.0, 30.0) and len(polls) < 10

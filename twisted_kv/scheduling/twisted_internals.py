@@ -6,6 +6,7 @@ Where a name is missing, Twisted's own behaviour applies. tests/scheduling/test_
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -152,13 +153,18 @@ def can_poll(reactor: Any) -> bool:
     return type(reactor).__name__ == "EPollReactor" and all(hasattr(reactor, name) for name in names)
 
 
-def poll(reactor: Any, timeout: float | None) -> int:
-    """Serve the connections that are ready, without a context of Twisted's old log for each; return their number."""
+def poll(reactor: Any, timeout: float | None) -> tuple[int, float]:
+    """Serve the connections that are ready, without a context of Twisted's old log for each.
+
+    Returns:
+        their number, and the monotonic time at which the wait for them ended.
+    """
     events = reactor._poller.poll(-1 if timeout is None else timeout, len(reactor._selectables))
+    woke_at = time.monotonic()
     for descriptor, event in events:
         if (selectable := reactor._selectables.get(descriptor)) is not None:  # else an earlier event has closed it
             reactor._doReadOrWrite(selectable, descriptor, event)
-    return len(events)
+    return len(events), woke_at
 
 
 def has_log_begun() -> bool:

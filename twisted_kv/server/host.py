@@ -32,7 +32,7 @@ from twisted_kv.server.server import ListeningServer, ServerParts, close_in_orde
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server.web_setup import make_web_server
-from twisted_kv.server_process.reactor_lag import HOST_PROBE_SECONDS, ReactorLag
+from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
@@ -215,7 +215,7 @@ class HostServer:
 
         clients = ServerClients(reactor, network, lambda: supervisor.controllers, cluster)
         admins, clerks = clients.controller_functions(), clients.key_functions()
-        lag = ReactorLag(reactor, HOST_PROBE_SECONDS)
+        lag = ReactorLag(reactor)
         setup.connect(clients, supervisor.record.row.address.endpoint())
         if setup.web is not None:
             setup.web.set_host(lag, supervisor, self._children, clients)

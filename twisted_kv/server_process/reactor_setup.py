@@ -27,7 +27,7 @@ def prepare_reactor(reactor: Any) -> None:
         reactor.callLater, reactor.runUntilCurrent, reactor.timeout = loop.call_later, loop.run, loop.timeout
         reactor.stop, reactor.getDelayedCalls = loop.stop, loop.delayed_calls
         if can_poll(reactor):
-            reactor.doIteration = loop.poll
+            reactor.doIteration, reactor.take_longest_turn = loop.poll, loop.take_longest_turn
 
 
 class ServerLoop:
@@ -47,6 +47,8 @@ class ServerLoop:
         self._calls: list[UndelayedCall] = []
         self._running: list[UndelayedCall] = []
         self._quiet_polls = 0
+        self._turn_began = time.monotonic()
+        self._longest_turn = 0.0
 
     def call_later(self, delay: float, callable: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Replaces ``callLater``."""
@@ -62,8 +64,21 @@ class ServerLoop:
 
     def poll(self, timeout: float | None) -> None:
         """Replaces ``doIteration``."""
-        if ready := poll(self._reactor, timeout):
+        now = time.monotonic()
+        if now - self._turn_began > self._longest_turn:
+            self._longest_turn = now - self._turn_began
+        ready, self._turn_began = poll(self._reactor, timeout)
+        if timeout is not None and self._turn_began > now + timeout:  # the process was frozen, or had no CPU
+            self._turn_began = now + timeout
+        if ready:
             self._quiet_polls = self._quiet_polls + 1 if ready == 1 else 0
+
+    def take_longest_turn(self) -> float:
+        """Return the longest time without a poll since the previous call, in seconds (reactor_lag)."""
+        now = time.monotonic()
+        longest = max(self._longest_turn, now - self._turn_began)
+        self._turn_began, self._longest_turn = now, 0.0
+        return longest
 
     def run(self) -> None:
         """Replaces ``runUntilCurrent``."""
