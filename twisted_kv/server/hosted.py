@@ -33,7 +33,7 @@ from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server_process.garbage import manage_memory
 from twisted_kv.server_process.json_log import format_event
 from twisted_kv.server_process.reactor_setup import prepare_reactor
-from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
+from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, Describe, SupervisorNotifier, one_line
 from twisted_kv.settings.server_settings import Kind, settings_from
 from twisted_kv.web.monitor import ServerMonitor
 
@@ -70,6 +70,32 @@ class _MetricsPipe:
     def _on_sent(self, result: Any) -> Any:
         self._is_sending = False
         return result
+
+
+class HostNotifier(SupervisorNotifier):
+    """Reports a server's health and memory claim to its host every second, and when the server stops.
+
+    A member's status visits all its shards, so it is computed only once for each report.
+    """
+
+    def __init__(self, reports: TextIO, monitor: ServerMonitor, clock: Any) -> None:
+        super().__init__(self._report, clock, WATCHDOG_MESSAGES * CHECK_SECONDS)
+        self._reports = reports
+        self._monitor = monitor
+
+    def report_ready(self, describe: Describe) -> None:
+        """Report that the server listens. A host does not read descriptions."""
+        super().report_ready(lambda: "")
+
+    def _report(self, line: str) -> None:
+        members = () if self._monitor.view is None else self._monitor.view.members
+        statuses = [view.member.status() for view in members]
+        problem = "it is stopping"
+        if not line.startswith("STOPPING"):
+            problem = next((check.problem for check in self._monitor.checks(statuses) if check.problem), "")
+        if members and members[0].kind == "group":
+            self._reports.write(f"{CLAIM_PREFIX}{claim_of(statuses[0])}\n")
+        self._reports.write(f"{PROBLEM_PREFIX}{one_line(problem)}\n{line}\n")
 
 
 def report_end(reports: TextIO, failed: Callable[[Failure], object], failure: Failure) -> None:
@@ -123,22 +149,13 @@ def main(command: str) -> None:
         # In a thread, so that this also ends a server whose reactor hangs.
         os._exit(1)
 
-    def send(line: str) -> None:
-        """The notifier calls this every second, and when the server stops."""
-        problem = "it is stopping"
-        if not line.startswith("STOPPING"):
-            problem = next((check.problem for check in monitor.checks() if check.problem), "")
-        if kind == "group" and monitor.view is not None:
-            reports.write(f"{CLAIM_PREFIX}{claim_of(monitor.view.members[0].member.status())}\n")
-        reports.write(f"{PROBLEM_PREFIX}{one_line(problem)}\n{line}\n")
-
     def pass_on(event: LogEvent) -> None:
         is_needless = event.get("event") == "runs_as_root" or event.get("error") == REMOVED
         if event.get("log_level") is not LogLevel.debug and not is_needless:
             reports.write(format_event(event))
 
     globalLogBeginner.beginLoggingTo([pass_on], redirectStandardIO=False)  # type: ignore[list-item]
-    notifier = SupervisorNotifier(send, reactor, WATCHDOG_MESSAGES * CHECK_SECONDS)
+    notifier = HostNotifier(reports, monitor, reactor)
     service = ServerService(command, reactor, make, notifier=notifier)
     manage_memory(reactor)
     threading.Thread(target=follow_host, daemon=True).start()

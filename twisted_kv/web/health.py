@@ -7,9 +7,9 @@ if it reports to the controllers, and all its servers are ready.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import NOBODY
@@ -40,14 +40,21 @@ class Check(NamedTuple):
         return ": ".join(filter(None, self))
 
 
-def run_checks(server: ServerView | None, probes: Probes | None) -> list[Check]:
-    """Run all checks of a server; there is only one until its directories are open."""
+def run_checks(
+    server: ServerView | None, probes: Probes | None, statuses: Sequence[Mapping[str, Any]] = ()
+) -> list[Check]:
+    """Run all checks of a server; there is only one until its directories are open.
+
+    Args:
+        statuses: the current status of each member, if the caller already has them.
+    """
     if server is None or probes is None:
         return [Check("server", "directory", "the server has not opened its directories yet, or waits for a cluster")]
     if (host := server.host) is not None:
         servers = [Check(name, "ready", problem or None) for name, problem in host.servers().items()]
         return [Check(f"host {host.name}", "controllers", host.problem() or None), *servers]
-    return [check for view in server.members for check in _checks(view, probes)]
+    members = zip(server.members, statuses or [view.member.status() for view in server.members], strict=True)
+    return [check for view, status in members for check in _checks(view, from_plain(MemberStatus, status), probes)]
 
 
 def all_passed(checks: Sequence[Check]) -> bool:
@@ -55,10 +62,9 @@ def all_passed(checks: Sequence[Check]) -> bool:
     return all(check.problem is None for check in checks)
 
 
-def _checks(view: MemberView, probes: Probes) -> Iterator[Check]:
+def _checks(view: MemberView, status: MemberStatus, probes: Probes) -> Iterator[Check]:
     of = f"{view.kind} {view.gid} node {view.node}" if view.gid else f"{view.kind} node {view.node}"
     replica = view.member.replica
-    status = from_plain(MemberStatus, view.member.status())
     yield Check(of, "directory", "the replica has stopped" if status.role == "stopped" else None)
     yield Check(of, "formed", NOT_FORMED if replica is None else None)
     applied = partial(_applied, status.late)

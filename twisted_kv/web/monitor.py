@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -39,9 +40,9 @@ class ServerMonitor:
         """Return the values of all metrics."""
         return samples_of(self.view, self._probes)
 
-    def checks(self) -> list[Check]:
-        """Run all health checks."""
-        return run_checks(self.view, self._probes)
+    def checks(self, statuses: Sequence[Mapping[str, Any]] = ()) -> list[Check]:
+        """Run all health checks; ``statuses`` are as for ``run_checks``."""
+        return run_checks(self.view, self._probes, statuses)
 
 
 def other_servers(members: Sequence[MemberView]) -> set[str]:
