@@ -251,6 +251,15 @@ def test_logins_that_begin_together_allow_no_further_guesses(server: AuthServer)
     assert server.guard.refused == {("stranger", "login"): LOGINS_AT_ONCE, ("stranger", "logins"): 2}
 
 
+def test_hundreds_of_simultaneous_logins_from_one_address_succeed(server: AuthServer) -> None:
+    clients, salted = [server.connect() for _ in range(300)], scram.hash_secret(SECRET, SALT, COST)
+    challenges = [Challenge(*client.plain_function(LOGIN)("bob", b"n")) for client in clients]  # type: ignore[misc]
+    for client, challenge in zip(clients, challenges, strict=True):
+        proof = scram.client_proof(salted, scram.proof_data("bob", b"n", challenge))
+        client.plain_function(PROVE)(proof)  # type: ignore[misc]
+    assert len(server.authenticated) == 300 and not server.aborted
+
+
 def test_slow_and_abandoned_logins_lock_nobody_out(server: AuthServer) -> None:
     for _ in range(10 * LOGINS_AT_ONCE):
         server.connect().plain_function(LOGIN)("bob", b"n")  # type: ignore[misc]
