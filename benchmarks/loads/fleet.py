@@ -80,9 +80,10 @@ def hold_lock(record: Record) -> None:
             record.lost_locks += 1
 
 
-def put_once(gate: int, retries: bool, record: Record) -> None:
-    """Wait for a byte from the gate, make a first put, and stay connected."""
-    os.read(gate, 1)
+def put_once(gate: tuple[int, int], retries: bool, record: Record) -> None:
+    """Wait until the parent closes a pipe, make a first put, and stay connected."""
+    os.close(gate[1])
+    os.read(gate[0], 1)
     used = time.process_time()
     put = partial(Clerk().put, f"fleet/{os.getpid()}", "value")
     write(record, put)
@@ -140,16 +141,15 @@ class Fleet:
 
     def start(self, count: int, retries: bool) -> Figures:
         """Start processes that make their first put at the same moment."""
-        gate, opening = os.pipe()
+        gate = os.pipe()
         with closing(Workers()) as workers:
             for _ in range(count):
                 workers.fork(partial(put_once, gate, retries))
             began = time.monotonic()
-            os.write(opening, bytes(count))
+            os.close(gate[1])  # this wakes all readers at once, whereas data would wake one after the other
             workers.wait(lambda record: record.done_at)
             seconds = time.monotonic() - began
-        os.close(gate)
-        os.close(opening)
+        os.close(gate[0])
         return {
             "started": sum(each.served_at > 0 for each in workers.records),
             "start_seconds": seconds,
