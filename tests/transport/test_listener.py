@@ -441,6 +441,19 @@ def test_a_handshake_that_makes_progress_may_take_twenty_seconds():
     assert not slow.aborted
 
 
+def test_no_handshake_takes_longer_than_twenty_seconds():
+    wire = authenticating_wire()
+    slow = wrapped_connection(wire.factory)
+    advance(wire.clock, 5)
+    slow.protocol.wrappedProtocol.handshakeCompleted()
+    for data in HANDSHAKE[:-1]:
+        advance(wire.clock, 5)
+        slow.protocol.dataReceived(data)
+    assert not slow.aborted
+    advance(wire.clock, 1)
+    assert slow.aborted
+
+
 @pytest.mark.parametrize("steps", [1, 2, 3])
 def test_input_that_completes_no_new_step_does_not_prolong_a_handshake(steps):
     wire = authenticating_wire()

@@ -20,7 +20,7 @@ from tests.transport.tls_server import TLSServer
 from twisted_kv import credentials
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.transport import fast_codec
+from twisted_kv.transport import fast_codec, listener
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity, binding_of, identity_from
 
@@ -221,6 +221,19 @@ async def test_connections_to_a_host_share_a_context_but_no_keys(certificates: C
             await network.call(f"tls:127.0.0.1:{server.served.port}", "echo", b"x", 60.0)
             await network.close()
     assert contexts[0] is contexts[1] and len({*server.bindings}) == 2
+
+
+@reactor_test()
+async def test_both_round_trips_of_tls_count_as_progress(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    negotiated: list[bool] = []
+    monkeypatch.setattr(
+        listener._Handshakes, "_on_step", lambda _, broker: negotiated.append(bool(broker.currentDialect))
+    )
+    async with TLSServer(certificates.of("node/1")) as server:
+        await server.call_as(Credentials(certificates.ca))
+    assert negotiated[:3] == [False, False, True]
 
 
 FIRST_CALL = """

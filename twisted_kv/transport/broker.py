@@ -23,10 +23,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from twisted.internet.defer import Deferred, fail
+from twisted.internet.interfaces import IHandshakeListener
 from twisted.internet.protocol import connectionDone
 from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 from twisted.spread import banana, pb
+from zope.interface import classImplements
 
 from twisted_kv.constants import MIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, Overloaded, ValueTooLarge, WrongType
@@ -106,8 +108,8 @@ class LimitedBroker(pb.Broker):
         queued_bytes: data that wait because the transport is full.
         calls: number of pending calls of the other side.
         end_reason: why TLS or a timeout ended the connection, else "".
-        on_handshake_step: called after a client's first TLS data, the negotiation, its first call, and its
-            authentication. Other input is not reported, so it cannot prolong a handshake.
+        on_handshake_step: called after a client's first TLS data, the TLS handshake, the negotiation, its first call,
+            and its authentication. Other input is not reported, so it cannot prolong a handshake.
     """
 
     transport: Any
@@ -166,6 +168,10 @@ class LimitedBroker(pb.Broker):
         if not self.is_authenticated and isinstance(self.transport, ProtocolWrapper):
             _notify_of_first_data(self.transport, self.on_handshake_step)
         pb.Broker.connectionMade(self)
+
+    def handshakeCompleted(self) -> None:
+        """The TLS handshake is complete (IHandshakeListener)."""
+        self.on_handshake_step()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.end_reason = self.end_reason or tls_reason(reason)
@@ -507,6 +513,9 @@ class LimitedBroker(pb.Broker):
 
     def unserialize(self, sexp: Jelly, perspective: Any = None) -> PlainValue:
         return from_jelly(sexp)
+
+
+classImplements(LimitedBroker, IHandshakeListener)
 
 
 def _notify_of_first_data(tls: Any, notify: Callable[[], None]) -> None:

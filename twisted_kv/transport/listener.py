@@ -45,8 +45,8 @@ class ConnectionLimits(NamedTuple):
         connections_max: connections at a time.
         unauthenticated_max: of these, unauthenticated ones, unless they make progress.
         handshakes_max: unauthenticated ones, including those that make progress.
-        authentication_seconds: time for each of the four steps of a handshake: to begin TLS, to negotiate, to begin
-            the login, and to complete it.
+        authentication_seconds: time for each step of a handshake, which is one round trip.
+        handshake_seconds: time for all steps together.
         idle_seconds: silence without a pending call, after which a connection is closed.
         stuck_seconds: the same with unread answers or an incomplete request.
         closing_seconds: time to read pending answers when the server stops.
@@ -57,6 +57,7 @@ class ConnectionLimits(NamedTuple):
     unauthenticated_max: int = 200
     handshakes_max: int = 1000
     authentication_seconds: float = 5.0
+    handshake_seconds: float = 20.0
     idle_seconds: float = 1800.0
     stuck_seconds: float = 30.0
     closing_seconds: float = 1.0
@@ -236,7 +237,8 @@ class ServerFactory(pb.PBServerFactory):
                 if not self._is_stopping:  # otherwise it has ``closing_seconds``
                     broker.abort()  # it was idle, and the other side does not close its end
             elif not (broker.is_negotiated and broker.is_authenticated):
-                if now - self._handshakes.progressed_at.get(broker, made_at) > self._limits.authentication_seconds:
+                step_due = self._handshakes.progressed_at.get(broker, made_at) + self._limits.authentication_seconds
+                if now > min(step_due, made_at + self._limits.handshake_seconds):
                     broker.cut(f"it did not {'authenticate' if broker.is_negotiated else 'negotiate'} in time")
                     overdue += 1
                     if overdue == CLOSED_PER_CHECK:
