@@ -467,10 +467,12 @@ def test_input_that_completes_no_new_step_does_not_prolong_a_handshake(steps):
 
 
 def test_handshakes_in_progress_are_evicted_neither_by_each_other_nor_by_idle_sockets():
-    factory, burst = authenticating_wire().factory, []
+    wire = authenticating_wire()
+    factory, burst = wire.factory, []
     for _ in range(300):
         burst.append(wrapped_connection(factory))
         burst[-1].protocol.dataReceived(HANDSHAKE[0])
+    advance(wire.clock, 4)
     idle = [wrapped_connection(factory) for _ in range(1000)]
     assert not any(each.aborted for each in burst)
     assert sum(not each.aborted for each in idle) == CONNECTION_LIMITS.unauthenticated_max
@@ -480,7 +482,10 @@ def test_handshakes_in_progress_are_limited():
     clock = Clock()
     limits = CONNECTION_LIMITS._replace(unauthenticated_max=2, handshakes_max=4)
     factory = ServerFactory(Dispatcher({}, {}, clock, authenticate=EchoSession), clock, limits)
-    wires = [Wire(clock=clock, factory=factory) for _ in range(6)]
+    wires = []
+    for _ in range(6):
+        wires.append(Wire(clock=clock, factory=factory))
+        wires[-1].call("login")
     assert [wire.aborted for wire in wires] == [True] * 2 + [False] * 4
 
 

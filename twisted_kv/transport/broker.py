@@ -108,6 +108,7 @@ class LimitedBroker(pb.Broker):
         queued_bytes: data that wait because the transport is full.
         calls: number of pending calls of the other side.
         end_reason: why TLS or a timeout ended the connection, else "".
+        awaits_login: whether clients must authenticate, and this one has not made a call yet.
         on_handshake_step: called after a client's first TLS data, the TLS handshake, the negotiation, its first call,
             and its authentication. Other input is not reported, so it cannot prolong a handshake.
     """
@@ -145,7 +146,7 @@ class LimitedBroker(pb.Broker):
         self.is_authenticated = welcome is None
         self._welcome = welcome
         self.on_handshake_step: Callable[[], None] = lambda: None
-        self._awaits_login = welcome is not None
+        self.awaits_login = welcome is not None
         self.received_at = self.called_at = self.drained_at = clock.seconds()
         self.calls = 0
         self.end_reason = ""
@@ -277,8 +278,8 @@ class LimitedBroker(pb.Broker):
             raise ProtocolViolation("another version of Perspective Broker")
         if not self.is_negotiated:
             shorten_tls_reads(self.transport)
+            self.is_negotiated = True
             self.on_handshake_step()
-        self.is_negotiated = True
         self._decoder.budget = ANSWER if self.isClient else REQUEST if self.is_authenticated else UNAUTHENTICATED
         if self._welcome is not None:
             self._welcome(self)
@@ -297,8 +298,8 @@ class LimitedBroker(pb.Broker):
         size = self._decoder.size
         if name != _PING:
             self.called_at = self.received_at
-            if self._awaits_login:
-                self._awaits_login = False
+            if self.awaits_login:
+                self.awaits_login = False
                 self.on_handshake_step()
         self.calls += 1
         self._call_bytes += size

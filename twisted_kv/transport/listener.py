@@ -32,8 +32,6 @@ CHECK_AGAIN_SECONDS: Final = 0.05
 CLOSED_PER_CHECK: Final = 20
 WAITING_SECONDS: Final = 30.0
 """After so long without another call, a connection with a pending call only waits. Its client repeats the call."""
-STALLED_SECONDS: Final = 3.0
-"""A handshake makes progress if it has completed a step within this time."""
 ACCEPTED_PER_TURN: Final = 8
 """With TLS each takes up to a millisecond. Twisted's own limit starts at 100 and grows."""
 
@@ -43,8 +41,8 @@ class ConnectionLimits(NamedTuple):
 
     Attributes:
         connections_max: connections at a time.
-        unauthenticated_max: of these, unauthenticated ones, unless they make progress.
-        handshakes_max: unauthenticated ones, including those that make progress.
+        unauthenticated_max: of these, unauthenticated ones that are idle: before TLS, or between it and a login.
+        handshakes_max: unauthenticated ones, including those whose handshake is in progress.
         authentication_seconds: time for each step of a handshake, which is one round trip.
         handshake_seconds: time for all steps together.
         idle_seconds: silence without a pending call, after which a connection is closed.
@@ -84,19 +82,19 @@ class _Handshakes:
         self._clock = clock
         self._limits = limits
         self.progressed_at: dict[LimitedBroker, float] = {}
-        # Those that have not completed any step, oldest first.
-        self._not_begun: dict[LimitedBroker, None] = {}
+        # Those that are neither in the TLS handshake nor in a login, oldest first.
+        self._idle: dict[LimitedBroker, None] = {}
 
     def add(self, broker: LimitedBroker) -> None:
         """Track a new connection until it is authenticated or discarded."""
         self.progressed_at[broker] = self._clock.seconds()
-        self._not_begun[broker] = None
+        self._idle[broker] = None
         broker.on_handshake_step = partial(self._on_step, broker)
 
     def discard(self, broker: LimitedBroker) -> None:
         """Forget a connection."""
         self.progressed_at.pop(broker, None)
-        self._not_begun.pop(broker, None)
+        self._idle.pop(broker, None)
 
     def idle_longest(self) -> LimitedBroker | None:
         """Return the connection that has gone longest without progress."""
@@ -104,19 +102,17 @@ class _Handshakes:
 
     def excess(self) -> LimitedBroker | None:
         """Return the connection that a new one must replace; None if the limits allow one more."""
-        if len(self._not_begun) >= self._limits.unauthenticated_max:
-            return next(iter(self._not_begun))
-        if (broker := self.idle_longest()) is None:
-            return None
-        is_stalled = self._clock.seconds() - self.progressed_at[broker] >= STALLED_SECONDS
-        limit = self._limits.unauthenticated_max if is_stalled else self._limits.handshakes_max
-        return broker if len(self.progressed_at) >= limit else None
+        if len(self._idle) >= self._limits.unauthenticated_max:
+            return next(iter(self._idle))
+        return self.idle_longest() if len(self.progressed_at) >= self._limits.handshakes_max else None
 
     def _on_step(self, broker: LimitedBroker) -> None:
         if broker in self.progressed_at:
             self.discard(broker)
             if not broker.is_authenticated:
                 self.progressed_at[broker] = self._clock.seconds()
+                if broker.is_negotiated and broker.awaits_login:
+                    self._idle[broker] = None
 
 
 class ServerFactory(pb.PBServerFactory):
