@@ -236,6 +236,23 @@ async def test_both_round_trips_of_tls_count_as_progress(
     assert negotiated[:3] == [False, False, True]
 
 
+@pytest.mark.skipif(not hasattr(socket, "TCP_DEFER_ACCEPT"), reason="only Linux defers accepts")
+@pytest.mark.parametrize(("syn_cookies", "accepted"), [("1", 1), ("0", 2)])
+@reactor_test()
+async def test_a_client_that_has_not_sent_anything_yet_waits_in_the_kernel(
+    certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, syn_cookies: str, accepted: int
+) -> None:
+    monkeypatch.setattr(listener, "DEFERRED_ACCEPT_SECONDS", 120)
+    monkeypatch.setattr(listener, "SYN_COOKIES", tmp_path / "setting")
+    listener.SYN_COOKIES.write_text(syn_cookies)
+    async with TLSServer(certificates.of("node/1")) as server:
+        with socket.create_connection(("127.0.0.1", server.served.port)) as slow:
+            await server.call_as(Credentials(certificates.ca))
+            assert server.served.listening.accepted == accepted
+            slow.sendall(b"\x16")
+            await until(lambda: server.served.listening.accepted == 2)
+
+
 FIRST_CALL = """
 import sys
 from twisted_kv.blocking import Clerk, Credentials, Unavailable

@@ -9,11 +9,15 @@ leader.
 
 from __future__ import annotations
 
+import socket
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
+from twisted.protocols.policies import WrappingFactory
 from twisted.spread import pb
 
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
@@ -34,6 +38,8 @@ WAITING_SECONDS: Final = 30.0
 """After so long without another call, a connection with a pending call only waits. Its client repeats the call."""
 ACCEPTED_PER_TURN: Final = 8
 """With TLS each takes up to a millisecond. Twisted's own limit starts at 100 and grows."""
+DEFERRED_ACCEPT_SECONDS: Final = 15
+SYN_COOKIES: Final = Path("/proc/sys/net/ipv4/tcp_syncookies")
 
 
 class ConnectionLimits(NamedTuple):
@@ -261,6 +267,7 @@ class ListeningPort:
         self._port = port
         self._factory = factory
         _limit_accepts(port)
+        _defer_accepts(port)
         self.log.info("listening on {address}", event="listening", address=str(port.getHost()))
 
     @property
@@ -296,6 +303,19 @@ class ListeningPort:
         """Stop listening, send pending answers and close all connections. Fires when that is done."""
         stopped: Deferred[Any] = maybeDeferred(self._port.stopListening)
         return gather([stopped, self._factory.stop()]).addCallback(lambda _: None)
+
+
+def _defer_accepts(port: Any) -> None:
+    """Have Linux keep new TLS connections until their first data arrive (TCP_DEFER_ACCEPT in tcp(7)).
+
+    When hundreds of processes start on one machine, seconds pass between their connecting and their first message, and
+    they would be closed as idle. In the kernel's queue they cost this process nothing. Without SYN cookies, idle
+    sockets could fill that queue and lock others out. Without TLS, the server speaks first.
+    """
+    if isinstance(getattr(port, "factory", None), WrappingFactory):
+        with suppress(AttributeError, OSError):
+            if int(SYN_COOKIES.read_text()):
+                port.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFERRED_ACCEPT_SECONDS)
 
 
 def _limit_accepts(port: Any) -> None:
