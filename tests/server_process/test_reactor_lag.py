@@ -91,7 +91,7 @@ def test_a_server_measures_short_blocks_with_few_wake_ups(monkeypatch: pytest.Mo
     """The block is between two timers: either a request takes long, or the process wakes up late."""
     clock, blocks, polls = Clock(), [0.03], []
 
-    def poll(_: Any, timeout: float) -> tuple[int, float]:
+    def poll(_: Any, timeout: float, now: Any) -> tuple[int, float]:
         polls.append(timeout)
         due = clock.seconds() + timeout
         clock.rightNow = due + (blocks.pop() if blocks else 0)

@@ -6,7 +6,6 @@ Where a name is missing, Twisted's own behaviour applies. tests/scheduling/test_
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -153,14 +152,14 @@ def can_poll(reactor: Any) -> bool:
     return type(reactor).__name__ == "EPollReactor" and all(hasattr(reactor, name) for name in names)
 
 
-def poll(reactor: Any, timeout: float | None) -> tuple[int, float]:
+def poll(reactor: Any, timeout: float | None, now: Callable[[], float]) -> tuple[int, float]:
     """Serve the connections that are ready, without a context of Twisted's old log for each.
 
     Returns:
-        their number, and the monotonic time at which the wait for them ended.
+        their number, and the time at which the wait for them ended.
     """
     events = reactor._poller.poll(-1 if timeout is None else timeout, len(reactor._selectables))
-    woke_at = time.monotonic()
+    woke_at = now()
     for descriptor, event in events:
         if (selectable := reactor._selectables.get(descriptor)) is not None:  # else an earlier event has closed it
             reactor._doReadOrWrite(selectable, descriptor, event)

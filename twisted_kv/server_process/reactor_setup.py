@@ -67,7 +67,7 @@ class ServerLoop:
         now = time.monotonic()
         if now - self._turn_began > self._longest_turn:
             self._longest_turn = now - self._turn_began
-        ready, self._turn_began = poll(self._reactor, timeout)
+        ready, self._turn_began = poll(self._reactor, timeout, time.monotonic)
         if timeout is not None and self._turn_began > now + timeout:  # the process was frozen, or had no CPU
             self._turn_began = now + timeout
         if ready:
