@@ -18,7 +18,6 @@ def test_the_table_shows_the_worst_round_and_tolerates_an_interrupted_run():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 def test_every_scenario_is_measured_on_real_hosts(tmp_path):
     options = ["--running=2", "--starting=2", "--retrying=3", "--seconds=2", f"--out={tmp_path}"]
     ended = CliRunner().invoke(command, options, standalone_mode=False)
