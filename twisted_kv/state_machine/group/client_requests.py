@@ -403,7 +403,7 @@ def _read_changes(
 ) -> Work[tuple[ShardPosition, int]]:
     """Add the changes of a shard after a position; return the new position, and what is left of the page."""
     shard = position.shard
-    for revision, change in keys.history.after(position.revision, position.key):
+    for revision, change in keys.history.after_in_range(position.revision, position.key, query.start, query.end):
         key = change.key
         yield KEY_WORK
         if not _is_watched(query, key, is_visible):

@@ -51,6 +51,8 @@ in memory only, and the stored history begins after it."""
 PART_CHANGES = 2000
 """A revision with more changes is stored in parts. No constant: in some simulated runs it is small."""
 PAST_RANGES_MAX: Final = 8
+QUIET_RANGES_MAX: Final = 8
+QUIET_REVISIONS_MIN: Final = 4
 IDLE_CHECKS_MAX: Final = 10
 _ROW_OVERHEAD_BYTES: Final = 200
 """Of a change in a row. All versions must agree on which rows are too large."""
@@ -146,6 +148,8 @@ class History:
         self._beginning = self._stored_after = self._common_after = 0
         self._bytes = self._common_bytes = self._keys_bytes = 0
         self._past_ranges: list[PastRange] = []
+        # (Start, end) of a watched range → revisions that have changed none of its keys.
+        self._quiet: dict[tuple[str, str | None], range] = {}
         # While rows are loaded: key → its newest record.
         self._loaded_records: dict[str, Value | None] = {}
 
@@ -241,6 +245,24 @@ class History:
                     for change in islice(part, bisect_right(part, key, key=_KEY) if key else 0, None):
                         yield revision, change
             revision, key = revision + 1, ""
+
+    def after_in_range(self, revision: int, key: str, start: str, end: str | None) -> Iterator[tuple[int, ChangedKey]]:
+        """As ``after``, but skip the revisions in which an earlier call has found no key of this range.
+
+        After a failover, many clients resume the same watch from positions that are up to a minute old.
+        """
+        first = revision + bool(key)
+        quiet = self._quiet.get((start, end), range(0))
+        if revision in quiet:
+            first, revision, key = quiet.start, quiet.stop, ""
+        for found, change in self.after(revision, key):
+            if start <= change.key and (end is None or change.key < end):
+                first = found + 1
+            yield found, change
+        if self.last - first >= QUIET_REVISIONS_MIN:
+            self._quiet[start, end] = range(first, self.last + 1)
+            if len(self._quiet) > QUIET_RANGES_MAX:
+                del self._quiet[next(iter(self._quiet))]
 
     def dropped_keys(self, revision: int) -> Iterable[str] | None:
         """Return the keys whose changes from a revision on are not here any more; None: they are not known."""
@@ -410,7 +432,7 @@ class History:
 
     def load(self, rows: Mapping[str, Value | None]) -> None:
         """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
-        self._is_loaded = True
+        self._is_loaded, self._quiet = True, {}
         for name, value in rows.items():
             if name == BEGINNING_ROW:
                 if value is None:
