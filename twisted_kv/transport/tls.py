@@ -21,7 +21,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 from OpenSSL.crypto import X509
 from OpenSSL.SSL import TLS1_3_VERSION, VERIFY_CLIENT_ONCE, VERIFY_PEER, Connection, Context
-from twisted.internet import ssl
+from twisted.internet import ssl, tcp
 from twisted.internet.abstract import isIPAddress
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint, wrapClientTLS, wrapServerTLS
@@ -31,8 +31,10 @@ from twisted.internet.interfaces import (
     IStreamClientEndpoint,
     IStreamServerEndpoint,
 )
+from twisted.protocols.tls import BufferingTLSTransport
 from twisted.python.failure import Failure
-from zope.interface import implementer
+from zope.interface import implementedBy, implementer
+from zope.interface.declarations import Provides
 
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.transport import tls_errors
@@ -47,6 +49,14 @@ HOST_ATTRIBUTE: Final = x509.NameOID.ORGANIZATIONAL_UNIT_NAME
 REVOKED: Final = "the certificate is revoked, because its host was removed from the cluster ({})"
 CACHED_HOSTS_MAX: Final = 64
 """All outgoing connections to a host share one OpenSSL context. Each still has a full handshake."""
+
+
+_DECLARATIONS: Final = [
+    Provides(BufferingTLSTransport, provided)
+    for transport in (tcp.Client, tcp.Server)
+    for provided in (*implementedBy(transport), implementedBy(transport))
+]
+"""Twisted declares these for each TLS connection. They are slow to compute, and cached only while they are in use."""
 
 
 class Files(NamedTuple):
@@ -390,6 +400,7 @@ def _authorities(files: Files) -> list[x509.Certificate]:
         raise ValueError(f"the authority cannot be read: {error}") from None
 
 
+@lru_cache(maxsize=8)
 def _trusted(files: Files) -> Any:
     return ssl.trustRootFromCertificates(
         [ssl.Certificate(X509.from_cryptography(each)) for each in _authorities(files)]
