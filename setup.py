@@ -23,7 +23,7 @@ COMPILED = {
     "twisted_kv/client/batching": (
         "batcher group_client key_router load_shedding pending_calls read_batcher write_batcher"
     ),
-    "twisted_kv/client/routing": "controller_list failed_attempts leader_client",
+    "twisted_kv/client/routing": "controller_list failed_attempts leader_client leader_monitor",
     "twisted_kv/consensus": "core leadership progress quorum read_index roles state",
     "twisted_kv/consensus/paxos": (
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"

@@ -27,7 +27,7 @@ from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Ta
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.report import Table
 from benchmarks.shared.sample_statistics import Spread, percentile
-from twisted_kv.client.routing.leader_client import ATTEMPT_SECONDS
+from twisted_kv.client.routing.leader_monitor import SUSPECT_SECONDS
 
 DOWN_SECONDS: Final = 1.0
 """Time until a killed server is started again."""
@@ -290,8 +290,8 @@ def description(plan: Plan, peers: Sequence[Replicated]) -> list[str]:
         f"the {plan.role} gets {signal.Signals(plan.signum).name} every {plan.period_seconds:g} s while {plan.clients} "
         f"clients put, and comes back {plan.down_seconds:g} s later",
         f"the election timeout is {elections}",
-        f"a put without an answer is repeated after {ATTEMPT_SECONDS:g} s by a Clerk, and after "
-        f"{ETCD_ATTEMPT_SECONDS:g} s by the load of etcd",
+        f"a Clerk checks its leader after {SUSPECT_SECONDS:g} s without an answer, and the etcd client retries its put "
+        f"after {ETCD_ATTEMPT_SECONDS:g} s",
     ]
 
 

@@ -21,6 +21,8 @@ NODE_ENDPOINT: Final = "tcp:127.0.0.1:7000"
 """Default client endpoint of a kv-node."""
 TLS_NODE_ENDPOINT: Final = "tls:127.0.0.1:7000"
 """The same endpoint with TLS, which credentials need."""
+NO_CLUSTER: Final = "?"
+"""No cluster has this id, so a controller or host answers a query for it with its own, even without a leader."""
 CONNECTION_REFUSED: Final = "connection refused"
 """The end of the error message if nothing listens at an endpoint. The Clerk adds advice to it."""
 
@@ -74,6 +76,9 @@ BALANCE_SECONDS_DEFAULT: Final = 120
 
 # Long poll: if there is no configuration after the group's own, the controller delays its answer for so long.
 CONFIGURATION_HELD_SECONDS: Final = 2.0
+
+# Long poll: a server that knows no leader holds a client's probe for at most this long.
+LEADER_HELD_SECONDS: Final = 5.0
 
 # The leader holds a request that waits for a lock, or for the decision of a transaction, at most so long. That is
 # longer than a transaction keeps its locks, so the request does not lose its place in the queue.

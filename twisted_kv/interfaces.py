@@ -379,3 +379,26 @@ class INetwork(Protocol):
 
     def close(self) -> Deferred[None]:
         """Close every connection. Fires when all are closed."""
+
+
+class IConnections(Protocol):
+    """The connections of a network that has any, in its optional attribute ``connections``."""
+
+    def keep_open(self, endpoint: str) -> None:
+        """Connect without sending a request, or keep an idle connection open for longer."""
+
+    def handshake_due(self, endpoint: str) -> float:
+        """Return the time until which the last handshake with this endpoint explains silence, or minus infinity."""
+
+
+class _NoConnections:
+    def keep_open(self, endpoint: str) -> None:
+        pass
+
+    def handshake_due(self, endpoint: str) -> float:
+        return float("-inf")
+
+
+def connections_of(network: INetwork) -> IConnections:
+    """Return the connections of a network. One that delivers single messages has none."""
+    return getattr(network, "connections", _NoConnections())

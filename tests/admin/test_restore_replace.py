@@ -17,8 +17,9 @@ from twisted_kv.admin.restore_comparison import KeySelection, check_restore
 from twisted_kv.admin.restore_marks import MARK_PREFIX, delete_marks, find_marks, put_marks
 from twisted_kv.blocking import Clerk
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.errors import CommandRefused
+from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.testing import SimulatedCluster
 
 SHOP = ["shop/", "queue/{orders}/", "queue/{mail}/", "shop/a"]
 
@@ -163,15 +164,21 @@ def test_no_backup_is_taken_until_each_restore_has_ended(tmp_path: Path) -> None
         assert take_backup(cluster, tmp_path / "b", is_regular=True).manifest.keys == 0
 
 
-def test_the_search_for_marks_may_take_longer_than_the_timeout() -> None:
-    """The paused group stands for one that sorts millions of keys."""
+def test_the_search_for_marks_may_take_longer_than_the_timeout(monkeypatch) -> None:
+    """The delay stands for the sorting of millions of keys, during which a leader answers other requests."""
     with small_cluster() as cluster:
         clerk = cluster.clerk()
         cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), [""], 5))
-        cluster.pause(*cluster.groups[100])
+        call = clerk.router.network.call
+
+        def delay_scans(endpoint, verb, *arguments):
+            return cluster.sleep(7 if verb == "kv_scan" else 0).addCallback(lambda _: call(endpoint, verb, *arguments))
+
+        monkeypatch.setattr(clerk.router.network, "call", delay_scans)
         finding = cluster.start(find_marks(clerk, 5))
-        cluster.pass_time(7)
-        cluster.resume(*cluster.groups[100])
+        cluster.pass_time(6)
+        monkeypatch.undo()
+        assert not finding.called
         assert cluster.run(delete_marks(clerk, cluster.run(finding), [""], 5)) == cluster.run(marks_in(clerk)) == []
 
 
@@ -228,3 +235,10 @@ def test_the_command(tmp_path: Path, real_servers: RealServers) -> None:
         clerk.put(f"{MARK_PREFIX}00000000/0", "")
         assert "taken during a restore" in kv("backup", tmp_path / "by-hand", status=0).errors
         assert "no regular backup" in kv("backup", tmp_path / "backup-20260101T000000Z-c0ffee01", status=1).errors
+
+
+def test_the_search_for_marks_ends_when_a_group_is_unresponsive():
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
+        cluster.pause(cluster.leader(101))
+        with pytest.raises(Unavailable, match="has not responded for 2 s"):
+            cluster.run(find_marks(cluster.clerk(), 2), timeout=2.1)

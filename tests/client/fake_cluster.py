@@ -16,11 +16,11 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.client.routing.cluster_vote import NO_CLUSTER
-from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.constants import NO_CLUSTER, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import Reason
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.checkers.independent_rules import execute
+from twisted_kv.simulation.world.network import SILENCE_SECONDS
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     READS,
@@ -50,6 +50,7 @@ from twisted_kv.transport.protocol import (
     CTL_ENROLL,
     CTL_QUERY,
     FIND_LEADER,
+    FIND_LEADERS,
     IAM,
     KV_CONTROLLERS,
     KV_OPEN,
@@ -62,10 +63,12 @@ from twisted_kv.transport.protocol import (
     NotLeading,
     Outcomes,
     PresentControllers,
+    ReachableLeader,
     Rejected,
     Unsettled,
     WrongCluster,
 )
+from twisted_kv.transport.wire_errors import CancelledUnsent
 
 LATENCY = 0.002
 CONTROLLERS = ("c1", "c2", "c3")
@@ -315,6 +318,8 @@ class FakeNetwork:
     def __init__(self, cluster: FakeCluster) -> None:
         self.cluster = cluster
         self.calls: list[tuple[str, str]] = []
+        self.probes: list[str] = []
+        self.knows_probes = True
         self.timeouts: list[float] = []
         self.cut: dict[str, type[Exception] | None] = {}
 
@@ -327,24 +332,70 @@ class FakeNetwork:
             return fail(NotSent("cut"))
         return succeed(self.cluster.serve(endpoint, CTL_QUERY, body))
 
+    def _probe(self, endpoint: str, held_seconds: float, timeout: float) -> Deferred[bytes]:
+        """Answer FIND_LEADER. Only ``cut`` affects it, and a leader that is cut off is dead for its followers too."""
+        cluster, began = self.cluster, self.cluster.clock.seconds()
+        self.probes.append(endpoint)
+        answer: Deferred[bytes] = Deferred(lambda _: timer.cancel())
+
+        def poll() -> None:
+            nonlocal timer
+            waited = cluster.clock.seconds() - began
+            groups = [(group.endpoints, group.leader) for group in cluster.groups.values()]
+            groups += [(each, cluster.leading_controller) for each in (CONTROLLERS, cluster.new_controllers)]
+            peers, leader = next(((peers, leader) for peers, leader in groups if endpoint in peers), ((), None))
+            has_leader = leader in range(len(peers)) and peers[leader] not in self.cut
+            if error := self.cut.get(endpoint, None if peers else NotSent):
+                answer.errback(error("cut"))
+            elif waited >= timeout - 1e-9:
+                answer.errback(LostAnswer("timeout"))
+            elif endpoint not in self.cut and not self.knows_probes:
+                answer.errback(NotSent(f"{Reason.UNKNOWN_NAME.value} {FIND_LEADER}", is_connected=True))
+            elif endpoint not in self.cut and (has_leader or waited >= held_seconds):
+                found = (leader + 1, peers[leader]) if has_leader else (0, "")
+                answer.callback(ANSWERS.encode(ReachableLeader(peers.index(endpoint) + 1, *found)))
+            else:
+                timer = cluster.clock.callLater(0.02, poll)
+
+        timer = cluster.clock.callLater(min(2 * LATENCY, timeout), poll)
+        return answer
+
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         raise AssertionError("clients send nothing one-way")
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         if verb == CTL_QUERY and CONFIGURATION_QUERIES.decode(body).cluster == NO_CLUSTER:
             return self._vote(endpoint, body)
-        if verb == FIND_LEADER:  # as from servers of 0.2.0; tests/simulation/test_sim_broken_link has present ones
-            return fail(NotSent(f"{Reason.UNKNOWN_NAME.value} {verb}", is_connected=endpoint not in self.cut))
+        if verb == FIND_LEADER:
+            return self._probe(endpoint, FIND_LEADERS.decode(body).seconds, timeout)
         self.calls.append((endpoint, verb))
         self.timeouts.append(timeout)
         clock, faults = self.cluster.clock, self.cluster.faults
         fault = faults.pop(0) if faults else self.cluster.nemesis()
-        answer: Deferred[bytes] = Deferred(lambda _: timer.cancel())
-        overdue = NotSent if fault is unreachable else LostAnswer
-        timer = clock.callLater(timeout, answer.errback, overdue("timeout"))
-        if endpoint in self.cut:
+        if endpoint in self.cut and fault is not unreachable:
             wrong = self.cut[endpoint]
             fault = silent if wrong is None else lambda *_: wrong("cut")
+        error = NotSent("timeout") if fault is unreachable else LostAnswer("timeout")
+
+        def cancel(_: Any) -> None:
+            timer.cancel()
+            if fault is unreachable:
+                answer.errback(CancelledUnsent())
+
+        def wait(left: float) -> None:
+            """As in the simulator, a connection that has lost a message breaks once its link works."""
+            nonlocal timer
+            is_lost = fault in (silent, mute, unreachable)
+            if left < timeout and endpoint not in self.cut:
+                answer.errback(error)
+            elif is_lost and left > SILENCE_SECONDS:
+                timer = clock.callLater(SILENCE_SECONDS, wait, left - SILENCE_SECONDS)
+            else:
+                timer = clock.callLater(left, answer.errback, error)
+
+        timer: Any = None
+        answer: Deferred[bytes] = Deferred(cancel)
+        wait(timeout)
 
         def reply(result: Any) -> None:
             if result is not None and not answer.called:
@@ -393,6 +444,11 @@ def dropped(cluster: FakeCluster, endpoint: str, verb: str, body: bytes) -> Any:
 
 def silent(cluster: FakeCluster, endpoint: str, verb: str, body: bytes) -> Any:
     """The request does not arrive, and the client is not notified."""
+    return None
+
+
+def held(cluster: FakeCluster, endpoint: str, verb: str, body: bytes) -> Any:
+    """The server is alive, but does not finish the request."""
     return None
 
 

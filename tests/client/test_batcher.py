@@ -8,11 +8,11 @@ from tests.client import fake_cluster as fake
 from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.batching.batcher import BATCH_BYTES, BATCH_CALLS_MAX, BATCHES_IN_FLIGHT_MAX, REST_CALLS_MAX
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.errors import Overloaded
+from twisted_kv.errors import Overloaded, Unavailable
 from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, READS
 from twisted_kv.state_machine.keys.leases import LeaseChange
-from twisted_kv.transport.protocol import KV_READ, KV_WRITE, Busy
+from twisted_kv.transport.protocol import KV_OPEN, KV_READ, KV_WRITE, Busy
 
 
 @pytest.fixture
@@ -287,3 +287,18 @@ def test_a_large_call_that_has_waited_long_is_sent_between_smaller_ones(cluster,
     large = clerk.put("k", "x" * BATCH_BYTES, timeout=1.4)
     put_smaller(5 * BATCHES_IN_FLIGHT_MAX)
     assert cluster.result(large) is None
+
+
+def test_a_lone_large_call_is_sent_after_its_session_has_opened_slowly(cluster):
+    def stalled(cluster, endpoint, verb, body):
+        cluster.clock.advance(5.5 if verb == KV_OPEN and endpoint == "g1a" else 0)
+        return fake.fine(cluster, endpoint, verb, body)
+
+    cluster.nemesis = lambda: stalled
+    assert cluster.result(cluster.clerk().put("k", "x" * BATCH_BYTES)) is None
+
+
+def test_the_error_names_a_group_that_was_never_reached(cluster):
+    cluster.network.cut = dict.fromkeys(cluster.groups[1].endpoints, NotSent)
+    with pytest.raises(Unavailable, match=r"the controllers answered, but no server of group 1 did.*forwarded port"):
+        cluster.result(cluster.clerk().put("k", "v", timeout=1))

@@ -427,6 +427,9 @@ def test_one_unsettled_attempt_makes_the_outcome_unknown(cluster: FakeCluster):
     cluster.faults = [fake.dropped] + [fake.refused] * 10_000
     with pytest.raises(OutcomeUnknown):
         cluster.result(clerk.put("k", "v", timeout=3.0))
+    cluster.faults = []
+    cluster.run(2)  # a configuration query in the background would get the next fault
+    cluster.result(clerk.get("k"))
     cluster.faults = [fake.dropped] + [fake.rejected] * 10
     with pytest.raises(OutcomeUnknown):
         cluster.result(clerk.put("k", "v", timeout=3.0))
@@ -449,6 +452,7 @@ def test_an_attempt_ends_before_the_deadline_so_that_its_answer_counts(cluster: 
     """Servers that cannot be reached have executed nothing, also for calls with different deadlines."""
     clerk = warm(cluster)
     cluster.nemesis = lambda: fake.unreachable
+    cluster.network.cut = dict.fromkeys(cluster.groups[1].endpoints, NotSent)
     puts = [clerk.put("k", "v", timeout=1.5 + 0.3 * number) for number in range(10)]
     cluster.run(5)
     assert [type(failed(put)) for put in puts] == [Unavailable] * 10

@@ -6,15 +6,17 @@ from typing import Any
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
+from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
 from twisted_kv.client.routing.cluster_vote import find_cluster
 from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.testing import SimulatedCluster
-from twisted_kv.transport.protocol import ANSWERS, IAM, WHO, Iam, NotLeading, WrongCluster
+from twisted_kv.transport.protocol import ANSWERS, WHO, NotLeading, WrongCluster
 
 SILENT, REFUSED, NO_LEADER = "silent", "refused", "no leader"
 
@@ -40,7 +42,7 @@ class Network:
 def vote(*clusters: str) -> tuple[Any, Network]:
     network: Any = Network({f"c{place}": cluster for place, cluster in enumerate(clusters)})
     results: list[Any] = []
-    ensureDeferred(find_cluster(network, [*network.clusters])).addBoth(results.append)
+    ensureDeferred(find_cluster(network, Clock(), [*network.clusters], 10)).addBoth(results.append)
     if not results:  # a second later
         for request in network.silent:
             request.errback(LostAnswer("timeout"))
@@ -75,7 +77,7 @@ def test_a_dead_controller_delays_nobody() -> None:
 
 def test_a_cancelled_vote_cancels_its_requests() -> None:
     network: Any = Network({"one": SILENT, "two": SILENT})
-    vote = ensureDeferred(find_cluster(network, [*network.clusters]))
+    vote = ensureDeferred(find_cluster(network, Clock(), [*network.clusters], 10))
     results: list[Any] = []
     vote.addBoth(results.append)
     vote.cancel()
@@ -90,7 +92,7 @@ def test_the_first_release_answers_with_a_configuration() -> None:
 
     network: Any = Old({"a": "ours", "b": "ours"})
     results: list[Any] = []
-    ensureDeferred(find_cluster(network, ["a", "b"])).addBoth(results.append)
+    ensureDeferred(find_cluster(network, Clock(), ["a", "b"], 10)).addBoth(results.append)
     assert results == ["ours"]
 
 
@@ -110,15 +112,13 @@ def test_slow_controllers_of_the_same_cluster_cause_no_warning(voters: tuple[str
 
     class Slow(Network):
         def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
-            if verb == WHO:
-                return succeed(IAM.encode(Iam(0, 0, "", "ours", voters=tuple(enumerate(voters)))))
-            return (
-                super().call(endpoint, verb, body, timeout, *limit) if endpoint == "c0" else fail(LostAnswer("timeout"))
-            )
+            assert verb != WHO, "users may not call it"
+            answer = ANSWERS.encode(WrongCluster(1, "ours", "?", endpoints=voters))
+            return succeed(answer) if endpoint == "c0" else fail(LostAnswer("timeout"))
 
     network: Any = Slow({"c0": "ours"})
     with capturedLogs() as events:
-        assert ensureDeferred(find_cluster(network, ["c0", "c1", "c2", "c3"])).result == "ours"
+        assert ensureDeferred(find_cluster(network, Clock(), ["c0", "c1", "c2", "c3"], 10)).result == "ours"
     assert bool(events) == warns
 
 
@@ -130,3 +130,14 @@ def test_a_new_client_does_not_wait_for_a_frozen_controller():
             began = cluster.now
             cluster.run(cluster.clerk().get("a"))
             assert cluster.now - began < 0.3
+
+
+def test_a_vote_outlasts_a_short_timeout_for_the_next_call():
+    with SimulatedCluster(groups=1, members=1, shards=2) as cluster:
+        admin, leader = cluster.controller_clerk("admin"), cluster._open_cluster.leader(0)
+        for follower in {*cluster.controllers} - {leader}:
+            cluster._open_cluster.hub.set_conditions("admin", follower, Conditions(request_seconds=(60.0, 60.0)))
+        with pytest.raises(Unavailable):
+            cluster.run(admin.query(timeout=0.5))
+        cluster.pass_time(1)
+        assert cluster.run(admin.query(timeout=0.5)).num == 1

@@ -11,9 +11,10 @@ from tests.client import fake_cluster as fake
 from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, MIB
+from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
-from twisted_kv.interfaces import CallNotAuthorized
+from twisted_kv.interfaces import CallNotAuthorized, NotSent
 from twisted_kv.state_machine.commands import READS, Done, Read, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -67,49 +68,52 @@ def test_the_leader_is_remembered(cluster: FakeCluster, client: LeaderClient):
     assert attempted_endpoints(cluster) == ["g1a"] * 3
 
 
-def test_a_hint_to_a_known_node_is_followed(cluster: FakeCluster, client: LeaderClient):
-    """The client learns from the answers which node is behind which endpoint."""
-    cluster.groups[1].leader = None
-    for _ in range(3):
-        attempt(cluster, client)
+def test_a_follower_names_the_leader(cluster: FakeCluster, client: LeaderClient):
     cluster.groups[1].leader = 2
-    assert attempted_endpoints(cluster) == ["g1a", "g1b", "g1c"]
     attempt(cluster, client)
-    attempt(cluster, client)
-    assert attempted_endpoints(cluster)[3:] == ["g1a", "g1c"], "not by way of g1b"
-    assert client.leader_known
+    assert attempt(cluster, client) == Outcomes(3, (Done(None),))
+    assert attempted_endpoints(cluster) == cluster.network.probes == ["g1a", "g1c"], "g1b needs no connection"
 
 
-def test_a_hint_to_an_unknown_node_leads_to_the_next_endpoint(cluster: FakeCluster, client: LeaderClient):
-    cluster.groups[1].leader = 1
+@pytest.mark.parametrize("error", [NotSent, None], ids=["killed", "frozen"])
+def test_requests_wait_unsent_for_the_next_leader(cluster: FakeCluster, client: LeaderClient, error):
     attempt(cluster, client)
-    assert attempt(cluster, client) == Outcomes(2, (Done(None),))
-    assert attempted_endpoints(cluster) == ["g1a", "g1b"]
+    cluster.network.cut["g1a"] = error
+    waiting = ensureDeferred(client.call(KV_READ, BODY, 10.0, False))
+    cluster.run(3)
+    assert isinstance(attempt(cluster, client, seconds_max=1.0), NotReached)
+    cluster.groups[1].leader = 2
+    cluster.result(waiting, seconds=0.05)
+    assert attempted_endpoints(cluster) == ["g1a", "g1a", "g1c"]
+    assert len(cluster.network.probes) <= 8
 
 
-def test_a_hint_to_a_server_that_just_failed_is_not_followed(cluster: FakeCluster, client: LeaderClient):
-    """Followers refer to a stopped leader until their election timeout."""
-    for _ in range(2):
-        attempt(cluster, client)
-    attempt(cluster, client, fake.refused)
+@pytest.mark.parametrize("error", [NotSent, None], ids=["killed", "frozen"])
+def test_the_leader_is_found_among_servers_that_do_not_know_the_probe(cluster, client, error):
+    cluster.network.knows_probes = False
     attempt(cluster, client)
-    attempt(cluster, client)
-    assert attempted_endpoints(cluster)[2:] == ["g1a", "g1b", "g1c"]
+    cluster.network.cut["g1a"], cluster.groups[1].leader = error, None
+    waiting = ensureDeferred(client.call(KV_READ, BODY, 10.0, False))
+    cluster.run(0.3)
+    cluster.groups[1].leader = 2
+    cluster.result(waiting, seconds=0.3 if error else 0.8)
 
 
-def test_pauses_between_failed_rounds_grow(cluster: FakeCluster, client: LeaderClient):
-    """Scenario 47."""
-    pauses = []
-    for _ in range(6):
-        for _ in range(2):
-            attempt(cluster, client, fake.refused)
-            assert client.retry_delay() == 0
-        attempt(cluster, client, fake.refused)
-        pauses.append(client.retry_delay())
-        cluster.run(client.retry_delay())
-    assert pauses == pytest.approx([0.01, 0.02, 0.04, 0.05, 0.05, 0.05])
-    attempt(cluster, client)
-    assert client.retry_delay() == 0
+def test_an_idle_client_sends_nothing(cluster: FakeCluster, client: LeaderClient):
+    attempt(cluster, client, fake.dropped)
+    cluster.run(60)
+    assert cluster.network.probes == []
+
+
+def test_probes_of_servers_that_are_down_back_off(cluster: FakeCluster, client: LeaderClient):
+    cluster.network.cut = dict.fromkeys(client.endpoints, NotSent)
+    waiting = ensureDeferred(client.call(KV_READ, BODY, 30.0, False))
+    cluster.run(2)
+    cluster.network.probes.clear()
+    cluster.run(10)
+    assert 10 <= cluster.network.probes.count("g1a") <= 20
+    cluster.network.cut = {}
+    cluster.result(waiting, seconds=1)
 
 
 def test_a_late_failure_of_an_earlier_server_is_ignored(cluster: FakeCluster, client: LeaderClient):
@@ -122,17 +126,19 @@ def test_a_late_failure_of_an_earlier_server_is_ignored(cluster: FakeCluster, cl
     assert attempted_endpoints(cluster) == ["g1a", "g1a", "g1a", "g1b"]
 
 
-def test_a_long_poll_gets_a_longer_timeout(cluster: FakeCluster, client: LeaderClient):
-    """A server that holds a request until there is a change must not be taken for an unreachable one."""
-    cluster.faults = [fake.silent]
-    cluster.result(client.attempt(CTL_NEXT, BODY, 10.0))
-    assert cluster.network.timeouts == pytest.approx([1.0 + CONFIGURATION_HELD_SECONDS], rel=0.01)
+def test_a_long_poll_causes_no_check_while_it_may_be_held(cluster: FakeCluster, client: LeaderClient):
+    cluster.faults = [fake.held]
+    client.attempt(CTL_NEXT, BODY, 10.0)
+    cluster.run(CONFIGURATION_HELD_SECONDS)
+    assert cluster.network.probes == []
+    cluster.run(0.5)
+    assert cluster.network.probes == ["g1a"]
 
 
 def test_requests_that_a_former_leader_holds_end_when_another_server_leads(cluster: FakeCluster, client: LeaderClient):
     """It may hang, and would not answer for a minute."""
     attempt(cluster, client)
-    cluster.faults = [fake.silent, fake.silent]
+    cluster.faults = [fake.held, fake.held]
     held, also_held = (client.attempt(KV_WATCH, BODY, 1e9) for _ in range(2))
     attempt(cluster, client)
     assert not held.called, "the leader is still the same"
@@ -148,63 +154,21 @@ def test_requests_that_a_former_leader_holds_end_when_another_server_leads(clust
     assert cluster.clock.getDelayedCalls() == []
 
 
-def test_the_timeout_of_an_attempt_grows_without_answers_up_to_the_deadline(cluster: FakeCluster, client: LeaderClient):
-    """So a slow server does not get more and more retries."""
-    for fault in [fake.silent, fake.not_leading, fake.not_leading] * 5:
-        attempt(cluster, client, fault, seconds_max=6.0)
-    assert attempted_endpoints(cluster)[::3] == ["g1a"] * 5
-    assert cluster.network.timeouts[::3] == pytest.approx([1.0, 2.0, 4.0, 6.0, 6.0], rel=0.01)
-    while not client.leader_known:
-        attempt(cluster, client)
-    attempt(cluster, client)
-    assert cluster.network.timeouts[-1] == pytest.approx(1.0, rel=0.01)
-    cluster.result(client.attempt(KV_READ, READS.encode(Read(("k" * 4 * MIB,))), 10.0))
-    assert cluster.network.timeouts[-1] == pytest.approx(5.0, rel=0.01)
+@pytest.mark.parametrize("knows_probes", [True, False])
+def test_a_slow_request_is_not_sent_again_to_a_live_leader(cluster: FakeCluster, client: LeaderClient, knows_probes):
+    cluster.network.knows_probes = knows_probes
+    with pytest.raises(OutcomeUnknown):
+        request(cluster, client, [fake.held], seconds=20.0)
+    assert attempted_endpoints(cluster) == ["g1a"]
+    assert {*cluster.network.probes} == {"g1a"} and len(cluster.network.probes) <= 1 + 20.0 / CHECK_SECONDS
 
 
-def test_a_server_without_an_answer_does_not_lengthen_the_timeout_of_others(cluster: FakeCluster, client: LeaderClient):
-    """Otherwise each server behind a partition would delay the search for the leader twice as long as the last."""
-    for _ in range(6):
-        attempt(cluster, client, fake.silent)
-    assert attempted_endpoints(cluster) == ["g1a", "g1b", "g1c"] * 2
-    assert cluster.network.timeouts == pytest.approx([1.0] * 3 + [2.0] * 3, rel=0.01)
-
-
-def test_a_lost_connection_does_not_lengthen_the_timeout(cluster: FakeCluster, client: LeaderClient):
-    for _ in range(3):
-        attempt(cluster, client, fake.dropped)
-    assert cluster.network.timeouts == pytest.approx([1.0] * 3, rel=0.01)
-
-
-def test_an_unreachable_server_gets_a_short_timeout(cluster: FakeCluster, client: LeaderClient):
-    """The network may pause before it connects again, but a killed leader should cost less than a second."""
-    attempt(cluster, client, fake.refused)
-    for _ in range(2):
-        attempt(cluster, client, fake.not_leading)
-    attempt(cluster, client, fake.not_leading)
-    assert cluster.network.calls[0] == cluster.network.calls[3]
-    assert cluster.network.timeouts == pytest.approx([1.0, 1.0, 1.0, 0.02], rel=0.01)
-    for _ in range(3):
-        attempt(cluster, client, fake.not_leading)
-    assert cluster.network.timeouts[-1] == pytest.approx(1.0, rel=0.01), "it has answered"
-
-
-def test_a_short_attempt_without_an_answer_does_not_lengthen_the_timeout(cluster: FakeCluster, client: LeaderClient):
-    """After a partition, the next attempt must not wait long for a request that was lost in it."""
-    for fault in [fake.refused] * 3 + [fake.silent] * 3 + [fake.not_leading]:
-        attempt(cluster, client, fault)
-    assert cluster.network.timeouts == pytest.approx([1.0] * 3 + [0.02] * 3 + [1.0], rel=0.01)
-
-
-def test_a_busy_server_that_does_not_lead_is_retried_once(cluster: FakeCluster, client: LeaderClient):
-    attempt(cluster, client)
-    attempt(cluster, client, fake.answering(Busy(1, 0.3)))
-    assert client.retry_delay() == pytest.approx(0.3)
-    cluster.run(0.3)
+def test_a_server_that_is_not_ready_gets_no_more_requests(cluster: FakeCluster, client: LeaderClient):
+    cluster.groups[1].leader = 1
     attempt(cluster, client, fake.answering(Busy(1, 0.3)))
     assert client.retry_delay() == 0
     attempt(cluster, client)
-    assert attempted_endpoints(cluster) == ["g1a", "g1a", "g1a", "g1b"]
+    assert attempted_endpoints(cluster) == ["g1a", "g1b"]
 
 
 def test_a_busy_leader_is_retried_with_growing_pauses(cluster: FakeCluster, client: LeaderClient):
@@ -228,21 +192,6 @@ def test_attempts_refused_at_the_same_time_count_as_one(cluster: FakeCluster, cl
     for asked_together in [client.attempt(KV_READ, BODY, 10.0) for _ in range(3)]:
         cluster.result(asked_together)
     assert 0.1 < client.retry_delay() <= 0.2
-
-
-def test_the_timeout_of_an_attempt_follows_the_latency(cluster: FakeCluster, client: LeaderClient):
-    """A retry before the answer can arrive would make a slow leader slower."""
-
-    def slow(cluster, endpoint, verb, body):
-        cluster.clock.advance(0.9)
-        return fake.fine(cluster, endpoint, verb, body)
-
-    attempt(cluster, client, slow)
-    attempt(cluster, client)
-    assert cluster.network.timeouts == pytest.approx([1.0, 2.7], rel=0.05)
-    for _ in range(30):
-        attempt(cluster, client)
-    assert cluster.network.timeouts[-1] == pytest.approx(1.0, rel=0.01)
 
 
 def test_failures_that_may_have_been_executed(cluster: FakeCluster, client: LeaderClient):
@@ -410,3 +359,25 @@ def test_who_names_the_group_that_was_asked_does_not_belong_to_it(cluster: FakeC
     both = Outcomes(1, (WrongGroup(3, 1), Done()))
     assert attempt(cluster, client, fake.answering(both)) == both, "it has executed something"
     assert attempted_endpoints(cluster) == ["g1a", "g1b", "g1b"]
+
+
+@pytest.mark.parametrize("round_trip", [0.3, 0.9, 2.0])
+def test_a_distant_leader_gets_each_request_once_and_few_probes(cluster, client, monkeypatch, round_trip):
+    monkeypatch.setattr(fake, "LATENCY", round_trip / 2)
+    for _ in range(20):
+        request(cluster, client, [], seconds=10.0)
+    assert attempted_endpoints(cluster) == ["g1a"] * 20
+    assert len(cluster.network.probes) < 10
+
+
+def test_a_controller_that_forwards_a_slow_request_keeps_it(cluster: FakeCluster, client: LeaderClient):
+    cluster.groups[1].leader, cluster.faults = 2, [fake.held]
+    forwarded = client.attempt(KV_READ, BODY, 10.0)
+    cluster.run(5)
+    assert not forwarded.called and {*cluster.network.probes} == {"g1a"}
+
+
+def test_no_request_waits_for_servers_that_were_replaced(cluster: FakeCluster, client: LeaderClient):
+    client.is_retired, cluster.network.cut = True, dict.fromkeys(client.endpoints, NotSent)
+    with pytest.raises(Unavailable):
+        cluster.result(ensureDeferred(client.call(KV_READ, BODY, 10.0, False)), seconds=0.1)

@@ -59,7 +59,7 @@ class FakeRoutes:
     async def count_shards(self, deadline: float) -> int:
         return 4
 
-    async def find_again(self, shards: Iterable[int], deadline: float) -> None:
+    async def find_again(self, shards: Iterable[int], deadline: float, retries: int) -> None:
         self.searched.append(set(shards))
         self.clock.advance(1.0)
         if len(self.leaders) > 1:
@@ -116,8 +116,8 @@ def test_a_count_follows_the_pages() -> None:
     assert [(query.start, query.what) for query in leader.asked] == [("", "count"), ("m", "count")]
 
 
-def test_each_page_of_a_count_has_its_own_time() -> None:
-    """To check millions of keys takes longer than one attempt."""
+def test_each_page_of_a_count_may_use_all_remaining_time() -> None:
+    """To check millions of keys takes long."""
 
     def answer(query: ReadRange) -> RangePage:
         clock.advance(1.5)
@@ -126,7 +126,7 @@ def test_each_page_of_a_count_has_its_own_time() -> None:
     clock, leader = Clock(), FakeLeader(answer)
     routes = FakeRoutes(clock, dict.fromkeys(range(4), leader))
     assert result(RangeReader(routes, clock).count(REQUEST, 5.0), clock) == 4
-    assert leader.deadlines == [2.0, 3.5, 5.0, 5.0]
+    assert leader.deadlines == [5.0] * 4
 
 
 def test_without_an_owner_it_fails_at_the_deadline() -> None:

@@ -30,6 +30,9 @@ class Routes:
     def leader_of(self, shard: int) -> Any:
         return self
 
+    def wait_for_route(self, seconds: float) -> Deferred[bool]:
+        return succeed(True)
+
     def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
         query = WATCHES.decode(body)
         assert (query.positions, query.caller, query.cluster) == ((ShardPosition(3, 5),), "user:bob", "ours")
@@ -39,7 +42,13 @@ class Routes:
     async def count_shards(self, deadline: float) -> int:
         return 4
 
-    async def find_again(self, shards: Iterable[int], deadline: float) -> None:
+    def retry_delay(self) -> float:
+        return 1.0
+
+    async def pause(self, seconds: float) -> None:
+        self.clock.advance(seconds)
+
+    async def find_again(self, shards: Iterable[int], deadline: float, retries: int) -> None:
         self.searches += 1
         if self.clock.seconds() >= deadline:
             raise Unavailable("no controller")
@@ -59,7 +68,7 @@ def test_it_follows_the_shard_to_another_leader_or_group() -> None:
     upgrading = Rejected(1, "Unavailable", "not every server knows this call")
     routes = Routes(NotLeading(1, 2), NoAnswer("lost"), MOVED, upgrading, PAGE)
     assert result(routes.ask()) == PAGE
-    assert routes.searches == 4
+    assert routes.searches == 2, "a new leader is found without the controllers"
 
 
 def test_it_fails_if_nobody_answers() -> None:

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
@@ -41,6 +41,9 @@ class Group:
         self.changes: list[ShardChange] = []
         self.beginning = 0
         self.held: dict[Deferred[Any], ReadChanges] = {}
+
+    def wait_for_route(self, seconds: float) -> Deferred[bool]:
+        return succeed(True)
 
     def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
         answer: Deferred[Any] = Deferred(lambda _: self.held.pop(answer))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, gatherResults, succeed
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
@@ -337,6 +337,9 @@ class ScriptedLeader:
         self.clock = clock
         self.asked: list[tuple[ShardPosition, ...]] = []
         self.waiting: Deferred[Any] = Deferred()
+
+    def wait_for_route(self, seconds: float) -> Deferred[bool]:
+        return succeed(True)
 
     def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
         self.asked.append(WATCHES.decode(body).positions)

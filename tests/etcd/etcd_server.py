@@ -33,7 +33,7 @@ from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.slices import Work, finish
 from twisted_kv.state_machine.users import User, Users
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, KV_SCAN
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, FIND_LEADER, KV_SCAN, ReachableLeader
 
 CLUSTER, CONTROLLER, GROUP = "cluster-a", "controller", "group"
 SHARDS = 4
@@ -117,6 +117,8 @@ class OneGroup:
             return
         if self.is_down:
             answer.errback(NotSent("down"))
+        elif verb == FIND_LEADER:
+            answer.callback(ANSWERS.encode(ReachableLeader(1, 1)))
         elif verb == CTL_QUERY:
             answer.callback(ANSWERS.encode(ConfigurationAnswer(CLUSTER, self.configuration, "")))
         elif verb == KV_SCAN:

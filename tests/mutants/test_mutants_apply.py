@@ -94,6 +94,6 @@ def test_a_sample_is_drawn_from_quickly_found_mutants(monkeypatch: pytest.Monkey
 def test_a_bug_in_a_compiled_module_cannot_run(tmp_path: Path) -> None:
     """Python would load the compiled module, which does not have the bug."""
     all_hunts = hunt.Hunt(tmp_path, 0, [], None)
-    (tmp_path / "unpatched/twisted_kv/client/routing/leader_client.abi3.so").touch()
+    (tmp_path / "unpatched/twisted_kv/client/routing/failed_attempts.abi3.so").touch()
     verdict = all_hunts.hunt(next(each for each in MUTANTS if each.name == "client-lost-answer-means-not-sent"))
-    assert verdict.verdict == hunt.BROKEN and "leader_client.py is compiled" in verdict.by
+    assert verdict.verdict == hunt.BROKEN and "failed_attempts.py is compiled" in verdict.by

@@ -1,5 +1,7 @@
 """What a running member tells the parts around it, and other servers."""
 
+from unittest.mock import ANY
+
 import pytest
 from twisted.python.failure import Failure
 
@@ -120,4 +122,4 @@ def test_a_restarted_controller_names_its_cluster_without_a_leader():
         cluster.pass_time(5)
         query = CONFIGURATION_QUERIES.encode(QueryConfiguration(0, cluster="?"))
         answer = inner.running("ctl-1").member.handlers[CTL_QUERY](query).result
-        assert inner.report_of(100).cluster == "" and ANSWERS.decode(answer) == WrongCluster(1, own, "?")
+        assert inner.report_of(100).cluster == "" and ANSWERS.decode(answer) == WrongCluster(1, own, "?", endpoints=ANY)

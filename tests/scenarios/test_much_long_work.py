@@ -532,7 +532,7 @@ def test_a_large_value_for_a_dead_group_is_unavailable_after_a_slow_one(store):
     store.cluster.kill(store.cluster.leader(store.gid))
     with pytest.raises((Unavailable, OutcomeUnknown)) as failure:
         store.run(store.clerk.put(TAG, "x" * 700_000, timeout=3))
-    assert "other large calls" not in failure.value.text
+    assert "behind other calls" not in failure.value.text
 
 
 def test_a_transaction_is_not_aborted_while_another_group_locks_its_keys(store):

@@ -192,6 +192,7 @@ def test_a_function_that_writes_for_ever_ends_at_the_limit(bank, monkeypatch):
 
 @pytest.mark.slow
 def test_a_slow_report_returns_and_delays_no_writer(bank):
+    bank.cluster.pass_time(0.5)  # new groups first raise their feature level
     writes = keep_calling(bank, lambda: bank.transfer(bank.ann, bank.bob))
 
     async def total(tx):
@@ -386,6 +387,7 @@ def test_readers_of_a_key_do_not_wait_for_each_other(bank):
         await tx.get(bank.ann)
         tx.put(bank.key_in(102, f"order{next(numbers)}-"), "")
 
+    bank.cluster.pass_time(0.5)  # new groups first raise their feature level
     numbers, began = count(), bank.cluster.now
     bank.cluster.run(gatherResults([bank.clerk.transaction(order) for _ in range(30)]))
     assert bank.cluster.now - began < 0.25

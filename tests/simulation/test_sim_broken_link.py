@@ -227,17 +227,23 @@ def test_a_member_passes_on_only_requests_for_a_leader(setup: Setup, request_: R
     assert type(setup.result(setup.relay(setup.followers[0], request_))) is Rejected
 
 
-@pytest.mark.parametrize(("limit", "value"), [("CALLS_MAX", 1), ("BYTES_MAX", 40)])
+@pytest.mark.parametrize(
+    ("limit", "value"), [("CALLS_MAX", 1), ("BYTES_MAX", len(RELAYS.encode(Relay(KV_READ, READ, 0.2))))]
+)
 def test_a_member_limits_what_it_passes_on(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(relay, limit, value)
     request, follower = Relay(KV_READ, READ, 0.2), setup.followers[0]
     setup.result(setup.relay(follower, request))  # this makes the connection to the leader
-    setup.cluster.pause(setup.leader)
+    others = setup.leader, setup.followers[1]  # both, so that there is no election
+    for other in others:
+        setup.cluster.pause(other)
     both = [setup.relay(follower, request) for _ in range(2)]
     assert {type(setup.result(each)) for each in both} == {Busy, protocol.Unsettled}
-    setup.cluster.resume(setup.leader)
+    for other in others:
+        setup.cluster.resume(other)
+    setup.world.run_for(0.3)
     assert type(setup.result(setup.relay(follower, request))) is Outcomes
 
 

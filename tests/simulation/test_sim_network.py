@@ -5,7 +5,7 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE, Conditions
-from twisted_kv.simulation.world.network import PING_SECONDS, Hub
+from twisted_kv.simulation.world.network import PING_SECONDS, SILENCE_SECONDS, Hub
 from twisted_kv.simulation.world.world import World
 
 LONG_REORDERING = Conditions(late=2 / 3)
@@ -84,14 +84,14 @@ def test_an_unreliable_network_loses_one_message_in_ten():
 
 
 def test_a_lost_request_is_reported_as_a_lost_answer():
-    """Some callers see the connection close, others nothing until their timeout."""
+    """Some callers see the connection close, others only after some silence."""
     harness = NetworkSetup(Conditions(request_loss=1.0))
     results = [harness.ask(timeout=3.0) for _ in range(50)]
     harness.world.run_for(4)
     assert all(one[0][1].check(LostAnswer) for one in results)
     times = [one[0][0] for one in results]
     assert min(times) < 0.2
-    assert max(times) == 3.0
+    assert max(times) == SILENCE_SECONDS
     assert not harness.received
 
 

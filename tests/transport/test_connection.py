@@ -1,6 +1,7 @@
 """``Connection``: connects when it is used, reconnects after errors, and detects unresponsive peers."""
 
 import random
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,9 @@ class Env:
         self.lost = 0
         self.client = self.server = None
         logger = RateLimitedLogger(self.clock)
-        self.connection = Connection(self.clock, "there", self, TIMEOUTS, logger, self.retired.append, self.lose, login)
+        self.connection = Connection(
+            self.clock, "there", self, TIMEOUTS, logger, self.retired.append, self.lose, login, random=Random(1)
+        )
 
     def lose(self):
         self.lost += 1
@@ -190,9 +193,10 @@ def test_pauses_between_attempts_grow_to_a_second():
         env.refuse()
         assert type(fired[0].value) is NotSent
         pauses.append(round(env.clock.seconds() - began, 2))
-    assert pauses[0] == 0 and 0.04 < pauses[1] < 0.08
-    assert pauses == sorted(pauses)
-    assert 0.9 < pauses[-1] <= TIMEOUTS.retry_max + 0.02
+    assert pauses[0] == 0 and 0.02 < pauses[1] < 0.07
+    assert pauses[:6] == sorted(pauses[:6])
+    assert all(0.5 <= pause <= 1.02 for pause in pauses[6:])
+    assert len({*pauses[6:]}) > 3, "many clients must not reconnect together"
 
 
 def test_a_stable_connection_resets_the_pauses():
@@ -221,9 +225,9 @@ def test_a_stable_connection_resets_the_pauses():
 def test_a_peer_without_a_greeting_times_out():
     """The TCP connection exists, but the peer sends no greeting."""
     env = Env()
-    _, fired = env.call()
+    _, fired = env.call(timeout=30)
     env.accept(silent=True)
-    env.advance(TIMEOUTS.connect - 0.5, pumping=False)
+    env.advance(TIMEOUTS.handshake - 0.5, pumping=False)
     assert fired == []
     env.advance(1, pumping=False)
     assert env.client.aborted and type(fired[0].value) is NotSent
@@ -713,11 +717,11 @@ def test_too_many_logins_are_retried_after_a_pause():
 
 def test_a_login_times_out():
     env = Env(plain={"login": lambda: Deferred()}, login=lambda call, transport: call("login"))
-    _, fired = env.call()
+    _, fired = env.call(timeout=30)
     env.accept()
     env.advance(1)
     assert error_within(0.5, env) == "there cannot be reached: no answer to the login within 1.5 s"
-    env.advance(TIMEOUTS.connect - 1)
+    env.advance(TIMEOUTS.handshake - 1)
     assert type(fired[0].value) is NotSent
     assert str(fired[0].value) == "there cannot be reached: the server did not answer the login", "TLS is not the cause"
 

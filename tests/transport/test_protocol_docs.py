@@ -7,9 +7,11 @@ import ast
 import re
 from pathlib import Path
 
-from twisted_kv.constants import KIB, WIRE_PART_BYTES
+from tests.support.programs import ROOT
+from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
+from twisted_kv.constants import KIB, LEADER_HELD_SECONDS, WIRE_PART_BYTES
 from twisted_kv.script_api import controller_functions, group_functions
-from twisted_kv.transport import chunks, connection, protocol
+from twisted_kv.transport import chunks, protocol
 from twisted_kv.transport.connection import TIMEOUTS
 from twisted_kv.transport.transfers import WINDOW_BYTES_MIN
 
@@ -62,4 +64,16 @@ def test_the_plain_functions_and_their_arguments():
 
 def test_the_numbers_in_the_text():
     assert f"parts of {WINDOW_BYTES_MIN // KIB} to {WIRE_PART_BYTES // KIB} KiB" in docstring_of(chunks)
-    assert f"grows from {TIMEOUTS.retry_first:g} s to {TIMEOUTS.retry_max:g} s" in docstring_of(connection)
+
+
+def test_the_timing_on_the_architecture_page():
+    page = " ".join((ROOT / "docs/internals/design.md").read_text().split())
+    for text in (
+        f"After {SUSPECT_SECONDS:g} s without a response",
+        f"confirm it within {CHECK_SECONDS:g} s",
+        f"probe for up to {LEADER_HELD_SECONDS:g} s",
+        f"TCP gets {TIMEOUTS.connect:g} s",
+        f"the login {TIMEOUTS.handshake:g} s more",
+        f"a ping after {TIMEOUTS.ping_after:g} s and is closed {TIMEOUTS.ping:g} s later",
+    ):
+        assert text in page

@@ -37,8 +37,7 @@ async def test_the_leader_gets_a_request_with_the_rights_of_its_sender(tmp_path:
     try:
         echoes = dict.fromkeys((KV_WRITE, ADM_CUT, SHARD_DROP), succeed)
         parts: Any = SimpleNamespace(node=2, peers={1: await listen(leader, echoes)}, network=follower)
-        replica: Any = SimpleNamespace(standing=SimpleNamespace(leader=1))
-        endpoint = await listen(follower, RelayHandlers(parts, lambda: replica).handlers)
+        endpoint = await listen(follower, RelayHandlers(parts, lambda: 1).handlers)
 
         def relay(network: PBNetwork, verb: str, body: bytes) -> Any:
             return network.call(endpoint, RELAY, RELAYS.encode(Relay(verb, body, 100)), 100)

@@ -186,7 +186,9 @@ class Backup:
 
     async def _query_configuration(self) -> ConfigurationAnswer:
         """Return the newest configuration, confirmed by a quorum."""
-        return await query_newest(self._network, self._call_leader, self._controllers, self._seconds, self._cluster)
+        return await query_newest(
+            self._network, self._clock, self._call_leader, self._controllers, self._seconds, self._cluster
+        )
 
     async def _read_groups(self, wanted: Collection[int], configuration: Configuration, again: bool) -> list[str]:
         """Read each group that may have data, and keep all wanted shards or none. Return why they are not complete."""

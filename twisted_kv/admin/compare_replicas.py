@@ -57,7 +57,7 @@ class ReplicaComparison:
 
         The last two are None unless each shard was found in exactly one group.
         """
-        answer = await query_newest(self._network, self._call_leader, self._controllers, self._seconds)
+        answer = await query_newest(self._network, self._clock, self._call_leader, self._controllers, self._seconds)
         self._cluster = answer.cluster
         members = groups_with_data(answer.configuration, include_sources=False)
         reports = await wait_for_all([ensureDeferred(self._compare_group(member)) for member in members])

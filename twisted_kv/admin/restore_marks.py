@@ -14,9 +14,11 @@ from itertools import count
 from typing import Final
 
 import msgspec
+from twisted.internet.defer import CancelledError, ensureDeferred
 
+from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.errors import BadRequest, KVError, Reason, reason_of
+from twisted_kv.errors import BadRequest, KVError, Reason, Unavailable, reason_of
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -53,8 +55,26 @@ async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequen
 
 async def find_marks(clerk: Clerk, timeout: float) -> dict[str, Value]:
     """Return all marks. A restore calls this before its writes, so that the leaders need not sort the restored keys."""
-    found = clerk.items(MARK_PREFIX, timeout=max(timeout, SEARCH_SECONDS))
-    return {key: value async for key, value in found if is_mark(key)}
+    is_silent = False
+
+    async def search() -> dict[str, Value]:
+        found = clerk.items(MARK_PREFIX, timeout=max(timeout, SEARCH_SECONDS))
+        return {key: value async for key, value in found if is_mark(key)}
+
+    def give_up() -> None:
+        nonlocal is_silent
+        is_silent = True
+        searching.cancel()
+
+    shards = range(await clerk.router.count_shards(clerk.router.deadline_after(timeout)))
+    searching = ensureDeferred(search())
+    try:
+        with silence_limit(clerk.router, shards, timeout, give_up):
+            return await searching
+    except CancelledError:
+        if is_silent:
+            raise Unavailable(f"a group has not responded for {timeout:g} s: see twisted-kv status") from None
+        raise
 
 
 async def delete_marks(clerk: Clerk, marks: Mapping[str, Value], prefixes: Sequence[str], timeout: float) -> list[str]:

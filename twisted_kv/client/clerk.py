@@ -236,7 +236,7 @@ class Clerk(KeyCalls):
 
         Args:
             everything: allows the empty prefix, which deletes all keys of the store, also those of locks and queues.
-            timeout: for each shard, until its leader has begun.
+            timeout: for each shard, until its leader has begun. It then limits how long the leader may be silent.
         """
         if prefix == "" and everything is not True:
             return fail(BadRequest("the empty prefix would delete all keys: pass everything=True if you want that"))

@@ -333,7 +333,7 @@ class ControllerClerk:
     async def _session_number(self, session: AdminSession, deadline: float) -> int:
         """Return the number of the session; opens it if necessary. Concurrent calls get the same number."""
         if not session.number:
-            await self._find_cluster()
+            await self._find_cluster(deadline)
             body = ENROLL.encode(OpenAdminSession(session.nonce, self._cluster))
             answer, _ = await self._call(CTL_ENROLL, body, deadline, is_write=False)
             outcome = answer.outcomes[0]
@@ -348,7 +348,7 @@ class ControllerClerk:
         return (await self._fetch_configuration(checked_integer("configuration number", num), deadline)).configuration
 
     async def _fetch_configuration(self, num: int, deadline: float, gid: int = 0) -> ConfigurationAnswer:
-        await self._find_cluster()
+        await self._find_cluster(deadline)
         body = CONFIGURATION_QUERIES.encode(QueryConfiguration(num, gid, cluster=self._cluster))
         answer, _ = await self._call(CTL_QUERY, body, deadline, is_write=False)
         if isinstance(answer, Refused):
@@ -357,9 +357,9 @@ class ControllerClerk:
         self._cluster = answer.cluster
         return answer
 
-    async def _find_cluster(self) -> None:
+    async def _find_cluster(self, deadline: float) -> None:
         """From here on requests name the cluster: an endpoint may belong to another one by mistake."""
-        self._cluster = self._cluster or self._own_cluster() or await self.leader_client.find_cluster()
+        self._cluster = self._cluster or self._own_cluster() or await self.leader_client.find_cluster(deadline)
 
     async def _owner(self, gid: int, claimed_by: Collection[str], timeout: float | None) -> Owner:
         deadline = deadline_after(self._clock, timeout, self.timeout)
@@ -398,7 +398,7 @@ class ControllerClerk:
 
     async def _read(self, verb: str, codec: Codec[Any], query: QueryUsers | QueryAudit, timeout: float | None) -> Any:
         deadline = deadline_after(self._clock, timeout, self.timeout)
-        await self._find_cluster()
+        await self._find_cluster(deadline)
         body = codec.encode(msgspec.structs.replace(query, cluster=self._cluster))
         answer, _ = await self._call(verb, body, deadline, is_write=False)
         return answer

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
@@ -114,6 +115,8 @@ class StatusCollector:
         groups = newest.earlier | newest.former | listed
         servers = dict.fromkeys(endpoint for endpoints in groups.values() for endpoint in endpoints)
         statuses = await query_statuses(self._network, list(servers), "group")
+        if len(controllers) == len(statuses) == 1:
+            statuses = await self._through_forwarded_port(next(iter(controllers)), statuses, cluster)
         answering = {gid: _members_at(statuses, endpoints) for gid, endpoints in groups.items()}
         by_group = {gid: [each for each in found if _is_of(each, gid, cluster)] for gid, found in answering.items()}
         incomplete = {gid: by_group[gid] for gid in listed if len(answering[gid]) < len(listed[gid])}
@@ -164,6 +167,16 @@ class StatusCollector:
         )
         report.hosts, report.survives_hosts = find_hosts(report, groups)
         return report
+
+    async def _through_forwarded_port(self, controller: str, statuses: Statuses, cluster: str) -> Statuses:
+        """Return the status of the only group. If that belongs to a kv-node, it is also at the controller's address."""
+        ((advertised, status),) = statuses.items()
+        if advertised == controller or (isinstance(status, MemberStatus) and status.cluster == cluster):
+            return statuses
+        found = (await query_statuses(self._network, [controller], "group"))[controller]
+        if isinstance(found, MemberStatus) and found.kind == "group":
+            return {advertised: msgspec.structs.replace(found, endpoint=advertised)}
+        return statuses
 
     async def _find_moved(self, groups: Groups, asked: Container[str], cluster: str) -> dict[int, list[MemberStatus]]:
         """Return gid → status of the voters that answer where these members reach them, and were not asked."""

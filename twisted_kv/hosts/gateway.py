@@ -6,6 +6,7 @@ It also takes the reports of hosts that cannot reach the controllers themselves,
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -14,18 +15,33 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
+from twisted_kv.constants import NO_CLUSTER
 from twisted_kv.errors import KVError, Overloaded, Unavailable
 from twisted_kv.hosts.messages import ENROLL_REQUESTS, HOST_REPORTS, ReportAnswer, as_answer, from_answer
 from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.interfaces import Handler, INetwork, LeaderCall, LostAnswer, NotSent
 from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport import protocol
-from twisted_kv.transport.protocol import ANSWERS, IAM, Busy, Iam, NotLeading, Rejected, Unsettled
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    FIND_LEADERS,
+    IAM,
+    Busy,
+    FindLeader,
+    Iam,
+    NotLeading,
+    ReachableLeader,
+    Rejected,
+    Unsettled,
+    WrongCluster,
+)
 
 FORWARD_SECONDS: Final = 3.0
+PROBE_SECONDS: Final = 1.0
+HELD_PROBE: Final = FIND_LEADERS.encode(FindLeader(FORWARD_SECONDS))
 FORWARDED_VERBS: Final = (
-    protocol.CTL_QUERY,
     protocol.CTL_ENROLL,
     protocol.CTL_CHANGE,
     protocol.CTL_USERS,
@@ -60,6 +76,8 @@ class HostGateway:
         """Verb → request handler."""
         forwarding = {verb: partial(self._answer, partial(self._forward, verb)) for verb in FORWARDED_VERBS}
         return forwarding | {
+            protocol.CTL_QUERY: partial(self._answer, self._query),
+            protocol.FIND_LEADER: partial(self._answer, self._find_leader),
             protocol.ADM_HOSTS: partial(self._answer, self._forward_hosts_request),
             protocol.HOST_ENROLL: partial(self._answer, self._enroll),
             protocol.WHO: self._identify,
@@ -68,13 +86,45 @@ class HostGateway:
     def _answer(self, answer: Callable[[bytes], Any], body: bytes) -> Deferred[bytes]:
         return ensureDeferred(answer(body)).addCallback(ANSWERS.encode)
 
-    async def _forward(self, verb: str, body: bytes) -> Any:
+    async def _query(self, body: bytes) -> Any:
+        """Answer the vote of a new client (client/routing/cluster_vote), and forward any other query."""
+        supervisor = self._supervisor
+        assignment = supervisor.record.assignment
+        with suppress(Malformed):
+            if CONFIGURATION_QUERIES.decode(body).cluster == NO_CLUSTER and assignment.cluster:
+                known = {*supervisor.controllers, *assignment.gateways, *assignment.neighbours.values()}
+                return WrongCluster(NOBODY, assignment.cluster, NO_CLUSTER, endpoints=tuple(sorted(known)))
+        return await self._forward(protocol.CTL_QUERY, body)
+
+    async def _find_leader(self, body: bytes) -> Any:
+        """Claim to lead if the controller to which this host forwards requests reaches the leader."""
+        try:
+            seconds = FIND_LEADERS.decode(body).seconds
+        except Malformed as error:
+            return Rejected(NOBODY, "BadRequest", str(error))
+        if seconds is None:  # a client of version 0.3, which is looking for a relay
+            return ReachableLeader(NOBODY, NOBODY)
+        # Only a controller that has just responded may hold the probe: a frozen one would look the same.
+        answer = await self._forward(protocol.FIND_LEADER, FIND_LEADERS.encode(FindLeader(0.0)), PROBE_SECONDS)
+        if isinstance(answer, ReachableLeader) and answer.leader == NOBODY and seconds:
+            turn = self._turn
+            answer = await self._forward(protocol.FIND_LEADER, HELD_PROBE, FORWARD_SECONDS + PROBE_SECONDS)
+            if getattr(answer, "leader", NOBODY) == NOBODY:  # that controller may be cut off from the others
+                self._turn = turn + 1
+        elif isinstance(answer, NotLeading):  # the controllers may be too old for the probe, so only a request can tell
+            return Rejected(NOBODY, "Unavailable", "no controller has answered the probe")
+        return ReachableLeader(answer.leader, answer.leader) if isinstance(answer, ReachableLeader) else answer
+
+    async def _forward(self, verb: str, body: bytes, seconds: float = FORWARD_SECONDS) -> Any:
         """Return the answer of the first controller that executes a request. Only its sender may repeat it."""
-        controllers = self._supervisor.controllers
+        # Its own controller comes first, so that the failure of another host does not delay this one.
+        row = self._supervisor.record.row
+        own = [row.address.endpoint(server.slot) for server in row.needed_servers]
+        controllers = sorted(self._supervisor.controllers, key=lambda endpoint: endpoint not in own)
         for _ in controllers:
             turn = self._turn
             try:
-                answer = await self._network.call(controllers[turn % len(controllers)], verb, body, FORWARD_SECONDS)
+                answer = await self._network.call(controllers[turn % len(controllers)], verb, body, seconds)
                 decoded = ANSWERS.decode(answer)
                 if not isinstance(decoded, NotLeading) and not (isinstance(decoded, Busy) and not decoded.leads):
                     return decoded

@@ -20,6 +20,7 @@ from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, IStateMachine
 from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
 from twisted_kv.replica.handlers.base import HandlerContext
+from twisted_kv.replica.handlers.leader_finder import LeaderFinder
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.relay import RelayHandlers
 from twisted_kv.replica.log.catch_up import SentChunk
@@ -41,6 +42,7 @@ from twisted_kv.state_machine.commands import Outcome, Read
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import Members
 from twisted_kv.transport.protocol import (
+    FIND_LEADER,
     HELLO,
     IAM,
     KV_READ,
@@ -126,13 +128,15 @@ class Member:
         )
         self._requests = MemberRequests(context, parts, self.record, self.greetings, lambda: self.replica)
         service_handlers, self.make_tasks = make_service(context)
+        finder = LeaderFinder(parts, self._answering, self.long_polls)
         self.handlers: Mapping[str, Handler] = {
             PEER_HELLO: self._greet,
             PEER_STEP: self._receive,
             PEER_ROWS: self._snapshots.handle_rows,
             WHO: self._identify,
             **self._requests.handlers,
-            **RelayHandlers(parts, self._answering).handlers,
+            FIND_LEADER: finder.find,
+            **RelayHandlers(parts, finder.leader).handlers,
             **(self._backups.handlers if parts.kind == "group" else {}),
             **service_handlers,
         }

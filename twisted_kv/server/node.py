@@ -15,6 +15,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, ClassVar, Final
 
+import msgspec
 from twisted.internet.address import UNIXAddress
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.endpoints import quoteStringArgument
@@ -43,11 +44,14 @@ from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     ANSWERS,
     CHANGE_MEMBERS,
+    CTL_QUERY,
+    FIND_LEADER,
     HELLO,
     PEER_HELLO,
     ChangeMember,
@@ -127,9 +131,23 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
         greet = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.greetings, failed)
         others = {**unjoined.handlers, **events.handlers, **arranger.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
+        others[FIND_LEADER] = controller.handlers[FIND_LEADER]  # it can serve while the group is not ready
+        others[CTL_QUERY] = naming_endpoint(controller.handlers[CTL_QUERY], settings.advertise or endpoint)
         return ServerParts((controller, timed), helpers, plain, UserTable(controller), others)
 
     return setup.server(make_parts)
+
+
+def naming_endpoint(query: Handler, endpoint: str) -> Handler:
+    """Return a handler of CTL_QUERY whose answers say that the group at this endpoint runs in the same server."""
+
+    def add(encoded: bytes) -> bytes:
+        answer = ANSWERS.decode(encoded)
+        if isinstance(answer, ConfigurationAnswer):
+            return ANSWERS.encode(msgspec.structs.replace(answer, node_endpoint=endpoint))
+        return encoded
+
+    return lambda body: query(body).addCallback(add)
 
 
 def single_members(of_controller: Handler, of_group: Handler) -> Handler:

@@ -420,7 +420,7 @@ _OPTIONS: Final = (
     Option(
         "advertise",
         read_client_endpoint,
-        "Endpoint to which clients connect (default: derived from --listen). Clients on other machines need it if "
+        "Endpoint to which clients connect (default: derived from --listen). Remote clients older than 0.4 need it if "
         "the server listens on all interfaces.",
         ("node",),
         None,

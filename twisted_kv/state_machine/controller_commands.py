@@ -238,6 +238,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         committed: (term, index) of the last entry reported by the group with the claim, else by the one that asks.
         recoveries: of the controllers so far.
         is_successor: whether a backup of the cluster in the query was restored into this one.
+        node_endpoint: from a kv-node, the endpoint that it advertises (transport/forwarded_node).
     """
 
     cluster: str
@@ -250,6 +251,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     committed: tuple[int, int] = (0, 0)
     recoveries: int = 0
     is_successor: bool = False
+    node_endpoint: str = ""
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

@@ -1,12 +1,12 @@
 """Keeps one outgoing connection to an endpoint: connects when it is used, reconnects, closes it when idle.
 
-After a failure, the pause before the next attempt grows from 0.05 s to 1 s. A call waits for the next attempt within
-its timeout; a one-way message is dropped unless an attempt is in progress.
+After a failure, the next attempt follows with backoff. A call waits for it within its timeout; a one-way message is
+dropped unless an attempt is in progress. A handshake continues when its calls time out, so that later ones can use it.
 
 A connection in use that receives nothing is tested with a ping, and closed without an answer: TCP alone would notice a
 broken path only after minutes.
 
-Each part that arrives counts as progress for all calls of the connection, since they may wait behind it. For a large
+Each step of the handshake and each part that arrives count as progress for all calls of the connection. For a large
 request, so does the answer to a ping, for TRANSFER_IDLE_SECONDS: the server may be busy with the requests of others,
 and to send it again would only add to the load.
 
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from math import inf
+from random import Random as DefaultRandom
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
@@ -33,7 +34,8 @@ from twisted_kv.constants import (
     WIRE_BODY_BYTES_MAX,
 )
 from twisted_kv.errors import KVError, NotAuthorized, Reason
-from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent, Random
+from twisted_kv.scheduling.backoff import FAILED_SERVER
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.transport import chunks
@@ -42,6 +44,7 @@ from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHO
 from twisted_kv.transport.jelly import PlainOnly
 from twisted_kv.transport.protocol import SHARD_LOCK
 from twisted_kv.transport.transfers import Window, fetch_parts, upload_parts
+from twisted_kv.transport.wire_errors import CancelledUnsent
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress, IStreamClientEndpoint
@@ -53,8 +56,8 @@ class Timeouts(NamedTuple):
     """Timeouts of a connection, in seconds.
 
     Attributes:
-        connect: to connect, negotiate and log in.
-        retry_first, retry_factor, retry_max: pause between failed attempts.
+        connect: to establish the TCP connection.
+        handshake: from then on, to negotiate TLS and Perspective Broker, and to log in.
         stable: a connection that lasted this long is reconnected at once when it is lost.
         idle: until an unused connection is closed.
         ping_after: without data on a connection in use, until a ping is sent.
@@ -63,13 +66,11 @@ class Timeouts(NamedTuple):
     """
 
     connect: float = 3.0
-    retry_first: float = 0.05
-    retry_factor: float = 1.5
-    retry_max: float = 1.0
+    handshake: float = 20.0
     stable: float = 1.0
     idle: float = 60.0
-    ping_after: float = 1.5
-    ping: float = 5.0
+    ping_after: float = 3.0
+    ping: float = 4.5
     close: float = 1.0
 
 
@@ -77,6 +78,8 @@ TIMEOUTS: Final = Timeouts()
 
 
 CHECK_SECONDS: Final = 0.5
+"""The interval of pings during a large request. Other pings may be this early, which saves a wake-up."""
+_ROUNDING_SECONDS: Final = 1e-6
 MISSING_SECONDS: Final = 10.0
 """Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
 NO_HANDSHAKE: Final = "the server sent no handshake"
@@ -96,6 +99,7 @@ class Connection:
         lost: called when an established connection was lost.
         login: logs in before the connection is used; None: no login.
         problem_with: returns why the server at the other end of a transport must not be trusted; "": it may be.
+        random: the source of jitter; None: one with a seed from the system.
     """
 
     log: ClassVar[Logger] = Logger()
@@ -111,7 +115,9 @@ class Connection:
         lost: Callable[[], None],
         login: Login | None = None,
         problem_with: Callable[[Any], str] | None = None,
+        random: Random | None = None,
     ) -> None:
+        self._random = random or DefaultRandom()
         self._clock = reactor
         self._name = name
         self._endpoint = endpoint
@@ -147,7 +153,9 @@ class Connection:
         # Since when there is no connection, and after how many seconds that is logged next.
         self._missing_since: float | None = None
         self._missing_seconds = MISSING_SECONDS
-        self._used_at = 0.0
+        self._used_at = self._kept_at = -inf
+        self._is_dormant = False
+        self.handshake_due = -inf
         self._pinged_at: float | None = None
         self._is_closing = False
         self._closed = Occurrence()
@@ -163,7 +171,7 @@ class Connection:
         """Send a one-way message (``INetwork.send``). It is dropped if more than OUTBOX_BYTES_MAX wait already."""
         if self._is_closing or self.backlog + len(body) > OUTBOX_BYTES_MAX:
             return None
-        self._used_at = self._clock.seconds()
+        self._use()
         if self._root is not None:
             return self._send_now(self._root, verb, body)
         self._connect()
@@ -175,10 +183,12 @@ class Connection:
     def call(self, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         """Send a request; the Deferred fires with the answer (``INetwork.call``) and may be cancelled."""
         if self.backlog + len(body) > OUTBOX_BYTES_MAX:
-            return fail(NotSent(f"{self._name}: {self.backlog} bytes are waiting already"))
+            return fail(
+                NotSent(f"{self._name}: {self.backlog} bytes are waiting already", is_connected=self._root is not None)
+            )
         if len(body) > WIRE_BODY_BYTES_MAX:
             return fail(NotSent(f"a body of {len(body)} bytes; at most {WIRE_BODY_BYTES_MAX} can cross"))
-        self._used_at = now = self._clock.seconds()
+        now = self._use()
         exchange = CallOutcome(self._name, self._connection_error, now, timeout, seconds_max)
         answer: Deferred[Any]
         if self._root is not None and self._upload_window.takes_whole(len(body)):
@@ -187,6 +197,8 @@ class Connection:
         else:
             answer = Deferred.fromCoroutine(self._hand_over(exchange, verb, body))
             if len(body) > chunks.PART_BYTES:
+                if self._root is not None and not self._large_calls and not self._is_closing:
+                    self._timer.start(CHECK_SECONDS, self._check)
                 self._large_calls.add(exchange)
         exchange.answer = answer
         if not answer.called:
@@ -203,6 +215,19 @@ class Connection:
             return await root.callRemote(name, *arguments)
 
         return Deferred.fromCoroutine(asked()).addTimeout(timeout, self._clock, exchange.on_timeout)
+
+    def keep_open(self) -> None:
+        """Connect without a request, or postpone the closing of an idle connection."""
+        self._kept_at = self._clock.seconds()
+        if self._root is None and not self._is_closing and not self._last_refusal:
+            self._connect()
+
+    def _use(self) -> float:
+        self._used_at = now = float(self._clock.seconds())
+        if self._is_dormant and self._root is not None and not self._is_closing:
+            self._is_dormant = False
+            self._timer.start(self._timeouts.ping_after, self._check)
+        return now
 
     def close(self) -> Deferred[None]:
         """Close the connection for good; fires when that is done. Pending calls fail."""
@@ -249,7 +274,7 @@ class Connection:
             elif exchange in self._large_calls:
                 waits_until = max(progressed_at, exchange.began_at) + TRANSFER_IDLE_SECONDS
                 progressed_at = min(broker.received_at, waits_until)
-        due = min(max(progressed_at, exchange.progressed_at) + exchange.timeout, exchange.ends_at)
+        due = min(max(progressed_at, exchange.progressed_at, self.handshake_due) + exchange.timeout, exchange.ends_at)
         if due > self._clock.seconds():
             self._answers_due.add(exchange, due)
         elif exchange.answer is not None:
@@ -300,7 +325,7 @@ class Connection:
 
     def _connected(self) -> Deferred[pb.RemoteReference]:
         """Return a Deferred of the server's root object; it fails with NotSent if the attempt fails."""
-        self._used_at = self._clock.seconds()
+        self._use()
         if self._root is not None:
             return succeed(self._root)
         if self._is_closing:
@@ -333,11 +358,12 @@ class Connection:
         wait = self._not_before - self._clock.seconds()
         if wait > 0:
             # Limited, in case the clock was set back.
-            self._pause.start(min(wait, self._timeouts.retry_max), self._on_pause_over)
+            self._pause.start(min(wait, FAILED_SERVER.longest), self._on_pause_over)
             return
         self._timer.start(self._timeouts.connect, self._on_timeout)
         self._attempted_at = self._clock.seconds()
         self._attempt = maybeDeferred(self._endpoint.connect, _ConnectionFactory(self))
+        self._on_handshake_step()
         self._attempt.addErrback(self._on_connect_failed)
 
     def _on_pause_over(self) -> None:
@@ -390,7 +416,16 @@ class Connection:
         broker = LimitedBroker(True, self._clock, self._logger, LIMITS)
         broker.notifyOnDisconnect(lambda: self._on_disconnected(broker.end_reason or "it closed the connection"))
         self._broker = broker
+        self._timer.start(self._timeouts.handshake, self._on_timeout)
+        broker.on_handshake_step = self._on_handshake_step
+        self._on_handshake_step()
         return broker
+
+    def _on_handshake_step(self, result: Any = None) -> Any:
+        """Allow the next step as much time as all earlier ones took, since the link or this machine may be slow."""
+        now = self._clock.seconds()
+        self.handshake_due = now + min(now - self._attempted_at, self._timeouts.connect)
+        return result
 
     def on_negotiated(self, broker: LimitedBroker) -> None:
         """Perspective Broker is negotiated: check the server, then log in if required."""
@@ -402,10 +437,11 @@ class Connection:
         if self._login is None:
             self._on_connected(root)
             return
-        # The timeout of the greeting includes the login.
-        self._login(root.callRemote, broker.transport).addCallbacks(
-            lambda _: self._on_connected(root), self._on_login_refused
-        )
+
+        def call(*arguments: Any) -> Any:
+            return root.callRemote(*arguments).addCallback(self._on_handshake_step)
+
+        self._login(call, broker.transport).addCallbacks(lambda _: self._on_connected(root), self._on_login_refused)
 
     def _on_login_refused(self, failure: Failure) -> None:
         reason = failure.getErrorMessage()
@@ -429,8 +465,8 @@ class Connection:
         self._upload_window = Window(root.callRemote, self._clock)
         self._fetch_window = Window(root.callRemote, self._clock)
         self._connected_at = self._clock.seconds()
-        self._pinged_at = None
-        self._timer.start(CHECK_SECONDS, self._check)
+        self._pinged_at, self._is_dormant = None, False
+        self._timer.start(CHECK_SECONDS if self._large_calls else self._timeouts.ping_after, self._check)
         self.log.info("link to {endpoint} is up", event="link_up", endpoint=self._name)
         outbox, self._outbox = self._outbox, []
         for verb, body in outbox:
@@ -450,8 +486,7 @@ class Connection:
         if stood and now - self._connected_at >= self._timeouts.stable:
             self._failures = 0
         else:
-            pause = self._timeouts.retry_first * self._timeouts.retry_factor ** min(self._failures, 50)
-            self._not_before = now + min(pause, self._timeouts.retry_max)
+            self._not_before = now + FAILED_SERVER.delay(self._failures, self._random)
             self._failures += 1
             self._report_missing(reason, now)
         self._attempt = self._root = self._broker = None
@@ -481,23 +516,30 @@ class Connection:
             )
 
     def _check(self) -> None:
-        """Check regularly that the server answers and that the connection is in use."""
-        broker, root, now = self._broker, self._root, self._clock.seconds()
+        """Check that the server answers and that the connection is in use, and sleep until that may have changed."""
+        broker, root, timeouts = self._broker, self._root, self._timeouts
         assert broker is not None and root is not None
-        self._timer.start(CHECK_SECONDS, self._check)
+        now = self._clock.seconds() + _ROUNDING_SECONDS
         if self._pinged_at is not None:
             # On a slow connection the ping may wait behind large requests, whose answers arrive meanwhile.
-            if now - max(self._pinged_at, broker.received_at) > self._timeouts.ping:
+            due = max(self._pinged_at, broker.received_at) + timeouts.ping
+            if due <= now:
                 self._logger.warn("{endpoint} gives no sign of life", event="peer_silent", endpoint=self._name)
                 broker.end_reason = "it gave no sign of life"
                 broker.abort()
+                return
         elif broker.waitingForAnswers or self.backlog or self._used_at >= broker.received_at:
-            if self._large_calls or now - broker.received_at > self._timeouts.ping_after:
-                self._pinged_at = now
+            due = broker.received_at + timeouts.ping_after
+            if self._large_calls or due - CHECK_SECONDS <= now:
+                self._pinged_at, due = self._clock.seconds(), now + timeouts.ping_after
                 root.callRemote(PING).addBoth(self._on_ping_answered)
-        elif now - self._used_at > self._timeouts.idle:
-            self.close()
-            self._retired(self)
+        else:
+            self._is_dormant, due = True, max(self._used_at, self._kept_at) + timeouts.idle
+            if due <= now:
+                self.close()
+                self._retired(self)
+                return
+        self._timer.start(CHECK_SECONDS if self._large_calls else due - self._clock.seconds(), self._check)
 
     def _on_ping_answered(self, result: object) -> None:
         self._pinged_at = None
@@ -571,6 +613,8 @@ class CallOutcome:
     def on_failed(self, failure: Failure) -> Failure:
         """Return the failure of a call: a definite error of the server means that it was not executed."""
         error = failure.value
+        if isinstance(error, CancelledError) and not self.request_sent:
+            return Failure(CancelledUnsent())
         if not isinstance(error, KVError):
             return failure
         if isinstance(error, NotAuthorized):

@@ -11,7 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.interfaces import Handler, INetwork, LostAnswer
+from twisted_kv.interfaces import Handler, INetwork, LostAnswer, connections_of
 from twisted_kv.scheduling.callers import Caller
 from twisted_kv.scheduling.twisted_internals import FastDeferred
 
@@ -36,6 +36,7 @@ class LocalCalls:
         handlers: Mapping[str, Handler],
     ) -> None:
         self._network = network
+        self.connections = connections_of(network)
         self._clock = clock
         self._own_endpoints = own_endpoints
         self._handlers = handlers

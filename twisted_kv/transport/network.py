@@ -7,6 +7,7 @@ that a server makes for its clients cannot use up the limits of the connection o
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Protocol
@@ -14,13 +15,14 @@ from typing import Any, Protocol
 from twisted.internet.defer import Deferred, fail
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.interfaces import Handler, NotSent
+from twisted_kv.interfaces import Handler, IConnections, NotSent, Random
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.connection import TIMEOUTS, Connection, Login, Timeouts
 from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunction
 from twisted_kv.transport.endpoints import IServerTls, ITlsClient, client_endpoint, server_endpoint
+from twisted_kv.transport.forwarded_node import ForwardedNode
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
-from twisted_kv.transport.protocol import CONSENSUS_VERBS
+from twisted_kv.transport.protocol import CONSENSUS_VERBS, CTL_QUERY
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
 
@@ -40,6 +42,7 @@ class PBNetwork:
         limits: limits of listening ports.
         security: TLS settings; None: no TLS on listening ports.
         login: logs in on new connections; None: no login.
+        random: the source of jitter in a simulation.
 
     Attributes:
         security: as given.
@@ -52,7 +55,9 @@ class PBNetwork:
         limits: ConnectionLimits = CONNECTION_LIMITS,
         security: ITlsContext | None = None,
         login: Login | None = None,
+        random: Random | None = None,
     ) -> None:
+        self._random = random
         self._reactor = reactor
         self._timeouts = timeouts
         self._limits = limits
@@ -64,12 +69,28 @@ class PBNetwork:
         self._connections: dict[tuple[str, bool], Connection] = {}
         self._watchers: dict[str, list[Callable[[], None]]] = {}
         self._retiring: set[Connection] = set()
+        self._node = ForwardedNode()
         self._closed = False
 
     @property
     def is_connecting(self) -> bool:
         """Whether there are connections, or attempts to make one."""
         return bool(self._connections)
+
+    @property
+    def connections(self) -> IConnections:
+        """This object."""
+        return self
+
+    def keep_open(self, endpoint: str) -> None:
+        """As in ``IConnections``."""
+        with suppress(NotSent):
+            self._connection(endpoint, "").keep_open()
+
+    def handshake_due(self, endpoint: str) -> float:
+        """As in ``IConnections``."""
+        link = self._connections.get((endpoint, False))
+        return -inf if link is None else link.handshake_due
 
     def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
         """Send a one-way message, which may be lost. Small messages overtake large ones (``INetwork.send``)."""
@@ -89,9 +110,10 @@ class PBNetwork:
         in part), with LostAnswer if it may have been.
         """
         try:
-            return self._connection(endpoint, verb).call(verb, body, timeout, seconds_max)
+            answer = self._connection(endpoint, verb).call(verb, body, timeout, seconds_max)
         except NotSent as error:
             return fail(error)
+        return answer.addCallback(self._node.learn, endpoint) if verb == CTL_QUERY else answer
 
     def ask(self, endpoint: str, name: str, *arguments: Any, timeout: float) -> Deferred[Any]:
         """Call a plain remote name, as a script would.
@@ -149,6 +171,8 @@ class PBNetwork:
         return gather([link.close() for link in links]).addCallback(lambda _: None)
 
     def _connection(self, endpoint: str, verb: str) -> Connection:
+        if verb != CTL_QUERY:
+            endpoint = self._node.resolve(endpoint)
         key = endpoint, verb in CONSENSUS_VERBS
         link = self._connections.get(key)
         if link is not None:
@@ -160,16 +184,19 @@ class PBNetwork:
         except ValueError as error:
             raise NotSent(str(error)) from None
         trouble_with = None if self.security is None else self.security.problem_with
+        # Members retry all the time, and a stuck handshake would keep one of them out of its group.
+        timeouts = self._timeouts._replace(handshake=self._timeouts.ping) if key[1] else self._timeouts
         link = Connection(
             self._reactor,
             endpoint,
             client,
-            self._timeouts,
+            timeouts,
             self._logger,
             self._on_idle,
             partial(self._on_lost, *key),
             self._login,
             trouble_with,
+            self._random,
         )
         self._connections[key] = link
         return link

@@ -68,7 +68,8 @@ Called by controllers and administrators:
 
 Called by everybody:
 
-- ``find_leader``, ``relay``: find a member that reaches the leader, and have it pass a request on.
+- ``find_leader``: check the leader, or wait until there is one.
+- ``relay``: have a member pass a request on to its leader.
 
 Called by servers and administrators:
 
@@ -150,7 +151,7 @@ ADM_MEMBERS = "adm_members"  # ChangeMember → Done | Refused | Turned
 ADM_LOAD = "adm_load"  # CutRequest → GroupLoad | Turned
 WHO = "who"  # Who → Iam: the identity of a server, without a quorum
 WHO_WAITS = "who_waits"  # Waits, one way: a group that is in no configuration, to controllers
-FIND_LEADER = "find_leader"  # Who → ReachableLeader
+FIND_LEADER = "find_leader"  # FindLeader → ReachableLeader | Busy
 RELAY = "relay"  # Relay → as for its verb
 
 RELAYED_VERBS: Final = frozenset(
@@ -211,12 +212,14 @@ class WrongCluster(msgspec.Struct, frozen=True, array_like=True, tag="wc"):
     """Not executed: this server belongs to ``cluster``, and the request was for the cluster ``asked``.
 
     ``is_successor``, from a controller: whether a backup of that cluster was restored into this one.
+    ``endpoints``, in answer to a query for NO_CLUSTER: those of the controllers and hosts that this server knows.
     """
 
     node: int
     cluster: str
     asked: str
     is_successor: bool = False
+    endpoints: tuple[str, ...] = ()
 
 
 class WrongServer(msgspec.Struct, frozen=True, array_like=True, tag="ws"):
@@ -258,11 +261,21 @@ class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc")
     endpoints: tuple[str, ...]
 
 
+class FindLeader(msgspec.Struct, frozen=True, array_like=True):
+    """A probe, which a server that knows no leader may hold for ``seconds``. Version 0.3 has no such field."""
+
+    seconds: float | None = None
+
+
 class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):
-    """The leader that has just answered ``node``, or that node itself if it leads; 0: none."""
+    """The leader that has just answered ``node``, or that node itself if it leads; 0: none.
+
+    ``endpoint``: where the members reach the leader; "" from version 0.3.
+    """
 
     node: int
     leader: int
+    endpoint: str = ""
 
 
 class Relay(msgspec.Struct, frozen=True, array_like=True):
@@ -636,6 +649,7 @@ VERDICT: Codec[MajorityHashes] = Codec(MajorityHashes, 1 << 20)
 EVENTS_REQUEST: Codec[EventsRequest] = Codec(EventsRequest, 1 << 10)
 EVENTS: Codec[Events] = Codec(Events, 1 << 22)
 WHO_REQUEST: Codec[Who] = Codec(Who, 1 << 10)
+FIND_LEADERS: Codec[FindLeader] = Codec(FindLeader, 1 << 10)
 IAM: Codec[Iam] = Codec(Iam, 1 << 12)
 WAITS: Codec[Waits] = Codec(Waits, 1 << 10)
 RELAYS: Codec[Relay] = Codec(Relay, WIRE_BODY_BYTES_MAX)

@@ -24,8 +24,8 @@ from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MIN
 from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
-from twisted_kv.client.routing.leader_client import ATTEMPT_SECONDS, SEARCHING_BYTES_MAX, LeaderClient
-from twisted_kv.constants import KIB, WAITING_SHARE
+from twisted_kv.client.routing.leader_client import DEADLINE_MARGIN_SECONDS, LeaderClient
+from twisted_kv.constants import KIB, MIB, WAITING_SHARE
 from twisted_kv.errors import Reason, by_name
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
@@ -33,7 +33,7 @@ from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
+from twisted_kv.transport.protocol import KV_WAIT, Outcomes, Rejected
 
 BATCH_CALLS_MAX: Final = 128
 """Several smaller batches keep client, leader and followers busy at the same time."""
@@ -41,12 +41,14 @@ REST_CALLS_MAX: Final = BATCH_CALLS_MAX // 2
 """If so few calls would be left, they go with the others: a batch of their own would have to wait."""
 BATCH_BYTES: Final = 512 * KIB
 BATCHES_IN_FLIGHT_MAX: Final = 6
-DEADLINE_MARGIN_SECONDS: Final = 0.01
-"""An attempt ends so long before the deadline of its call, since its answer decides which error the call gets."""
+BYTES_IN_FLIGHT_MAX: Final = 12 * MIB
+"""With one more batch of any size, this fits into the outbox of a connection."""
 RETRY_MARGIN_SECONDS: Final = 0.05
-"""While the leader is unknown, a call with less time left than this is not retried."""
-LARGE_MARGIN: Final = 1.5
-"""Safety factor for the estimated duration of a large call."""
+"""A call is not retried with less time left than this, so that its outcome stays known."""
+DURATION_MARGIN: Final = 1.5
+"""Safety factor for the expected duration of a request."""
+PURGE_SECONDS: Final = 1.0
+"""While there is no route, the calls that have ended are removed from the queue at this interval."""
 KEY_LOCKED: Final = "a transaction has locked a key"
 _REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
 """These calls do not wait for an upgrade of the servers, since older calls can do the same."""
@@ -85,8 +87,8 @@ class IRouter(Protocol):
     def on_session_lost(self, session: Session) -> None:
         """Handle the answer that the servers do not know the session."""
 
-    def refresh_configuration(self) -> None:
-        """Look for a newer configuration, since a group cannot be reached: its servers may have new endpoints."""
+    def on_servers_unchanged(self) -> None:
+        """A group has confirmed that it knows no new servers."""
 
     def on_servers_changed(self) -> None:
         """A group has learned of a new configuration or of other controllers."""
@@ -133,8 +135,12 @@ class Batcher(ABC):
         self._timer: IDelayedCall | None = None
         self._stopped = False
         self._servers_num = 0
-        self._large_in_flight = 0
-        self._seconds_per_byte = 0.0  # for one large request at a time; 0 if unknown
+        self._bytes_in_flight = 0
+        self._awaits_route = False
+        # The duration of the last request of the current backlog, and how many requests shared that time.
+        self._request_seconds = 0.0
+        self._sharing = 1
+        self._was_large = False
         self.level = 0
 
     def submit(self, call: Call) -> None:
@@ -183,36 +189,41 @@ class Batcher(ABC):
             return
         # Until the leader is known send one batch at a time: a wrong server would refuse them all.
         while self._in_flight < (BATCHES_IN_FLIGHT_MAX if self._leader.leader_known else 1):
+            if self._leader.monitor.route is None or self._bytes_in_flight >= BYTES_IN_FLIGHT_MAX:
+                break
             request = self._next_request()
             if request is None:
                 if not self._in_flight:  # the next backlog may meet other conditions
-                    self._seconds_per_byte = 0.0
+                    self._request_seconds = 0.0
                 return
             self._in_flight += 1
             self._calls_in_flight += request.call_count
+            self._bytes_in_flight += len(request.body)
             attempt = self._leader.attempt(request.verb, request.body, request.seconds_max)
-            if len(request.body) > BATCH_BYTES:
-                self._large_in_flight += 1
-                attempt.addBoth(self._on_large_answer, len(request.body), self._clock.seconds(), self._in_flight)
-            attempt.addCallbacks(self._on_answer, self._log_bug, (request,))
+            attempt.addCallbacks(self._on_answer, self._log_bug, (request, self._clock.seconds(), self._in_flight))
+        if self._leader.monitor.route is None and not self._awaits_route:
+            self._wait_for_route()
 
-    def _on_large_answer(self, answer: Any, size: int, sent_at: float, in_flight: int) -> Any:
-        """Estimate the speed of large requests from the time that this one took.
+    def _wait_for_route(self) -> None:
+        queued = self.take_queued()
+        for call in queued:
+            (self._lease_changes if call.verb == CHANGE_LEASE else self._queue).append(call)
+        if queued:
+            self._awaits_route, self._request_seconds = True, 0.0
+            self._leader.wait_for_route(PURGE_SECONDS).addCallback(self._on_wait_ended)
 
-        An executed request has shared that time with the others in flight. A request that was not executed has
-        spent it waiting for other clients, so all of the time counts.
-        """
-        if type(answer) is Outcomes:
-            sharing = max(in_flight, self._in_flight) if Done in map(type, answer.outcomes) else 1
-            self._seconds_per_byte = (self._clock.seconds() - sent_at) / (size * sharing)
-        self._large_in_flight -= 1
-        return answer
+    def _on_wait_ended(self, _: bool) -> None:
+        self._awaits_route = False
+        self._flush_in(0)
 
     def _flush_in(self, seconds: float) -> None:
         if self._timer is None and not self._stopped:
             self._timer = self._clock.callLater(seconds, self._flush)
 
-    def _on_answer(self, answer: Any, request: Request) -> None:
+    def _on_answer(self, answer: Any, request: Request, sent_at: float, in_flight: int) -> None:
+        if request.call_count:
+            self._measure(answer, request, self._clock.seconds() - sent_at, max(in_flight, self._in_flight))
+        self._bytes_in_flight -= len(request.body)
         self._in_flight -= 1
         self._calls_in_flight -= request.call_count
         self._in_answer = True
@@ -227,6 +238,14 @@ class Batcher(ABC):
             # No other answer can add calls to the next batch in this turn, so it need not wait for the end of it.
             self._flush()
 
+    def _measure(self, answer: Any, request: Request, seconds: float, in_flight: int) -> None:
+        if type(answer) is Outcomes:
+            # A request that was not executed has spent all its time waiting for other clients.
+            self._request_seconds, self._sharing = seconds, in_flight if Done in map(type, answer.outcomes) else 1
+        elif seconds + DEADLINE_MARGIN_SECONDS >= request.seconds_max:  # it would have taken even longer
+            self._request_seconds, self._sharing = max(self._request_seconds, seconds), in_flight
+        self._was_large = len(request.body) > BATCH_BYTES
+
     def _handle_answer(self, answer: Any, request: Request) -> None:
         kind = type(answer)
         if kind is Outcomes:
@@ -235,13 +254,13 @@ class Batcher(ABC):
                 if self._servers_num:
                     self._router.on_servers_changed()
                 self._servers_num = answer.servers_num
+            elif answer.servers_num:
+                self._router.on_servers_unchanged()
             request.on_results(answer.outcomes)
         elif kind is Rejected:
             request.on_rejected(answer)
         else:
             request.on_retry(answer)
-            if kind is not Busy and self._leader.retry_delay() > 0:
-                self._router.refresh_configuration()
 
     def _log_bug(self, failure: Failure) -> None:
         Logger(self._log_system).failure(
@@ -249,32 +268,49 @@ class Batcher(ABC):
         )
 
     def _take_batch(self) -> list[Call]:
-        """Remove the calls of the next batch from the queue and return them."""
+        """Remove the calls of the next batch from the queue and return them.
+
+        Calls that would probably time out in flight let the others pass. Otherwise a backlog could last for ever, since
+        its oldest calls are always about to time out. If nothing else is left, those that can end in time are sent.
+        """
+        if self._lease_changes:
+            self._queue.extendleft(self._lease_changes)
+            self._lease_changes.clear()
+        elif not self._queue or self._is_too_small(len(self._queue)):
+            return []
+        seconds_needed = DURATION_MARGIN * self._request_seconds
+        calls = self._take_calls(seconds_needed * max(1.0, (self._in_flight + 1) / self._sharing))
+        if calls or self._in_flight or not self._queue:
+            return calls
+        # One slow request says little about small ones, unless there is a long queue of them.
+        oldest = self._queue[0]
+        is_large = self._was_large and oldest.size > BATCH_BYTES
+        is_slow = is_large or bool(oldest.estimator and oldest.estimator.wait_seconds)
+        calls = self._take_calls(seconds_needed / self._sharing if is_slow else 0.0)
+        if not calls:
+            self._queue.clear()  # they time out unsent, so their outcome is known
+        return calls
+
+    def _take_calls(self, seconds_needed: float) -> list[Call]:
+        """Return a batch of the calls that have this much time left, or half of their timeout."""
         calls: list[Call] = []
         queue = self._queue
-        if self._lease_changes:
-            queue.extendleft(self._lease_changes)
-            self._lease_changes.clear()
-        elif not queue or self._is_too_small(len(queue)):
-            return calls
         size, calls_max = 0, BATCH_CALLS_MAX
         if len(queue) <= BATCH_CALLS_MAX + REST_CALLS_MAX:
             calls_max += REST_CALLS_MAX
         now = self._clock.seconds()
-        deadline_min = now + DEADLINE_MARGIN_SECONDS
-        retry_deadline_min = deadline_min if self._leader.leader_known else now + RETRY_MARGIN_SECONDS
-        if (estimator := queue[0].estimator) is not None and estimator.wait_seconds is not None:
-            # The queue is long. Drop calls that could not be answered in time, so their outcome is certain.
-            deadline_min = retry_deadline_min = now + max(self._leader.latency, RETRY_MARGIN_SECONDS)
-        passed: list[Call] = []
+        late: list[Call] = []
         while queue:
             call = queue[0]
-            in_time = call.deadline > (retry_deadline_min if call.last_failure else deadline_min)
-            if call.size > BATCH_BYTES and not call.settled and self._would_end_late(call, now):
-                call.last_failure, call.retry_after = "it has waited behind other large calls", RETRY_SECONDS_MIN
-                if self._large_in_flight and in_time:  # it may still end in time when the others have ended
-                    passed.append(call)
-            elif in_time and not call.settled and self._can_send(call):
+            left = call.deadline - now
+            if call.settled or left <= (RETRY_MARGIN_SECONDS if call.last_failure else DEADLINE_MARGIN_SECONDS):
+                pass
+            elif left < seconds_needed and left < call.timeout / 2 and call.verb != CHANGE_LEASE:
+                call.last_failure = "it has waited behind other calls"
+                if self._leader.leader_known:
+                    call.retry_after = RETRY_SECONDS_MIN
+                late.append(call)
+            elif self._can_send(call):
                 if call.batch_calls_max < calls_max:
                     calls_max = call.batch_calls_max
                 if calls and (len(calls) >= calls_max or size + call.size > BATCH_BYTES):
@@ -283,17 +319,10 @@ class Batcher(ABC):
                 size += call.size
                 call.in_flight = True
             queue.popleft()
-        queue.extendleft(reversed(passed))
+        queue.extendleft(reversed(late))
         # Retries and sessions that were opened late have changed the order.
         calls.sort(key=_BY_NUMBER)
         return calls
-
-    def _would_end_late(self, call: Call, now: float) -> bool:
-        """Return whether a large call would probably get an unknown outcome, if it were sent now."""
-        if call.maybe_executed or not self._leader.leader_known:
-            return False
-        seconds_needed = LARGE_MARGIN * self._seconds_per_byte * call.size * (self._large_in_flight + 1)
-        return 0 < call.deadline - now < min(seconds_needed, call.timeout / 2)
 
     def _is_too_small(self, count: int) -> bool:
         """Return whether a batch of so many calls, smaller than those in flight, waits for more.
@@ -317,7 +346,8 @@ class Batcher(ABC):
         def on_retry(answer: Any) -> None:
             self._retry(calls, failure_text(answer), isinstance(answer, MAYBE_EXECUTED), busy_retry_after(answer))
 
-        return Request(verb, body, self._timeout_seconds(calls), on_results, on_rejected, on_retry, len(calls))
+        seconds = max([call.deadline for call in calls]) - self._clock.seconds() - DEADLINE_MARGIN_SECONDS
+        return Request(verb, body, seconds, on_results, on_rejected, on_retry, len(calls))
 
     def _hold(
         self,
@@ -344,29 +374,7 @@ class Batcher(ABC):
             body = HELD_REQUESTS.encode(HeldRequest(kind, encode(calls), seconds, self._router.caller, left))
             request = self._make_request(KV_WAIT, body, calls)
             attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)
-            is_plain = all(call.verb not in TRANSACTION_VERBS and call.size <= BATCH_BYTES for call in calls)
-            if is_plain and len(body) >= SEARCHING_BYTES_MAX:  # it needs no permit, although it is large
-                self._leader.search_unless_answered(attempt)
             attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)
-
-    def _timeout_seconds(self, calls: Sequence[Call]) -> float:
-        """Return the timeout of an attempt.
-
-        It ends with the last deadline of the calls, or with the first one while the leader is unknown. If calls keep
-        coming during a long outage, the oldest ones are always about to time out, and no answer could arrive before
-        that. So an attempt may outlast its calls if an earlier one has timed out at a server that is alive.
-        A write that times out during such an attempt has an unknown outcome. A large call is never outlasted, because
-        it probably times out on a link that is too slow, where a longer attempt would not help.
-        """
-        start = self._clock.seconds() + DEADLINE_MARGIN_SECONDS
-        latest = max([call.deadline for call in calls]) - start
-        if self._leader.leader_known:
-            return latest
-        if self._leader.is_slow:
-            return max(latest, ATTEMPT_SECONDS) if self._queue and calls[0].size <= BATCH_BYTES else latest
-        return min(
-            latest, max(min([call.deadline for call in calls]) - start, RETRY_MARGIN_SECONDS - DEADLINE_MARGIN_SECONDS)
-        )
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None

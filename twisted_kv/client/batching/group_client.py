@@ -30,11 +30,15 @@ class GroupClient:
     """Separate queues for reads and writes to one group: reads need no disk and should not wait for one.
 
     Large writes have a third queue. A listener's Clerk serves many clients, whose small writes must not wait.
+
+    Attributes:
+        has_lost_shards: whether some of its calls may belong to another group, and must not wait for a new leader.
     """
 
     def __init__(self, router: IRouter, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         self.gid = gid
         self.leader = leader
+        self.has_lost_shards = False
         self.reads = ReadBatcher(router, gid, leader, clock)
         self.writes = WriteBatcher(router, gid, leader, clock)
         self.large_writes = WriteBatcher(router, gid, leader, clock)

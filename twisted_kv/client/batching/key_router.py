@@ -32,11 +32,19 @@ from twisted_kv.client.batching.pending_calls import (
     unsettled,
 )
 from twisted_kv.client.routing.controller_list import ControllerList
-from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, controller_failure_text, outcome_unknown
+from twisted_kv.client.routing.failed_attempts import (
+    NotReached,
+    closed_error,
+    controller_failure_text,
+    failure_text,
+    outcome_unknown,
+)
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import KVError, Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random
+from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, UNSERVED_SHARD
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange, Refused, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -45,16 +53,18 @@ from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_ke
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_SCAN, Rejected
 
-RETRY_SECONDS: Final = 0.1
-REFRESH_SECONDS_MIN: Final = 1.0
-SOURCE_PAUSE_SECONDS: Final = 0.5
-"""The sources of a group's shards are asked so long after it has failed to answer. Most elections end earlier."""
+STANDBY_SECONDS: Final = 5.0
+"""A Clerk in use connects to one more follower of each of its groups at about this interval."""
 SOURCE_ANSWER_SECONDS: Final = 4.0
 SOURCE_IN_VAIN_SECONDS: Final = 5.0
 """A source that serves none of the shards is not asked again for so long, unless the configuration changes."""
 SESSION_IDLE_SECONDS: Final = 20 * 60.0
 """A session is not used again after so long. The servers soon evict it, and a write in it whose answer is lost would
 have an unknown outcome."""
+_NEVER_REACHED: Final = (
+    "; the controllers answered, but no server of group {} did: check that the group is running, and that this client "
+    "can reach the addresses that its servers advertise (one forwarded port is not enough for a cluster)"
+)
 _LIMIT_UNKNOWN: Final = f" in any cluster, and {VALUE_BYTES_DEFAULT} by default"
 
 
@@ -97,7 +107,7 @@ class KeyRouter:
             controllers, clock, random, network, self._servers, lambda: self.cluster, self._apply_configuration
         )
         self._controllers = self._search.controllers
-        self.calls = PendingCalls(clock, self._describe_other_cluster)
+        self.calls = PendingCalls(clock, self._explain_timeout)
         self._configuration: Configuration | None = None
         self.value_bytes_max = VALUE_BYTES_CEILING
         self._groups: dict[tuple[int, tuple[str, ...]], GroupClient] = {}
@@ -107,6 +117,9 @@ class KeyRouter:
         self._sessions: dict[int, Session] = {}
         self._nonce = draw_nonce(self.random)
         self._waiting: list[Call] = []
+        self._retry_timer = Timer(clock)
+        self._standby_at = -inf
+        self._vote_failure = ""
         self._newest_num_seen = 0
         self._queried_num = 0
         self._refresh_requested = False
@@ -126,6 +139,7 @@ class KeyRouter:
         for group, sessions in self._by_group(self._sessions.values()).items():
             group.close_sessions(sessions, self.caller, self.cluster)
         self.calls.close()
+        self._retry_timer.stop()
         for group in [*self._groups.values(), *self._stopped_groups]:
             group.close()
         self._search.close()
@@ -224,15 +238,20 @@ class KeyRouter:
             configuration = await call.deferred
         return len(configuration.shards)
 
-    async def find_again(self, shards: Iterable[int], deadline: float) -> None:
-        """Wait a little, then ask the controllers which groups serve these shards."""
+    async def find_again(self, shards: Iterable[int], deadline: float, retries: int = 0) -> None:
+        """Back off, then ask the controllers which groups serve these shards."""
         if self.is_closed:
             raise closed_error()
-        await self._controllers.sleep(RETRY_SECONDS)
+        await self._back_off(retries, deadline)
         cluster = self.cluster
         await self.fetch_configuration(deadline)
         if cluster in ("", self.cluster):  # another one can have fewer shards
             self._reset_routes(shards)
+
+    async def _back_off(self, retries: int, deadline: float) -> None:
+        await self._controllers.sleep(
+            min(UNSERVED_SHARD.delay(retries, self.random), (deadline - self.clock.seconds()) / 2)
+        )
 
     async def pause(self, seconds: float) -> None:
         """Wait for some seconds. Raises Closed when the Clerk is closed."""
@@ -251,22 +270,15 @@ class KeyRouter:
 
     async def fetch_configuration(self, deadline: float) -> Configuration:
         """Return the newest configuration, from the controllers."""
-        while True:
-            seconds_left = deadline - self.clock.seconds()
-            answer = await self._ask_for_newest(seconds_left)
-            if isinstance(answer, ConfigurationAnswer):
-                self._apply_configuration(answer)
-                return answer.configuration
-            if isinstance(answer, Rejected):
-                raise by_name(answer.error, answer.text)
-            self._follow_cluster()
-            pause = self._controllers.retry_delay()
-            if self.is_closed:
-                raise closed_error()
-            if self.clock.seconds() + pause >= deadline:
-                other = self._describe_other_cluster()
-                raise self._controllers.last_error(NotReached(other) if other else answer, maybe_executed=False)
-            await self._controllers.sleep(pause)
+        answer = await self._query(deadline)
+        if isinstance(answer, ConfigurationAnswer):
+            return answer.configuration
+        if isinstance(answer, Rejected):
+            raise by_name(answer.error, answer.text)
+        if self.is_closed:
+            raise closed_error()
+        other = self._describe_other_cluster()
+        raise self._controllers.last_error(NotReached(other) if other else answer, maybe_executed=False)
 
     # Called by the batchers (IRouter in batcher.py).
 
@@ -302,13 +314,17 @@ class KeyRouter:
             self.route(call)
 
     def retry_later(self, call: Call) -> None:
-        """Retry the call after the next answer of the controllers."""
+        """Retry the call after the next answer of the controllers, or without it if they are slow."""
         call.redirected = False
+        call.waits += 1
         self._waiting.append(call)
+        if self._configuration is not None and not self._retry_timer.is_running:
+            self._retry_timer.start(UNSERVED_SHARD.longest, self._retry_waiting, None)
         self._refresh()
 
     def retry_after_pause(self, call: Call) -> None:
-        self.pause_up_to(2 * RETRY_SECONDS).addCallback(lambda _: None if call.settled else self.route(call))
+        pause = self._controllers.sleep(ABORTED_TRANSACTION.delay(0, self.random))
+        ensureDeferred(pause).addCallback(lambda _: None if call.settled else self.route(call))
 
     def session_of(self, shard: int) -> Session:
         session, now = self._sessions.get(shard), self.clock.seconds()
@@ -365,13 +381,37 @@ class KeyRouter:
             for call in unsettled(session.take_waiting()):
                 self.route(call)
 
-    def refresh_configuration(self) -> None:
-        """Query the newest configuration, at most once per ``REFRESH_SECONDS_MIN``."""
-        if self.clock.seconds() - self._search.queried_at >= REFRESH_SECONDS_MIN:
-            self._refresh_requested = True
-            self._refresh()
-
     # Configuration.
+
+    def _on_group_failing(self) -> None:
+        """A group has no leader that can be reached. It may have new servers, or other groups may serve its shards."""
+        for group in [*self._groups.values(), *self._stopped_groups]:
+            if group.has_lost_shards and _is_failing(group):
+                self._reroute(group)
+        self._refresh_requested = True
+        self._refresh()
+        self._ask_sources()
+
+    def _explain_timeout(self, call: Call) -> str:
+        if other := self._describe_other_cluster():
+            return other
+        if self._configuration is None:
+            failure = NotReached(self._vote_failure) if self._vote_failure else self._controllers.monitor.failure
+            return controller_failure_text(failure)
+        group = self._group_of_shard[call.shard] if call.shard < len(self._group_of_shard) else None
+        if group is None or group.leader.monitor.route is not None:
+            return ""
+        monitor = group.leader.monitor
+        is_hidden = monitor.heard_at == -inf and all(server.is_down for server in monitor.servers)
+        return failure_text(monitor.failure) + (_NEVER_REACHED.format(group.gid) if is_hidden else "")
+
+    def on_servers_unchanged(self) -> None:
+        self._search.on_servers_unchanged()
+        now = self.clock.seconds()
+        if now >= self._standby_at:
+            for group in self._groups.values() if self._standby_at != -inf else ():
+                group.leader.monitor.keep_standby()
+            self._standby_at = now + STANDBY_SECONDS * (0.5 + self.random.random())
 
     def on_servers_changed(self) -> None:
         self._search.on_servers_changed()
@@ -410,26 +450,25 @@ class KeyRouter:
 
     async def _refresh_while_waiting(self) -> None:
         """Query the controllers while calls wait, and retry those calls after each answer."""
+        answer = None
         while not self.is_closed and (self._refresh_requested or any(not call.settled for call in self._waiting)):
-            if not self._is_outdated and not self._refresh_requested:
-                await self._controllers.sleep(RETRY_SECONDS * (0.5 + 0.5 * self.random.random()))
-            refresh, self._refresh_requested = self._refresh_requested, False
+            if (isinstance(answer, Rejected) or not self._is_outdated) and not self._refresh_requested:
+                await self._back_off(min([call.waits for call in self._waiting]) - 1, inf)
             self._search.queried_at, newest_seen = self.clock.seconds(), self._newest_num_seen
-            answer = await self._ask_for_newest(inf)
+            answer = await self._query(self.clock.seconds() + CALL_TIMEOUT_SECONDS)
+            refresh, self._refresh_requested = self._refresh_requested, False
             if isinstance(answer, ConfigurationAnswer):
                 self._queried_num = newest_seen
-                self._apply_configuration(answer)
                 if refresh:  # a group that another group had named may be gone
                     self._reset_routes(range(self.known_shards))
-                    self._route_queued()
-            elif not self._follow_cluster():
-                await self._controllers.sleep(self._controllers.retry_delay())
             self._retry_waiting(answer)
         self._waiting.clear()
+        self._retry_timer.stop()
         self._refreshing = False
 
     def _retry_waiting(self, answer: Any) -> None:
         """Route the waiting calls. Without any configuration they wait until their timeouts."""
+        self._retry_timer.stop()
         waiting, self._waiting = self._waiting, []
         for call in unsettled(waiting):
             if call.verb == CONFIGURATION and self._configuration is not None:
@@ -439,18 +478,36 @@ class KeyRouter:
             elif isinstance(answer, Rejected):
                 call.fail(by_name(answer.error, answer.text))
             else:
-                call.last_failure = controller_failure_text(answer)
                 self._waiting.append(call)
 
-    async def _ask_for_newest(self, seconds_max: float) -> Any:
-        try:
-            self.cluster = self.cluster or self._own_cluster() or await self._controllers.find_cluster()
-        except Unavailable as undecided:
-            reason = undecided.text
-        else:
-            return await self._search.ask_for_newest(seconds_max)
-        await self._controllers.sleep(min(RETRY_SECONDS, seconds_max))
-        return NotReached(reason)
+    async def _query(self, deadline: float) -> Any:
+        """Fetch and apply the newest configuration. Return the last answer."""
+        retries = 0
+        while True:
+            answer = await self._ask_for_newest(deadline)
+            if isinstance(answer, ConfigurationAnswer):
+                self._apply_configuration(answer)
+            if isinstance(answer, ConfigurationAnswer | Rejected):
+                return answer
+            self._follow_cluster()
+            if self._vote_failure:
+                await self._back_off(retries, deadline)
+                retries += 1
+            if self.is_closed or not self._controllers.can_retry(deadline):
+                return answer
+            await self._controllers.sleep(self._controllers.retry_delay())
+
+    async def _ask_for_newest(self, deadline: float) -> Any:
+        self.cluster = self.cluster or self._own_cluster()
+        # The vote follows the wait: otherwise the first server to start would be trusted without one.
+        if not self.cluster and await self._controllers.wait_for_route(deadline - self.clock.seconds()):
+            try:
+                self.cluster = await self._controllers.find_cluster(deadline) or self.cluster
+            except Unavailable as undecided:
+                self._vote_failure = undecided.text
+                return NotReached(undecided.text)
+        self._vote_failure = ""
+        return await self._search.ask_for_newest(deadline - self.clock.seconds())
 
     def _follow_cluster(self) -> bool:
         """Switch to a cluster that has replaced this one at all controllers, if that is allowed; return whether so."""
@@ -473,7 +530,7 @@ class KeyRouter:
         self.cluster, self._configuration = "", None
         self._newest_num_seen = self._queried_num = 0
         queued = [call for group in self._groups.values() for call in group.stop()]
-        self._stopped_groups += self._groups.values()
+        stopped = [*self._groups.values()]
         self._groups, self._group_of_shard = {}, []
         queued += [call for session in self._sessions.values() for call in session.take_waiting()]
         self._sessions, self._nonce = {}, draw_nonce(self.random)
@@ -484,6 +541,8 @@ class KeyRouter:
                 call.clear_ids()
         for call in unsettled(queued):
             self.retry_later(call)
+        for group in stopped:
+            self._retire(group)
 
     def _apply_configuration(self, answer: ConfigurationAnswer) -> None:
         """Apply a configuration if it is newer, and route the calls queued for groups that it no longer contains."""
@@ -495,20 +554,40 @@ class KeyRouter:
         self._configuration = configuration
         self.value_bytes_max = configuration.value_bytes_max
         listed = {(member.gid, member.endpoints) for member in configuration.members + configuration.former}
-        queued: list[Call] = []
-        for address in [address for address in self._groups if address not in listed]:
-            group = self._groups.pop(address)
-            queued += group.stop()
-            self._stopped_groups.append(group)
-        self._stopped_groups = [group for group in self._stopped_groups if not group.leader.idle]
-        self._group_of_shard = [self._client_of(gid) for gid in configuration.shards]
+        stopped = [self._groups.pop(address) for address in [*self._groups] if address not in listed]
+        queued = [call for group in stopped for call in group.stop()]
+        self._set_routes([self._client_of(gid) for gid in configuration.shards])
         for call in unsettled(queued):
             self.route(call)
+        for group in stopped:
+            self._retire(group)
         self._ask_sources()
+
+    def _retire(self, group: GroupClient) -> None:
+        """Keep the client of a group whose servers have changed until its requests have ended."""
+        self._stopped_groups = [each for each in (*self._stopped_groups, group) if not each.leader.idle]
+        group.has_lost_shards = group.leader.is_retired = True
+        if not group.leader.monitor.is_confirmed:
+            self._reroute(group)
+
+    def _set_routes(self, routes: list[GroupClient | None]) -> None:
+        """Replace the group of each shard, and reroute the calls that wait for a group that has lost a shard."""
+        before, self._group_of_shard = self._group_of_shard, routes
+        for group in dict.fromkeys([old for old, new in zip(before, routes, strict=False) if old is not new]):
+            if group is not None:
+                group.has_lost_shards = True
+                if not group.leader.monitor.is_confirmed:
+                    self._reroute(group)
+
+    def _reroute(self, group: GroupClient) -> None:
+        group.has_lost_shards = False
+        for call in unsettled(group.take_queued()):
+            self.route(call)
+        group.leader.interrupt("the shards of the group have changed")
 
     def _reset_routes(self, shards: Iterable[int]) -> None:
         """Route shards to their owners again. A shard stays with a source that answers while its owner does not."""
-        has_stayed = False
+        has_stayed, routes = False, [*self._group_of_shard]
         for shard in shards:
             assert self._configuration is not None
             owner, present = self._client_of(self._configuration.shards[shard]), self._group_of_shard[shard]
@@ -516,13 +595,10 @@ class KeyRouter:
             if _is_failing(owner) and present and source and present.gid == source.gid and not _is_failing(present):
                 has_stayed = True
             else:
-                self._group_of_shard[shard] = owner
+                routes[shard] = owner
+        self._set_routes(routes)
         if has_stayed:
             self._ask_sources()
-
-    def _route_queued(self) -> None:
-        for call in unsettled([call for group in self._groups.values() for call in group.take_queued()]):
-            self.route(call)
 
     def _ask_sources(self) -> None:
         """Find the shards whose owners do not answer and have not taken them over yet.
@@ -530,32 +606,25 @@ class KeyRouter:
         Calls are not simply tried at the source, since it has usually given the shard away, and may be shut down.
         """
         if self._configuration is not None and not self.is_closed:
-            for gid in self._sources_of_failing(self._configuration):
+            for gid, shards in self._sources_of_failing(self._configuration).items():
                 if (self._configuration.num, gid) not in self._asked_sources:
-                    ensureDeferred(self._ask_source(self._configuration, gid))
+                    ensureDeferred(self._ask_source(self._configuration, gid, shards))
 
     def _sources_of_failing(self, configuration: Configuration) -> dict[int, list[int]]:
         failing = {group.gid for group in self._groups.values() if _is_failing(group)}
         return configuration.sources_of(failing) if failing else {}
 
-    async def _ask_source(self, configuration: Configuration, gid: int) -> None:
+    async def _ask_source(self, configuration: Configuration, gid: int, shards: Sequence[int]) -> None:
         """Route those shards to a source that it serves, and the others to their owners."""
         self._asked_sources.add((configuration.num, gid))
         try:
-            await self._controllers.sleep(SOURCE_PAUSE_SECONDS)
-            if configuration is not self._configuration or not (
-                shards := self._sources_of_failing(configuration).get(gid)
-            ):
-                return
             served = await self._served_by(gid, shards)
             if configuration is self._configuration and not self.is_closed:
+                routes = [*self._group_of_shard]
                 for shard in shards:
-                    self._group_of_shard[shard] = self._client_of(
-                        gid if shard in served else configuration.shards[shard]
-                    )
-                if served:
-                    self._route_queued()
-                else:
+                    routes[shard] = self._client_of(gid if shard in served else configuration.shards[shard])
+                self._set_routes(routes)
+                if not served:
                     await self._controllers.sleep(SOURCE_IN_VAIN_SECONDS)
         finally:
             self._asked_sources.remove((configuration.num, gid))
@@ -578,7 +647,7 @@ class KeyRouter:
                 address = (gid, member.endpoints)
                 if address not in self._groups:
                     seeker = LeaderClient(
-                        member.endpoints, self.clock, self.random, self.network, self._ask_sources, gid
+                        member.endpoints, self.clock, self.random, self.network, self._on_group_failing, gid
                     )
                     self._groups[address] = GroupClient(self, gid, seeker, self.clock)
                 return self._groups[address]
@@ -586,4 +655,4 @@ class KeyRouter:
 
 
 def _is_failing(group: GroupClient | None) -> bool:
-    return group is not None and group.leader.is_failing
+    return group is not None and group.leader.monitor.is_failing

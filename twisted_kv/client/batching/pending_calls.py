@@ -132,6 +132,7 @@ class Call:
         last_failure: why the last attempt failed.
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
         redirected: whether the call follows a hint of the previous group.
+        waits: how often it has waited for a group that can execute it.
         batch_calls_max: largest number of calls in its batch, itself included.
         estimator: queue estimator of the group for which it waits.
     """
@@ -161,6 +162,7 @@ class Call:
         "timeout",
         "value",
         "verb",
+        "waits",
     )
 
     def __init__(
@@ -194,6 +196,7 @@ class Call:
         self.last_failure = ""
         self.retry_after: float | None = None
         self.redirected = False
+        self.waits = 0
         self.batch_calls_max = _NO_BATCH_LIMIT
         self.estimator: QueueEstimator | None = None
         self.deferred: Deferred[Any] = FastDeferred(self._cancelled)
@@ -294,23 +297,27 @@ class PendingCalls:
     """The calls of one client.
 
     Args:
-        common_failure: returns why all calls fail at present; "": each has its own reason.
+        explain: returns why a call has timed out; "" if its last failure is the reason.
 
     Attributes:
         count: number of calls so far.
         pending: calls that are not settled.
     """
 
-    def __init__(self, clock: IReactorTime, common_failure: Callable[[], str] = lambda: "") -> None:
+    def __init__(self, clock: IReactorTime, explain: Callable[[Call], str] = lambda _: "") -> None:
         self._clock = clock
-        self._common_failure = common_failure
+        self._explain = explain
         self.count = 0
         self.pending: Deadlines[Call] = Deadlines(clock, self._on_deadline)
 
     def _on_deadline(self, call: Call) -> None:
         if call.prolong_if_take():
             return
-        call.last_failure = self._common_failure() or call.last_failure
+        self.time_out(call)
+
+    def time_out(self, call: Call) -> None:
+        """Fail a call because its time is up."""
+        call.last_failure = self._explain(call) or call.last_failure
         call.give_up(f"the call timed out after {max(0.01, round(call.timeout, 2)):g} s")
 
     def begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float) -> Call:
@@ -321,14 +328,18 @@ class PendingCalls:
         self.pending.add(call, deadline)
         return call
 
+    def find(self, deferred: Deferred[Any]) -> Call | None:
+        """Return the pending call that has this Deferred."""
+        return next((call for call in self.pending.waiting if call.deferred is deferred), None)
+
     def withdraw(self, deferred: Deferred[Any]) -> None:
         """Withdraw the call that has this Deferred, if it is pending."""
-        for call in [call for call in self.pending.waiting if call.deferred is deferred]:
+        if (call := self.find(deferred)) is not None:
             call.withdraw()
 
     def limit_holding(self, deferred: Deferred[Any], seconds: float) -> None:
         """Let the call that has this Deferred wait for a lock in short attempts, so that it can be withdrawn soon."""
-        for call in [call for call in self.pending.waiting if call.deferred is deferred]:
+        if (call := self.find(deferred)) is not None:
             call.held_seconds_max = seconds
 
     def end_all(self, but: str = "") -> None:

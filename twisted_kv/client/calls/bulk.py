@@ -261,7 +261,7 @@ class BulkWriter:
 
     def _fail(self, keys: Iterable[str], error: KVError) -> None:
         self.failed.update(dict.fromkeys(keys, error))
-        if error.retryable or not error.definite:
+        if (error.retryable and not isinstance(error, GroupFull)) or not error.definite:
             self._outage = error
 
     def _partial_error(self, total: int) -> KVError:
@@ -387,10 +387,7 @@ async def read_many(
         deadline = router.deadline_after(timeout)
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
-            left = router.seconds_until(deadline)
-            # If this server is silent, the single calls below need time to find the new leader.
-            seconds = min(left, max(left / 2, 3 * leader.latency))
-            answer = await leader.attempt(KV_READ, body, seconds, left - seconds)
+            answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline))
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
             found.update(values)

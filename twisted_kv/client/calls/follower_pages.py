@@ -33,13 +33,10 @@ class FollowerPages:
         self._in_flight = RunningTasks()
         self._is_closed = False
 
-    async def read(
-        self, leader: LeaderClient, query: ReadRange, until: float, deadline: float = 0.0
-    ) -> RangePage | None:
+    async def read(self, leader: LeaderClient, query: ReadRange, deadline: float) -> RangePage | None:
         """Read a page from one of the servers other than the leader; None: the leader must be asked.
 
         Args:
-            until: time at which the attempt ends.
             deadline: a large page that is making progress may take until then.
         """
         endpoint = None if self._is_closed else self._choose(leader)
@@ -47,7 +44,7 @@ class FollowerPages:
             return None
         body = SCANS.encode(msgspec.structs.replace(query, by_follower=True))
         now = self._clock.seconds()
-        seconds = max(0.0, min(ANSWER_SECONDS, until - now))
+        seconds = max(0.0, min(ANSWER_SECONDS, deadline - now))
         request = self._network.call(endpoint, KV_SCAN, body, seconds, max(seconds, deadline - now))
         pause = REFUSED_PAUSE_SECONDS
         try:

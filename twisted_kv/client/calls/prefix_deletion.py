@@ -10,9 +10,11 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.calls.router import Router
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
@@ -78,17 +80,25 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
 async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeout: float | None) -> tuple[int, ...]:
     """Execute deletions of ranges in the shard of a key, and return the number of keys of each.
 
-    ``timeout``: until a leader has got the request, which may then take much longer.
+    A leader must get the request within ``timeout``. It may then take much longer, unless it is silent for that time.
     """
-    seconds = router.seconds_until(router.deadline_after(timeout))
-    encoded = TRANSACTIONS.encode(Transaction((), steps))
+    deadline = router.deadline_after(timeout)
+    shard = shard_of(key, await router.count_shards(deadline))
+    seconds, encoded = router.seconds_until(deadline), TRANSACTIONS.encode(Transaction((), steps))
     deleting = router.begin(TRANSACT, key, encoded, None, max(seconds, DELETION_SECONDS_MAX))
-    timer = router.clock.callLater(seconds, router.calls.withdraw, deleting)
+
+    def time_out() -> None:
+        if (call := router.calls.find(deleting)) is not None:
+            call.timeout = seconds
+            router.calls.time_out(call)
+
+    withdrawal = Timer(router.clock)
+    withdrawal.start(seconds, router.calls.withdraw, deleting)
     try:
-        return TRANSACTION_RESULTS.decode(await deleting).results
+        with silence_limit(router, [shard], seconds, time_out):
+            return TRANSACTION_RESULTS.decode(await deleting).results
     finally:
-        if timer.active():
-            timer.cancel()
+        withdrawal.stop()
 
 
 def key_of_each_shard(prefix: str, shard_count: int) -> list[str]:

@@ -21,7 +21,6 @@ from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Unavailable, by_name
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
@@ -47,8 +46,6 @@ from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of, shards_
 from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
 
 RETRY_SECONDS: Final = 0.1
-ATTEMPT_SECONDS: Final = 2.0
-"""An attempt ends before the deadline: the shard may move, or the group get new endpoints."""
 SPARE_KEYS: Final = 16
 """So many more keys than its share of a page are requested from each group, since shards are not equally large."""
 
@@ -98,7 +95,7 @@ class RangeReader:
         if leader is None or others:
             return None
         try:
-            answer = await _call(leader, KV_SCAN, body, self._end_of_attempt(deadline), deadline)
+            answer = await _call(leader, KV_SCAN, body, deadline)
             answer = await self._after_locks(leader, query, answer, deadline)
         except KVError:  # if it is not temporary, the logged transaction fails in the same way
             return None
@@ -114,13 +111,13 @@ class RangeReader:
         """Read the next page of a scan."""
         wanted = request.shards(await self._router.count_shards(deadline))
 
-        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[RangePage] | None:
+        async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[RangePage] | None:
             share = min(request.keys_max, request.keys_max * len(asked) // len(wanted) + SPARE_KEYS)
             query = self._query(request, asked, share)
             if request.is_continued or request.length_max:
-                page = await self._read(leader, query, until, deadline)
+                page = await self._read(leader, query, deadline)
             else:
-                page = await self._batcher.read(leader, query, until, deadline)
+                page = await self._batcher.read(leader, query, deadline)
             page = await self._after_locks(leader, query, page, deadline)
             return None if page is None else (page, set(asked).difference(page.missing) if page.missing else asked)
 
@@ -130,12 +127,11 @@ class RangeReader:
         """Count the keys of a range."""
         wanted = request.shards(await self._router.count_shards(deadline))
 
-        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[int] | None:
+        async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[int] | None:
             query, count = self._query(request, asked, request.keys_max, counted=True), 0
             while page := await self._after_locks(
-                leader, query, await self._batcher.read(leader, query, until, deadline), deadline
+                leader, query, await self._batcher.read(leader, query, deadline), deadline
             ):
-                until = self._end_of_attempt(deadline)
                 count += page.count
                 if page.missing:
                     # What was counted of these shards is not known separately.
@@ -159,9 +155,9 @@ class RangeReader:
         start, end = ("", "") if prefix is None else (prefix, end_of_prefix(prefix))
         capacities: dict[LeaderClient, int] = {}
 
-        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[Usage] | None:
+        async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[Usage] | None:
             query = ReadRange(tuple(asked), start, end, False, 0, 0, "usage", self._router.caller, self._router.cluster)
-            page = await self._after_locks(leader, query, await self._read(leader, query, until, deadline), deadline)
+            page = await self._after_locks(leader, query, await self._read(leader, query, deadline), deadline)
             if page is None or len(page.missing) == len(asked):
                 return None
             usage = msgspec.convert(page.values[0], Usage)
@@ -176,8 +172,8 @@ class RangeReader:
         return total
 
     async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
-        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:
-            answer = await _call(leader, KV_SCAN, SCANS.encode(query), until, deadline)
+        async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[T] | None:
+            answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
             answer = await self._after_locks(leader, query, answer, deadline)
             if isinstance(answer, Refused):
                 if isinstance(query, ReadSteps):
@@ -199,8 +195,7 @@ class RangeReader:
         if _is_locked(answer):
             now = self._clock.seconds()
             held = HeldRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._router.caller)
-            until = min(deadline, now + LOCK_HELD_SECONDS + ATTEMPT_SECONDS)
-            answer = await _call(leader, KV_WAIT, HELD_REQUESTS.encode(held), until, deadline)
+            answer = await _call(leader, KV_WAIT, HELD_REQUESTS.encode(held), deadline)
         if _is_locked(answer):
             raise Unavailable(KEY_LOCKED)
         return answer
@@ -221,33 +216,26 @@ class RangeReader:
             tuple(shards), start, end, request.reverse, keys_max, bytes_max, what, *names, length_max=request.length_max
         )
 
-    async def _read(self, leader: LeaderClient, query: ReadRange, until: float, deadline: float) -> RangePage | None:
-        if (
-            self._followers is not None
-            and (page := await self._followers.read(leader, query, until, deadline)) is not None
-        ):
+    async def _read(self, leader: LeaderClient, query: ReadRange, deadline: float) -> RangePage | None:
+        if self._followers is not None and (page := await self._followers.read(leader, query, deadline)) is not None:
             return page
-        answer = await _call(leader, KV_SCAN, SCANS.encode(query), until, deadline)
+        answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
         return answer if isinstance(answer, RangePage) else None
-
-    def _end_of_attempt(self, deadline: float) -> float:
-        return min(deadline, self._clock.seconds() + ATTEMPT_SECONDS)
 
     async def _ask_all(
         self,
         wanted: Collection[int],
-        ask: Callable[[LeaderClient, Sequence[int], float], Awaitable[Covered[T] | None]],
+        ask: Callable[[LeaderClient, Sequence[int]], Awaitable[Covered[T] | None]],
         deadline: float,
     ) -> list[T]:
         """Ask for these shards until each is covered by one of the results."""
         results: list[T] = []
         missing = wanted
         cluster = self._router.cluster
-        reason = ""
+        reason, retries = "", 0
         while True:
-            until = self._end_of_attempt(deadline)
             leaders = self._router.leaders_of(missing)
-            for covered in await _gather([_try(ask(leader, some, until)) for leader, some in leaders.items()]):
+            for covered in await _gather([_try(ask(leader, some)) for leader, some in leaders.items()]):
                 if isinstance(covered, Unavailable):
                     reason = f": {covered.text}"
                 elif covered is not None:
@@ -257,14 +245,14 @@ class RangeReader:
                 return results
             if self._clock.seconds() + RETRY_SECONDS >= deadline:
                 raise Unavailable(f"no group served shard {min(missing)}{reason}")
-            await self._router.find_again(missing, deadline)
+            await self._router.find_again(missing, deadline, retries)
+            retries += 1
             if cluster not in ("", self._router.cluster):
                 raise Unavailable("another cluster has replaced this one")
 
 
-async def _call(leader: LeaderClient, verb: str, body: bytes, until: float, deadline: float) -> Any:
-    """Return the answer to a read. Attempts end at ``until``, the transfer of a large answer at ``deadline``."""
-    answer, _ = await leader.call(verb, body, until, is_write=False, overtime_seconds=max(0.0, deadline - until))
+async def _call(leader: LeaderClient, verb: str, body: bytes, deadline: float) -> Any:
+    answer, _ = await leader.call(verb, body, deadline, is_write=False)
     return answer
 
 
@@ -292,15 +280,14 @@ BATCH_RANGES_MAX: Final = 64
 """Each batch costs a round of heartbeats; with several, client and leader are busy at the same time."""
 BATCH_SIZE_MAX: Final = 8192
 """Characters of all bounds and numbers of shards in a batch. A request has at most 64 KiB."""
-UNTIL_DIFFERENCE_SECONDS: Final = 0.05
-"""Reads whose attempts end at more different times are not sent together."""
+DEADLINE_DIFFERENCE_SECONDS: Final = 0.05
+"""Reads whose deadlines differ by more are not sent together."""
 
 
 class RangeRead(NamedTuple):
     """A query that waits for its answer."""
 
     query: ReadRange
-    until: float
     deadline: float
     page: Deferred[RangePage | None]
 
@@ -318,14 +305,8 @@ class RangeBatcher:
         self._timer = Timer(clock)
         self._is_closed = False
 
-    def read(
-        self, leader: LeaderClient, query: ReadRange, until: float, deadline: float = 0.0
-    ) -> Deferred[RangePage | None]:
+    def read(self, leader: LeaderClient, query: ReadRange, deadline: float) -> Deferred[RangePage | None]:
         """Read a page.
-
-        Args:
-            until: time at which the attempt ends.
-            deadline: a large page that is making progress may take until then.
 
         Fires with None if the group did not answer with a page; fails with a KVError.
         """
@@ -334,7 +315,7 @@ class RangeBatcher:
         if not self._timer.is_running:
             self._timer.start(0, self._flush)
         page: Deferred[RangePage | None] = Deferred()
-        self._queues.setdefault(leader, []).append(RangeRead(query, until, deadline, page))
+        self._queues.setdefault(leader, []).append(RangeRead(query, deadline, page))
         return page
 
     def close(self) -> None:
@@ -359,7 +340,7 @@ class RangeBatcher:
                 continue
             added = _size(read.query, batch[0].query if batch else read.query)
             is_full = len(batch) == ranges_max or size + added > BATCH_SIZE_MAX
-            if batch and (is_full or abs(read.until - batch[0].until) > UNTIL_DIFFERENCE_SECONDS):
+            if batch and (is_full or abs(read.deadline - batch[0].deadline) > DEADLINE_DIFFERENCE_SECONDS):
                 ensureDeferred(self._send(leader, batch))
                 batch, size = [], 0
             batch.append(read)
@@ -372,7 +353,7 @@ class RangeBatcher:
         answer: Any
         try:
             deadline = min([read.deadline for read in batch])
-            answer = await _call(leader, KV_SCAN, SCANS.encode(_join(batch)), batch[0].until, deadline)
+            answer = await _call(leader, KV_SCAN, SCANS.encode(_join(batch)), deadline)
         except Exception as error:
             if len(batch) > 1 and isinstance(error, KVError) and not isinstance(error, Unavailable):
                 # One of them may be the reason.

@@ -18,9 +18,7 @@ from msgspec.structs import replace
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.key_router import KeyRouter
-from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.errors import Closed, KVError
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.commit_commands import (
@@ -105,9 +103,7 @@ class Turn:
         while (now := self._clock.seconds()) < deadline:
             body = self._encode(replace(request, age=now - self._began), deadline - now)
             try:
-                answer, _ = await leader.call(
-                    KV_WAIT, body, min(deadline, now + LOCK_HELD_SECONDS + ATTEMPT_SECONDS), False
-                )
+                answer, _ = await leader.call(KV_WAIT, body, deadline, False)
             except Closed:
                 raise
             except KVError:  # if it lasts, the reads of the attempt report it

@@ -186,7 +186,7 @@ class LiveDict(LiveMapping):
         clock = self._watch._clock
         began = clock.seconds()
         while not self._is_complete and self._error is None:
-            if (left := max(began, self._progress_at) + self._seconds - clock.seconds()) <= 0:
+            if (left := max(began, self._progress_at, self._watch._loaded_at) + self._seconds - clock.seconds()) <= 0:
                 raise Unavailable(f"no server has answered within {self._seconds:g} s")
             with suppress(TimeoutError):
                 await self._change.wait().addTimeout(left, clock)

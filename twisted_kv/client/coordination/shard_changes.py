@@ -11,6 +11,7 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.key_router import KeyRouter
+from twisted_kv.client.routing.failed_attempts import RETRYABLE
 from twisted_kv.errors import Unavailable, by_name
 from twisted_kv.state_machine.commands import WATCHES, ChangesPage, KeyRange, ReadChanges, ShardPosition
 from twisted_kv.transport.protocol import KV_WATCH, Rejected
@@ -42,18 +43,25 @@ async def next_changes(
             one.
     """
     cluster = router.cluster
-    failing_since: float | None = None
+    deadline, retries = clock.seconds() + UNAVAILABLE_SECONDS, 0
     while cluster in ("", router.cluster):
-        asked_at = clock.seconds()
         leader = router.leader_of(positions[0].shard)
-        query = ReadChanges(tuple(positions), *bounds, router.caller, router.cluster, tuple(ranges), seconds)
-        answer = None if leader is None else await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
+        answer = None
+        if leader is not None and await leader.wait_for_route(deadline - clock.seconds()):
+            asked_at = clock.seconds()
+            query = ReadChanges(tuple(positions), *bounds, router.caller, router.cluster, tuple(ranges), seconds)
+            answer = await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
+            if clock.seconds() - asked_at > HELD_SECONDS_MIN:
+                deadline, retries = clock.seconds() + UNAVAILABLE_SECONDS, 0
         if isinstance(answer, Rejected) and not isinstance(error := by_name(answer.error, answer.text), Unavailable):
             raise error
         if isinstance(answer, ChangesPage) and (answer.positions or answer.lost):
             return answer
-        now = clock.seconds()
-        if failing_since is None or now - asked_at > HELD_SECONDS_MIN:
-            failing_since = now
-        await router.find_again([position.shard for position in positions], failing_since + UNAVAILABLE_SECONDS)
+        if clock.seconds() >= deadline:
+            raise Unavailable(f"no group has served shard {positions[0].shard} for {UNAVAILABLE_SECONDS:g} s")
+        if leader is not None and isinstance(answer, RETRYABLE):
+            await router.pause(leader.retry_delay())
+        else:
+            await router.find_again([position.shard for position in positions], deadline, retries)
+            retries += 1
     raise Unavailable("another cluster has replaced this one")

@@ -80,6 +80,7 @@ class KeyWatch:
         end: str | None = None,
         after: str | None = None,
     ) -> None:
+        self._loaded_at = 0.0  # when the reading of the present keys last made progress
         self.on_progress: Callable[[], None] | None = None
         self._shard_count = 0
         self._is_started = False
@@ -498,11 +499,13 @@ class KeyWatch:
 
         That page may come from a follower that has applied more than the leader, which sends the changes.
         """
+        self._loaded_at = self._clock.seconds()
         newest = await self._present_positions(shards)
         if self._missing:
             return
         positions = [self._unwatched[shard] for shard in shards]
         while True:
+            self._loaded_at = self._clock.seconds()
             page = await next_changes(self._router, self._clock, self._bounds, positions, (), AT_ONCE_SECONDS)
             if page.lost:
                 self._is_outdated = True

@@ -3,110 +3,157 @@
 Another store can listen at the address of a controller, such as an old ``kv-node`` that was started again. It would
 acknowledge writes that no other client can read. So the majority of the given controllers decides. A minority is
 trusted with a warning if all others are silent, as they are after a replacement or a recovery. There is no warning if
-it names the others as its own controllers: then these are only slow or down.
+it names the others as its own controllers or hosts: then these are only slow or down.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
-from twisted_kv.codec import Malformed
+from twisted_kv.client.routing.failed_attempts import deadline_error, decode_answer, is_silence
+from twisted_kv.constants import NO_CLUSTER
 from twisted_kv.errors import Unavailable
-from twisted_kv.interfaces import CallNotAuthorized, INetwork, LeaderCall, LostAnswer, NotSent
+from twisted_kv.interfaces import INetwork, LeaderCall, connections_of
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, IAM, WHO, WHO_REQUEST, Who, cluster_of
+from twisted_kv.transport.protocol import (
+    CTL_QUERY,
+    WrongCluster,
+    cluster_of,
+)
 
 log: Final = Logger("twisted_kv.client.cluster_vote")
-SECONDS_MAX: Final = 1.0
-NO_CLUSTER: Final = "?"
-"""No cluster has this id, so each controller answers with its own, also without a leader."""
+ROUND_SECONDS: Final = 1.0
+"""The timeout of the first round. It doubles while the servers are slow; their handshakes continue meanwhile."""
+ROUND_SECONDS_MAX: Final = 8.0
+SPARE_SECONDS: Final = 0.2
+"""A bare majority is asked first, to save connections. The others follow after this silence, or if they are needed."""
 
 
 async def find_cluster(
-    network: INetwork, endpoints: Sequence[str], on_answering: Callable[[Sequence[str]], object] = len
+    network: INetwork,
+    clock: IReactorTime,
+    endpoints: Sequence[str],
+    deadline: float,
+    on_round: Callable[[Mapping[str, Any], str], object] = lambda answers, cluster: None,
 ) -> str:
     """Return the id of the cluster to which most of these controllers belong.
 
-    Those count that answer within a second. "": no controller answers, or there is only one, which has to be trusted.
+    It is "" if none of them names a cluster, or if there is only one, which has to be trusted.
 
     Args:
-        on_answering: called with the endpoints of those that have answered for that cluster.
+        on_round: called with the answers of each round by endpoint, and the cluster that most of them name.
     Raises:
-        Unavailable: they belong to different clusters, and none of these has a majority.
+        Unavailable: they belong to different clusters, none of which has a majority, or the deadline has passed.
     """
     endpoints = [*dict.fromkeys(endpoints)]
-    if len(endpoints) == 1:
-        return ""
-    clusters: dict[int, str] = {}
-    decided: Deferred[None] = Deferred()
-
-    def on_answer(result: Any, place: int) -> None:
-        clusters[place] = cluster = _cluster_in(result)
-        has_majority = cluster and 2 * [*clusters.values()].count(cluster) > len(endpoints)
-        if (has_majority or len(clusters) == len(endpoints)) and not decided.called:
-            decided.callback(None)
-
-    body = CONFIGURATION_QUERIES.encode(QueryConfiguration(0, cluster=NO_CLUSTER))
-    asked = [network.call(endpoint, CTL_QUERY, body, SECONDS_MAX) for endpoint in endpoints]
-    for place, request in enumerate(asked):
-        request.addBoth(on_answer, place)
-    try:
-        await decided
-    finally:
-        for request in asked:
-            request.cancel()
-    in_order = [cluster for _, cluster in sorted(clusters.items()) if cluster]
-    found = max(in_order, key=Counter(in_order).__getitem__, default="")
-    if found:
-        on_answering([endpoints[place] for place, cluster in clusters.items() if cluster == found])
-    if 0 < 2 * in_order.count(found) <= len(endpoints):
-        if len({*in_order}) > 1:
-            named = ", ".join(
-                [f"{endpoints[place]} to {clusters[place]}" for place in sorted(clusters) if clusters[place]]
-            )
+    seconds = ROUND_SECONDS
+    while len(endpoints) > 1:
+        began = clock.seconds()
+        answers, first_at = await _ask(network, clock, endpoints, min(deadline - began, seconds))
+        clusters = {endpoint: cluster for endpoint, answer in answers.items() if (cluster := cluster_of(answer))}
+        found, count = (Counter(clusters.values()).most_common(1) or [("", 0)])[0]
+        on_round(answers, found)
+        if 2 * count > len(endpoints):
+            return found
+        if count < len(clusters):
+            named = ", ".join([f"{endpoint} to {clusters[endpoint]}" for endpoint in sorted(clusters)])
             raise Unavailable(
                 f"the given controllers belong to different clusters, none with a majority: {named}; start the others, "
                 "or stop the wrong one"
             )
-        answering = [endpoints[place] for place in sorted(clusters) if clusters[place]]
-        if 2 * len({*answering, *await _ask_for_voters(network, answering[0])} & {*endpoints}) > len(endpoints):
+        waited = 1.01 * (clock.seconds() - began)  # timers are not exact
+        if began + waited >= deadline:
+            raise deadline_error(next(each for each in answers.values() if not cluster_of(each)), False)
+        # A server counts as silent only if it had much more time than the first one needed.
+        if waited < seconds or first_at - began < seconds / 3:
+            _warn_unless_named(answers, found, count)
             return found
-        log.warn(
-            "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours. If the "
-            "others were removed, correct the list of addresses",
-            event="cluster_unconfirmed",
-            count=in_order.count(found),
-            given=len(endpoints),
-            cluster=found,
-        )
-    return found
+        seconds = min(2 * seconds, ROUND_SECONDS_MAX)
+    return ""
 
 
 async def query_newest(
-    network: INetwork, call_leader: LeaderCall, endpoints: Sequence[str], seconds: float, cluster: str = ""
+    network: INetwork,
+    clock: IReactorTime,
+    call_leader: LeaderCall,
+    endpoints: Sequence[str],
+    seconds: float,
+    cluster: str = "",
 ) -> ConfigurationAnswer:
     """Return the newest configuration of a cluster, by default of the one of most controllers. Raises a KVError."""
-    query = QueryConfiguration(-1, cluster=cluster or await find_cluster(network, endpoints))
-    answer = await call_leader(endpoints, CTL_QUERY, CONFIGURATION_QUERIES.encode(query), seconds)
+    cluster = cluster or await find_cluster(network, clock, endpoints, clock.seconds() + 2 * ROUND_SECONDS + seconds)
+    query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=cluster))
+    answer = await call_leader(endpoints, CTL_QUERY, query, seconds)
     assert isinstance(answer, ConfigurationAnswer), answer
     return answer
 
 
-async def _ask_for_voters(network: INetwork, endpoint: str) -> list[str]:
+async def _ask(
+    network: INetwork, clock: IReactorTime, endpoints: Sequence[str], seconds: float
+) -> tuple[dict[str, Any], float]:
+    """Ask until a majority agrees or all calls have ended. Return the answers, and the time of the first response."""
+    body = CONFIGURATION_QUERIES.encode(QueryConfiguration(0, cluster=NO_CLUSTER))
+    majority, first_at = len(endpoints) // 2 + 1, inf
+    answers: dict[str, Any] = {}
+    requests: list[Deferred[bytes]] = []
+    decided: Deferred[None] = Deferred()
+
+    def ask_first(count: int) -> None:
+        while len(requests) < min(count, len(endpoints)) and not decided.called:
+            endpoint = endpoints[len(requests)]
+            requests.append(network.call(endpoint, CTL_QUERY, body, seconds))
+            requests[-1].addBoth(on_result, endpoint)
+
+    def on_result(result: bytes | Failure, endpoint: str) -> None:
+        nonlocal first_at
+        if decided.called:
+            return
+        answers[endpoint] = decode_answer(result, endpoint)
+        if not is_silence(result):
+            first_at = min(first_at, clock.seconds())
+        agreeing = max(Counter(filter(None, map(cluster_of, answers.values()))).values(), default=0)
+        if agreeing == majority or len(answers) == len(endpoints):
+            decided.callback(None)
+        else:
+            ask_first(majority + len(answers) - agreeing)
+
+    def ask_spares() -> None:
+        left = max(map(connections_of(network).handshake_due, endpoints)) + SPARE_SECONDS - clock.seconds()
+        if left > 0.001:
+            timer.start(left, ask_spares)
+        else:
+            ask_first(len(endpoints))
+
+    timer = Timer(clock)
+    timer.start(SPARE_SECONDS, ask_spares)
+    ask_first(majority)
     try:
-        known = IAM.decode(await network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), SECONDS_MAX))
-    except (NotSent, LostAnswer, CallNotAuthorized, Malformed):
-        return []
-    return [at for _, at in known.voters]
+        await decided
+    finally:
+        timer.stop()
+        for request in requests:
+            request.cancel()
+    return answers, first_at
 
 
-def _cluster_in(result: Any) -> str:
-    try:
-        return cluster_of(ANSWERS.decode(result))
-    except Malformed:
-        return ""
+def _warn_unless_named(answers: Mapping[str, Any], cluster: str, count: int) -> None:
+    own = {endpoint for endpoint, answer in answers.items() if cluster_of(answer)}
+    own.update(*[answer.endpoints for answer in answers.values() if isinstance(answer, WrongCluster)])
+    if count and 2 * len(own & answers.keys()) <= len(answers):
+        log.warn(
+            "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours. If the "
+            "others were removed, correct the list of addresses",
+            event="cluster_unconfirmed",
+            count=count,
+            given=len(answers),
+            cluster=cluster,
+        )

@@ -5,10 +5,14 @@ from __future__ import annotations
 from typing import Any, Final
 
 import msgspec
+from twisted.python.failure import Failure
 
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONNECTION_REFUSED, CONTROLLERS_VARIABLE
 from twisted_kv.errors import Closed, KVError, OutcomeUnknown, Overloaded, Unavailable
-from twisted_kv.transport.protocol import Busy, NotLeading, Rejected, Unsettled
+from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.transport.protocol import ANSWERS, Busy, NotLeading, Rejected, Unsettled
 
 
 class NotReached(msgspec.Struct, frozen=True):
@@ -27,6 +31,30 @@ MAYBE_EXECUTED: Final = (Unsettled, NoAnswer)
 """Answers after which the attempt may have been executed, or may be later."""
 
 RETRYABLE: Final = (NotLeading, Unsettled, Busy, NotReached, NoAnswer)
+
+
+def decode_answer(result: bytes | Failure, endpoint: str) -> Any:
+    """Return the answer of a call. Anything unexpected counts as NoAnswer: the request may have been executed."""
+    if isinstance(result, Failure):
+        if result.check(CallNotAuthorized):
+            return Rejected(NOBODY, "NotAuthorized", str(result.value))
+        if result.check(NotSent):
+            return NotReached(str(result.value) or f"{endpoint} could not be reached")
+        if result.check(LostAnswer):
+            return NoAnswer(str(result.value) or f"{endpoint} did not answer")
+        # The text of other exceptions may contain keys or values.
+        return NoAnswer(f"{endpoint} answered with an unexpected error")
+    try:
+        return ANSWERS.decode(result)
+    except Malformed as error:
+        return NoAnswer(f"{endpoint} sent an invalid answer: {error}")
+
+
+def is_silence(result: bytes | Failure) -> bool:
+    """Return whether a call has ended without a response. A rejection, as by an older server, is a response."""
+    if not isinstance(result, Failure) or result.check(CallNotAuthorized):
+        return False
+    return not (isinstance(result.value, NotSent) and result.value.is_connected)
 
 
 def failure_text(answer: Any) -> str:

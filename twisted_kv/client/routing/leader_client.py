@@ -1,13 +1,7 @@
-"""Finds the leader among the servers of a group, and retries requests until one is executed.
+"""Sends requests to the leader of a group, on the route that its monitor has found (leader_monitor).
 
-A server that executes a request is the leader; NotLeading and Unsettled name a node. Since servers may be behind
-proxies, hints contain node numbers, and the client learns from the answers which node is behind which endpoint. It
-follows a hint unless that server failed in this round, else tries the next endpoint. After a round without success it
-pauses.
-
-If a server does not answer, and may be the leader, the client searches for a member that reaches the leader
-(relay_search), and sends its requests through that member until the leader answers again. A *route* is the index of an
-endpoint, plus RELAYED if that server passes the requests on.
+A request waits unsent until there is a route. An attempt has no timer of its own: it ends with its answer, its
+caller's deadline, a lost connection, or a change of the route.
 
 Whether a failed request was executed follows from the last answer: certainly not after NotReached, perhaps after
 NoAnswer.
@@ -15,14 +9,14 @@ NoAnswer.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensureDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.client.routing.cluster_vote import find_cluster
 from twisted_kv.client.routing.failed_attempts import (
     MAYBE_EXECUTED,
     RETRYABLE,
@@ -30,20 +24,22 @@ from twisted_kv.client.routing.failed_attempts import (
     NotReached,
     closed_error,
     deadline_error,
+    decode_answer,
     failure_text,
+    is_silence,
     outcome_unknown,
 )
-from twisted_kv.client.routing.relay_search import RelaySearch, is_silence
+from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, KnownServer, LeaderMonitor, LeaderRoute
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import MIB
 from twisted_kv.errors import KVError, Reason, by_name, reason_in
-from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent, Random
+from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
+from twisted_kv.scheduling.backoff import busy_leader
+from twisted_kv.scheduling.tasks import RunningTasks, Timer
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.outcomes import WrongGroup
 from twisted_kv.transport.protocol import (
-    ANSWERS,
     HELD_SECONDS,
     IAM,
     KV_WAIT,
@@ -55,32 +51,34 @@ from twisted_kv.transport.protocol import (
     Busy,
     NotLeading,
     Outcomes,
-    ReachableLeader,
     Rejected,
     Relay,
-    Unsettled,
     Who,
     WrongCluster,
     WrongServer,
     cluster_of,
 )
+from twisted_kv.transport.wire_errors import CancelledUnsent
 
-ATTEMPT_SECONDS: Final = 1.0
-TIMEOUT_DOUBLINGS_MAX: Final = 3
-LATENCIES_PER_ATTEMPT: Final = 3
-LATENCY_DECAY: Final = 0.9
-UNREACHABLE_ATTEMPT_SECONDS: Final = 0.02
-BYTES_PER_SECOND_MIN: Final = 1 * MIB
-RETRY_DELAY_SECONDS: Final = 0.02
-RETRY_DELAY_SECONDS_MAX: Final = 0.1
-"""On average, clients notice a new leader after half of this."""
-LOCK_SEARCH_SECONDS: Final = 0.5
-"""A request that may wait for a lock would notice a broken link only after its transaction is aborted."""
-SEARCHING_BYTES_MAX: Final = 8192
-"""A larger transaction probably waits for a permit. The searches of many such callers would slow down a busy group."""
-BUSY_DOUBLINGS_MAX: Final = 2
-NO_INDEX: Final = -1
-RELAYED: Final = 1 << 16
+DEADLINE_MARGIN_SECONDS: Final = 0.01
+"""No attempt begins this close to a deadline. A batch ends this early, since its answer decides the calls' errors."""
+_LONG_POLL_SECONDS: Final = {verb: held for verb, held in HELD_SECONDS.items() if verb not in (KV_WAIT, SHARD_LOCK)}
+"""Silence is normal for this long. Waits for locks are monitored, since their transactions would be aborted first."""
+
+
+class _Attempt:
+    """A request in flight. ``end_reason`` is set if this client cancels it, rather than its caller."""
+
+    __slots__ = ("answer_due", "deadline", "end_reason", "request", "route", "sent_at", "verb")
+
+    def __init__(self, request: Deferred[Any], route: LeaderRoute, verb: str, now: float, seconds: float) -> None:
+        self.request = request
+        self.route = route
+        self.verb = verb
+        self.sent_at = now
+        self.answer_due = now + _LONG_POLL_SECONDS.get(verb, 0.0)
+        self.deadline = now + 0.99 * seconds  # timers are not exact
+        self.end_reason = ""
 
 
 class LeaderClient:
@@ -88,17 +86,15 @@ class LeaderClient:
 
     Args:
         endpoints: Twisted client endpoint strings, at least one. Answers of the controllers can name others.
-        random: spreads first contacts and pauses.
-        on_failed_round: called when none of the servers has executed a request.
-        gid: of the group to which the servers belong; 0: unknown, or the controllers.
+        random: spreads first contacts and backoff.
+        on_failing, extra_seconds: as for ``LeaderMonitor``.
+        gid: the group to which the servers belong; 0: unknown, or the controllers.
         cluster: returns the id of the caller's cluster, or "". An answer of another one counts as none.
-        extra_seconds: added to the timeout of each attempt, if the servers are known to be slow.
 
     Attributes:
-        leader_known: whether the current server executed the latest request.
-        latency: recent maximum of the response times in seconds, which decays with each answer.
+        endpoints: those of all known servers.
+        is_retired: whether the group has other servers now, so that no request should wait for these.
         feature_level: of the group, by the latest outcomes; it can be higher.
-        foreign_cluster: id of another cluster if every server belongs to that one, by its latest attempt; else "".
         successor: id of the last other cluster that has answered that it was restored from a backup of the caller's.
     """
 
@@ -108,97 +104,79 @@ class LeaderClient:
         clock: IReactorTime,
         random: Random,
         network: INetwork,
-        on_failed_round: Callable[[], None] = lambda: None,
+        on_failing: Callable[[], None] = lambda: None,
         gid: int = 0,
         cluster: Callable[[], str] = lambda: "",
         extra_seconds: float = 0.0,
     ) -> None:
         assert endpoints, "no endpoints"
-        self._endpoints = tuple(endpoints)
+        self.endpoints = tuple(endpoints)
+        self.gid = gid
+        self.is_retired = False
+        self.feature_level = 0
+        self.successor = ""
         self._clock = clock
         self._random = random
         self._network = network
-        self._on_failed_round = on_failed_round
-        self._current = int(random.random() * len(self._endpoints))
-        self._node_at: dict[int, int] = {}
-        self._tried: set[int] = set()
-        self._unreachable: set[int] = set()
-        self._asked_last: set[int] = set()
-        self._failed_rounds = 0
-        # Index → attempts that timed out. Counted per server: one that is cut off does not make the others slow.
-        self._timeouts: dict[int, int] = {}
-        self._busy_answers = 0
-        self.latency = 0.0
-        self.feature_level = 0
-        self._retry_at = 0.0
-        self._last_number = 0
-        # Requests up to this number went to endpoints that were replaced, so their indexes mean nothing.
-        self._last_replaced = 0
-        self._in_flight: dict[int, Deferred[Any]] = {}
-        # Requests that a server may hold for long, and the index of this server.
-        self._held: dict[int, int] = {}
-        self._leader_index = NO_INDEX
-        self._closed = False
-        self._foreign_clusters: dict[int, str] = {}
-        self.successor = ""
-        self._gid = gid
         self._cluster = cluster
-        self._extra_seconds = extra_seconds
-        # Index → what the server is in place of one of the group.
-        self._wrong_servers: dict[int, str] = {}
-        self.leader_known = False
-        self._search = RelaySearch(clock, network, self._on_found)
+        self._in_flight: dict[_Attempt, None] = {}
+        self._waiting: dict[Deferred[bool], Timer] = {}
+        self._tasks = RunningTasks()
+        self._busy_answers = 0
+        self._retry_at = 0.0
+        self._interruptions = 0
+        self._closed = False
+        self.monitor = LeaderMonitor(
+            clock, random, network, self._answer_due, self._on_route, on_failing, extra_seconds
+        )
+        first = int(random.random() * len(self.endpoints))
+        self.monitor.use(self.endpoints[first:] + self.endpoints[:first])
 
     @property
     def idle(self) -> bool:
-        """Whether no request is in flight."""
-        return not self._in_flight
+        """Whether no request is in flight or waits for a route."""
+        return not self._in_flight and not self._waiting
 
     @property
-    def is_failing(self) -> bool:
-        """Whether all servers have been tried in vain since one last executed a request."""
-        return self._failed_rounds > 0
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether an attempt on the present route has timed out, but ``server`` has answered a later search.
-
-        There is no search in a group of one server, so a connection is enough there.
-        """
-        dead = self._search.silent if len(self._endpoints) > 1 else self._unreachable
-        return self._current in self._timeouts and self._current % RELAYED not in dead
-
-    @property
-    def gid(self) -> int:
-        """As given."""
-        return self._gid
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The endpoints of all servers."""
-        return self._endpoints
+    def leader_known(self) -> bool:
+        """Whether the route is confirmed, and the leader is not busy."""
+        return self.monitor.is_confirmed and not self._busy_answers
 
     @property
     def server(self) -> str:
-        """The endpoint of the server that gets the next request."""
-        return self._endpoints[self._current % RELAYED]
+        """The endpoint of the server that gets the next request; "" if there is no route."""
+        route = self.monitor.route
+        return "" if route is None else route.server.endpoint
 
     @property
     def unreached(self) -> tuple[str, ...]:
-        """While ``server`` passes the requests on: the endpoints that do not answer, among them the leader's."""
-        return tuple([self._endpoints[index] for index in sorted(self._search.silent) if self._current >= RELAYED])
+        """While ``server`` relays the requests: the endpoints that do not answer, among them the leader's."""
+        route = self.monitor.route
+        is_relayed = route is not None and route.relays_to != NOBODY
+        return tuple([each.endpoint for each in self.monitor.servers if each.is_down and is_relayed])
 
     @property
     def foreign_cluster(self) -> str:
-        clusters = set(self._foreign_clusters.values())
-        return clusters.pop() if len(self._foreign_clusters) == len(self._endpoints) and len(clusters) == 1 else ""
+        """The id of another cluster if every server belongs to that one; otherwise ""."""
+        clusters = {cluster_of(each.misfit) for each in self.monitor.servers}
+        return clusters.pop() if len(clusters) == 1 else ""
 
     def retry_delay(self) -> float:
-        """Return the seconds to wait before the next attempt; 0 unless a round failed or a server was busy."""
+        """Return the seconds to wait before the next attempt; 0 unless the leader was busy."""
         return max(0.0, self._retry_at - self._clock.seconds())
 
+    def wait_for_route(self, seconds: float) -> Deferred[bool]:
+        """Fire with True when there is a route, or with False after ``seconds``, ``interrupt`` or ``close``."""
+        if self.monitor.route is not None or self.is_retired:
+            return succeed(self.monitor.route is not None)
+        waiting: Deferred[bool] = Deferred(self._cancel_waiting)
+        timer = self._waiting[waiting] = Timer(self._clock)
+        timer.start(max(0.0, seconds), self._end_waiting, waiting, False)
+        self.monitor.on_waiting(self._clock.seconds())
+        return waiting
+
     def attempt(self, verb: str, body: bytes, seconds_max: float, overtime_seconds: float = 0.0) -> Deferred[Any]:
-        """Send a request once, to the server that probably leads.
+        """Send a request once, as soon as there is a route.
 
         Fires with an answer of transport/protocol, NotReached or NoAnswer; fails only with CancelledError, if
         cancelled.
@@ -206,43 +184,32 @@ class LeaderClient:
         Args:
             overtime_seconds: the transfer of a large request or answer may take so much longer while it makes progress.
         """
-        if self._closed:
-            return succeed(NotReached("this client is closed"))
-        index = self._current
-        seconds = len(body) / BYTES_PER_SECOND_MIN
-        if index in self._unreachable:
-            # The network reconnects by itself, at growing intervals; meanwhile another server may lead.
-            seconds += UNREACHABLE_ATTEMPT_SECONDS
-        else:
-            # A retry before the answer can have arrived would slow down a slow server even more.
-            seconds += self._answer_seconds()
-            seconds *= 2 ** min(self._timeouts.get(index, 0), TIMEOUT_DOUBLINGS_MAX)
-            seconds += HELD_SECONDS.get(verb, 0.0) + self._extra_seconds
-        timeout = max(0.0, min(seconds, seconds_max))
-        limit = max(0.0, seconds_max) + overtime_seconds
+        route, now, seconds = self.monitor.route, self._clock.seconds(), max(0.0, seconds_max)
+        if route is None:
+            return self.wait_for_route(seconds).addCallback(self._resume, verb, body, now + seconds, overtime_seconds)
+        endpoint, limit = route.server.endpoint, seconds + overtime_seconds
         request: Deferred[Any]
-        if index < RELAYED:
-            request = self._network.call(self._endpoints[index], verb, body, timeout, limit)
+        if route.relays_to == NOBODY:
+            request = self._network.call(endpoint, verb, body, seconds, limit)
         else:
-            request = self._network.call(self.server, RELAY, RELAYS.encode(Relay(verb, body, timeout)), timeout, limit)
-            self._start_search()
-        number = self._track(request)
-        if verb in HELD_SECONDS:
-            self._held[number] = index
-            if verb == SHARD_LOCK or (verb == KV_WAIT and len(body) < SEARCHING_BYTES_MAX):
-                self.search_unless_answered(request)
-        return request.addBoth(self._on_answer, number, verb, index, self._clock.seconds(), timeout)
+            request = self._network.call(endpoint, RELAY, RELAYS.encode(Relay(verb, body, seconds)), seconds, limit)
+        attempt = _Attempt(request, route, verb, now, seconds)
+        self._in_flight[attempt] = None
+        self.monitor.on_waiting(attempt.answer_due)
+        return request.addBoth(self._on_result, attempt)
 
-    def search_unless_answered(self, request: Deferred[Any]) -> None:
-        """Search for a relay if a request that may wait for a lock is not answered soon."""
-        request.addBoth(_cancel_timer, self._clock.callLater(LOCK_SEARCH_SECONDS, self._start_search))
+    def _resume(self, has_route: bool, verb: str, body: bytes, deadline: float, overtime_seconds: float) -> Any:
+        if has_route and self._clock.seconds() + DEADLINE_MARGIN_SECONDS < deadline:
+            return self.attempt(verb, body, deadline - self._clock.seconds(), overtime_seconds)
+        return NotReached("this client is closed" if self._closed else failure_text(self.monitor.failure))
 
     def send(self, verb: str, body: bytes) -> None:
-        """Send a message to the server that probably leads, without an answer. It may be lost."""
-        if self._current >= RELAYED:
-            verb, body = RELAY, RELAYS.encode(Relay(verb, body, ATTEMPT_SECONDS))
-        if not self._closed:
-            self._network.send(self.server, verb, body)
+        """Send a message to the leader, without an answer. It may be lost, and is dropped if there is no route."""
+        route = self.monitor.route
+        if route is not None:
+            if route.relays_to != NOBODY:
+                verb, body = RELAY, RELAYS.encode(Relay(verb, body, CHECK_SECONDS))
+            self._network.send(route.server.endpoint, verb, body)
 
     async def call(
         self, verb: str, body: bytes, deadline: float, is_write: bool, overtime_seconds: float = 0.0
@@ -262,7 +229,7 @@ class LeaderClient:
             Unavailable, Overloaded: no attempt was executed.
             KVError: the server rejected the request.
         """
-        maybe_executed = False
+        maybe_executed, interruptions = False, self._interruptions
         while True:
             seconds_left = deadline - self._clock.seconds()
             answer = await self.attempt(verb, body, seconds_left, overtime_seconds)
@@ -276,9 +243,13 @@ class LeaderClient:
             if kind not in RETRYABLE:
                 return answer, maybe_executed
             maybe_executed = maybe_executed or kind in MAYBE_EXECUTED
-            if self._closed or self.foreign_cluster or self._clock.seconds() + self.retry_delay() >= deadline:
+            if interruptions != self._interruptions or self.foreign_cluster or not self.can_retry(deadline):
                 raise self.last_error(answer, maybe_executed and is_write)
             await self.sleep(self.retry_delay())
+
+    def can_retry(self, deadline: float) -> bool:
+        """Return whether there is time for another attempt."""
+        return not self.is_retired and self._clock.seconds() + self.retry_delay() + DEADLINE_MARGIN_SECONDS < deadline
 
     def last_error(self, answer: Any, maybe_executed: bool) -> KVError:
         """Return the error of a request that is not repeated after this answer."""
@@ -291,269 +262,146 @@ class LeaderClient:
         if seconds > 0 and not self._closed:
             waiting: Deferred[Any] = Deferred(lambda _: timer.cancel())
             timer = self._clock.callLater(seconds, waiting.callback, None)
-            number = self._track(waiting)
-            try:
-                await waiting.addErrback(self._closed_result)
-            finally:
-                del self._in_flight[number]
+            await self._until_closed(waiting)
+
+    def add_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Remember servers that were added. The given ones are kept: they may be proxies."""
+        for endpoint in endpoints:
+            if endpoint not in self.endpoints and not self._closed:
+                self.endpoints += (endpoint,)
+                self.monitor.add(endpoint)
+
+    def replace_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Use other servers from now on."""
+        if not self._closed:
+            self.endpoints = tuple(endpoints)
+            self.monitor.use(self.endpoints)
+
+    def interrupt(self, reason: str) -> None:
+        """End all attempts, calls and waits for a route, so that their callers can choose another group."""
+        self._interruptions += 1
+        waits = [*self._waiting]
+        self._end_attempts(reason, None)
+        for waiting in waits:
+            self._end_waiting(waiting, False)
 
     def close(self) -> None:
-        """End every attempt with NoAnswer, and every sleep."""
-        self._closed = True
-        self._search.cancel()
-        for waiting in list(self._in_flight.values()):
-            waiting.cancel()
+        """End every attempt and every sleep."""
+        self._closed = self.is_retired = True
+        self.monitor.use(())
+        self.interrupt("this client was closed")
+        self._tasks.cancel()
 
-    def _answer_seconds(self) -> float:
-        return max(ATTEMPT_SECONDS, LATENCIES_PER_ATTEMPT * self.latency)
+    def _until_closed(self, running: Deferred[Any]) -> Deferred[Any]:
+        """Let ``close`` cancel a Deferred; its result is then ""."""
+        return self._tasks.add(running).addBoth(lambda result: "" if self._closed else result)
 
-    def _track(self, waiting: Deferred[Any]) -> int:
-        """Store a Deferred, so that ``close`` can cancel it; return the number by which the caller removes it."""
-        self._last_number += 1
-        self._in_flight[self._last_number] = waiting
-        return self._last_number
+    def _answer_due(self) -> float:
+        return -inf if self._waiting else min([attempt.answer_due for attempt in self._in_flight], default=inf)
 
-    def _closed_result(self, failure: Failure) -> Any:
-        return NoAnswer("this client was closed") if self._closed and failure.check(CancelledError) else failure
+    def _on_route(self, route: LeaderRoute | None) -> None:
+        reason = "another server leads" if self.monitor.is_confirmed else failure_text(self.monitor.failure)
+        self._end_attempts(reason, route)
+        for waiting in [*self._waiting]:
+            if self.monitor.route is not None:
+                self._end_waiting(waiting, True)
 
-    def _on_answer(
-        self, result: bytes | Failure, number: int, verb: str, index: int, sent_at: float, timeout: float
-    ) -> Any:
-        del self._in_flight[number]
-        is_outdated = self._held.pop(number, index) == NO_INDEX
-        if number <= self._last_replaced:
-            is_cancelled = isinstance(result, Failure) and result.check(CancelledError) and not is_outdated
-            return self._decode(result, 0) if is_cancelled else NoAnswer("the client now uses other servers")
-        answer: Any = NoAnswer("another server leads") if is_outdated else self._decode(result, index % RELAYED)
+    def _end_attempts(self, reason: str, kept: LeaderRoute | None) -> None:
+        ended = [attempt for attempt in self._in_flight if attempt.route != kept]
+        for attempt in ended:
+            if attempt in self._in_flight:
+                attempt.end_reason = reason
+                attempt.request.cancel()
+
+    def _end_waiting(self, waiting: Deferred[bool], has_route: bool) -> None:
+        if waiting in self._waiting:
+            self._waiting.pop(waiting).stop()
+            if self.idle:
+                self.monitor.on_idle()
+            waiting.callback(has_route)
+
+    def _cancel_waiting(self, waiting: Deferred[bool]) -> None:
+        self._waiting.pop(waiting).stop()
+        if self.idle:
+            self.monitor.cancel()
+
+    def _on_result(self, result: bytes | Failure, attempt: _Attempt) -> Any:
+        del self._in_flight[attempt]
+        monitor, route = self.monitor, attempt.route
+        if not self._in_flight and not self._waiting:
+            monitor.on_idle()
+        if isinstance(result, Failure) and result.check(CancelledError):
+            if not attempt.end_reason:
+                if self.idle:
+                    monitor.cancel()
+                return result
+            return NotReached(attempt.end_reason) if result.check(CancelledUnsent) else NoAnswer(attempt.end_reason)
+        answer = self._read_answer(decode_answer(result, route.server.endpoint), route)
         kind = type(answer)
-        if kind is Failure:
-            return answer
-        # An attempt at an unreachable server is so short that its end says nothing about the time that answers take.
-        was_short = index in self._unreachable
-        is_unreachable = kind is NotReached and not _is_slow_or_refusing(result) and index < RELAYED
-        if is_unreachable:
-            self._unreachable.add(index)
-        else:
-            self._unreachable.discard(index)
-        is_timeout = not is_unreachable and self._clock.seconds() >= sent_at + 0.99 * timeout
-        if index < RELAYED:
-            node = getattr(answer, "node", None)
-            if node:
-                self._node_at[index] = node
-            if type(result) is bytes:
-                self._search.silent.discard(index)
-            elif is_timeout or is_silence(result):
-                self._search.suspect(index)
-                self._start_search()
-        if kind is NotLeading or kind is Unsettled:
-            if self._may_be_silent(answer.leader):
-                self._start_search()
-            self._try_next(index, answer.leader)
-        elif kind is NoAnswer or kind is NotReached:
-            if is_timeout and not was_short and index == self._current:
-                self._timeouts[index] = self._timeouts.get(index, 0) + 1
-            self._try_next(index)
-            if verb.startswith("ctl_") and reason_in(answer.text) is Reason.UNKNOWN_NAME:
+        if kind is Busy and answer.leads:
+            self._on_busy(answer)
+            monitor.on_executed(route, attempt.sent_at)
+        elif isinstance(result, Failure) and self._clock.seconds() >= attempt.deadline:
+            route.server.failure = answer
+            monitor.check()  # the caller's deadline says nothing about the server
+        elif kind in RETRYABLE or route.server.misfit is not None:
+            route.server.is_down = is_silence(result)
+            monitor.on_failed(route, answer)
+            if type(route.server.misfit) is NotReached and attempt.verb.startswith("ctl_"):
                 return self._check_controllers(answer)
-        elif kind is Busy:
-            self._on_busy(index, answer)
-        elif is_unconfigured(answer):
-            self._try_next(index)  # it may have founded a group of its own, after it has lost its disk
         elif kind is not Rejected:
             if kind is Outcomes:
                 self.feature_level = answer.feature_level
-            if verb not in HELD_SECONDS:
-                self.latency = max(self._clock.seconds() - sent_at, LATENCY_DECAY * self.latency)
-            if index == self._current or not self.leader_known:
-                self._set_leader(index)
+            self._busy_answers = 0
+            monitor.on_executed(route, attempt.sent_at)
         return answer
 
-    def _index_of(self, node: int, default: int) -> int:
-        return next((index for index, known in self._node_at.items() if known == node), default)
+    def _read_answer(self, answer: Any, route: LeaderRoute) -> Any:
+        """Record what an answer shows about its server. Replace the answer if that is no server of this group."""
+        server, kind = route.server, type(answer)
+        replacement = self._wrong_server(answer, server)
+        is_unknown_verb = kind is NotReached and reason_in(answer.text) is Reason.UNKNOWN_NAME
+        # A server without a configuration may have created a group of its own, after it has lost its disk.
+        if replacement is not None or is_unknown_verb or is_unconfigured(answer):
+            server.misfit, server.node = answer, NOBODY
+            return replacement or answer
+        server.misfit = None
+        if kind is ConfigurationAnswer:
+            self.add_endpoints(answer.controllers)
+        elif kind is NotLeading and route.relays_to == NOBODY:
+            server.node = answer.node
+        return answer
 
-    def _may_be_silent(self, node: int) -> bool:
-        """Return whether a node is behind a silent endpoint, or is unknown while there is one."""
-        silent, index = self._search.silent, self._index_of(node, NO_INDEX)
-        return node != NOBODY and (bool(silent) if index == NO_INDEX else index in silent)
-
-    def _start_search(self, is_urgent: bool = False) -> None:
-        if not self._closed and len(self._endpoints) > 1:
-            self._search.start(self._endpoints, self._answer_seconds() + self._extra_seconds, is_urgent)
-
-    def _on_found(self, answers: Mapping[int, ReachableLeader]) -> None:
-        """Use a member that reaches a silent leader, or return to the direct route."""
-        for index, answer in answers.items():
-            self._node_at[index] = answer.node
-        relays = [index for index in sorted(answers) if self._may_be_silent(answers[index].leader)]
-        if self._current >= RELAYED:
-            present = answers.get(self._current - RELAYED)
-            if present is not None and present.leader != NOBODY and not self._may_be_silent(present.leader):
-                self._current = self._index_of(present.leader, self._current - RELAYED)
-                self._unreachable.discard(self._current)
-        elif relays and (not self.leader_known or self._current in self._search.silent):
-            self._current = RELAYED + relays[int(self._random.random() * len(relays))]
-            self._retry_at = 0.0
-            self._end_held(self._current)
-
-    def find_cluster(self) -> Deferred[str]:
-        """Fire with the id of the cluster to which most of these controllers belong (client/routing/cluster_vote)."""
-        return self._run(find_cluster(self._network, self._endpoints, self._prefer))
-
-    def _prefer(self, answering: Sequence[str]) -> None:
-        """Ask these servers first: an attempt at one that is frozen would last until its timeout."""
-        self._asked_last = {index for index, endpoint in enumerate(self._endpoints) if endpoint not in answering}
-        if self._current in self._asked_last and answering[0] in self._endpoints and not self.leader_known:
-            self._current = self._endpoints.index(answering[0])
-
-    def _check_controllers(self, answer: NotReached | NoAnswer) -> Deferred[Any]:
-        """Reject the request if all servers belong to groups: no repetition would help. Otherwise return the answer."""
-        finding = self._run(find_groups(self._network, self._endpoints, ATTEMPT_SECONDS))
-        return finding.addCallback(lambda found: Rejected(NOBODY, "BadRequest", found) if found else answer)
-
-    def _run(self, finding: Coroutine[Any, Any, str]) -> Deferred[str]:
-        """Run a coroutine until ``close``; then its result is ""."""
-        running = ensureDeferred(finding)
-        number = self._track(running)
-
-        def on_end(result: str | Failure) -> Any:
-            del self._in_flight[number]
-            return "" if self._closed else result
-
-        return running.addBoth(on_end)
-
-    def _decode(self, result: bytes | Failure, index: int) -> Any:
-        """Decode the answer. Anything unexpected counts as no answer: the request may have been executed."""
-        endpoint = self._endpoints[index]
-        self._foreign_clusters.pop(index, None)
-        if isinstance(result, Failure):
-            if result.check(CancelledError):
-                return self._closed_result(result)
-            if result.check(CallNotAuthorized):
-                return Rejected(NOBODY, "NotAuthorized", str(result.value))
-            if result.check(NotSent):
-                return NotReached(str(result.value) or f"{endpoint} could not be reached")
-            if result.check(LostAnswer):
-                return NoAnswer(str(result.value) or f"{endpoint} did not answer")
-            # The text of other exceptions may contain keys or values.
-            return NoAnswer(f"{endpoint} answered with an unexpected error")
-        try:
-            answer = ANSWERS.decode(result)
-        except Malformed as error:
-            return NoAnswer(f"{endpoint} sent an invalid answer: {error}")
+    def _wrong_server(self, answer: Any, server: KnownServer) -> NotReached | Rejected | None:
         if named := cluster_of(answer):
             # Controllers of the first release do not compare the cluster of a request.
             own = answer.asked if isinstance(answer, WrongCluster) else self._cluster()
             if is_other_cluster(own, named):
-                self._foreign_clusters[index] = named
                 if isinstance(answer, WrongCluster) and answer.is_successor:
                     self.successor = named
-                return NotReached(f"{endpoint} belongs to cluster {named}, not to {own}")
-        if isinstance(answer, ConfigurationAnswer):
-            self.add_endpoints(answer.controllers)
+                return NotReached(f"{server.endpoint} belongs to cluster {named}, not to {own}")
         if isinstance(answer, WrongServer):
             found, asked = [f"a server of group {gid}" if gid else "a controller" for gid in (answer.gid, answer.asked)]
-            self._wrong_servers[index] = f"{endpoint} is {found}, not {asked}"
-            if len(self._wrong_servers) == len(self._endpoints):
-                return Rejected(NOBODY, "BadRequest", self._wrong_servers[index])
-            return NotReached(self._wrong_servers[index])
-        self._wrong_servers.pop(index, None)
-        if self._gid and refers_to(answer, self._gid):
-            return NotReached(f"{endpoint} is no server of group {self._gid}")
-        return answer
+            text = f"{server.endpoint} is {found}, not {asked}"
+            are_all_wrong = all(each is server or type(each.misfit) is WrongServer for each in self.monitor.servers)
+            return Rejected(NOBODY, "BadRequest", text) if are_all_wrong else NotReached(text)
+        if self.gid and refers_to(answer, self.gid):
+            return NotReached(f"{server.endpoint} is no server of group {self.gid}")
+        return None
 
-    def add_endpoints(self, endpoints: Sequence[str]) -> None:
-        """Remember servers that were added. The given ones are kept: they may be proxies."""
-        self._endpoints += tuple([endpoint for endpoint in endpoints if endpoint not in self._endpoints])
+    def _check_controllers(self, answer: NotReached) -> Any:
+        """Reject the request if all servers belong to groups: no retry would help. Otherwise return the answer."""
+        if any(each.misfit is None for each in self.monitor.servers):
+            return answer
+        finding = self._until_closed(ensureDeferred(find_groups(self._network, self.endpoints, CHECK_SECONDS)))
+        return finding.addCallback(lambda found: Rejected(NOBODY, "BadRequest", found) if found else answer)
 
-    def replace_endpoints(self, endpoints: Sequence[str]) -> None:
-        """Use other servers from now on."""
-        self._endpoints, self._current, self.leader_known = tuple(endpoints), 0, False
-        self._tried, self._unreachable, self._node_at, self._foreign_clusters = set(), set(), {}, {}
-        self._asked_last, self._timeouts, self._wrong_servers = set(), {}, {}
-        self._leader_index, self._last_replaced = NO_INDEX, self._last_number
-        self._search.cancel()
-
-    def _set_leader(self, index: int) -> None:
-        """This server is the leader: reset all counters of failures."""
-        self._current = index
-        self.leader_known = True
-        self._tried.clear()
-        self._timeouts.clear()
-        self._failed_rounds = self._busy_answers = 0
-        if index != self._leader_index:
-            self._leader_index = index
-            self._end_held(index)
-
-    def _end_held(self, leader: int) -> None:
-        """End the requests that other servers hold: a former leader that hangs would never answer them.
-
-        Relayed ones go on. Otherwise a large request could be sent by two slow routes in turn, and never arrive.
-        """
-        outdated = [number for number, index in self._held.items() if index != leader and index < RELAYED]
-        for number in outdated:
-            if number in self._held:
-                self._held[number] = NO_INDEX
-                self._in_flight[number].cancel()
-
-    def _on_busy(self, index: int, answer: Busy) -> None:
-        """Wait for a busy leader. Any other busy server may still be starting: retry it once, then try the next one."""
-        if index != self._current:
-            return
-        seconds = answer.retry_after
-        if answer.leads:
-            # No other server could execute it. Several attempts refused at the same time count as one.
-            if self.retry_delay() == 0:
-                seconds *= 2**self._busy_answers * (0.5 + 0.5 * self._random.random())
-                self._retry_at = self._clock.seconds() + seconds
-                self._busy_answers = min(self._busy_answers + 1, BUSY_DOUBLINGS_MAX)
-            self.leader_known = False
-            self._tried.clear()
-            return
-        if self.leader_known:
-            self.leader_known = False
-        else:
-            self._try_next(index)
-        if index == self._current or not self._tried:
-            self._retry_at = max(self._retry_at, self._clock.seconds() + seconds)
-
-    def _try_next(self, index: int, leader: int = 0) -> None:
-        """This server cannot execute requests: try the next one. Ignored if the client has already left this server."""
-        if index != self._current:
-            return
-        self.leader_known = False
-        if index >= RELAYED:
-            for silent in [*self._search.silent]:
-                self._search.suspect(silent)
-            self._start_search(is_urgent=True)
-            index -= RELAYED
-        awaited = self._search.awaited - {index}
-        self._tried.add(index)
-        if len(self._tried | awaited) == len(self._endpoints):
-            self._tried = set()
-            pause = min(RETRY_DELAY_SECONDS_MAX, RETRY_DELAY_SECONDS * 2 ** min(self._failed_rounds, 8))
-            self._retry_at = self._clock.seconds() + pause * (0.5 + 0.5 * self._random.random())
-            self._failed_rounds += 1
-            self._on_failed_round()
-        hinted = self._index_of(leader, index)
-        skipped = self._tried | awaited
-        if hinted != index and hinted not in skipped:
-            self._current = hinted
-            return
-        count = len(self._endpoints)
-        others = sorted([(index + step) % count for step in range(1, count + 1)], key=self._asked_last.__contains__)
-        self._current = next(other for other in others if other not in skipped)
-        self._asked_last.discard(self._current)
-
-
-def _cancel_timer(result: Any, timer: IDelayedCall) -> Any:
-    if timer.active():
-        timer.cancel()
-    return result
-
-
-def _is_slow_or_refusing(result: bytes | Failure) -> bool:
-    """Return whether a request was not sent although there was a connection. A shorter attempt would fail again."""
-    return isinstance(result, Failure) and isinstance(result.value, NotSent) and result.value.is_connected
+    def _on_busy(self, answer: Busy) -> None:
+        """Back off from a busy leader. Several attempts that are rejected together count as one."""
+        if self.retry_delay() == 0:
+            delay = busy_leader(answer.retry_after).delay(self._busy_answers, self._random)
+            self._retry_at = self._clock.seconds() + delay
+            self._busy_answers += 1
 
 
 def refers_to(answer: Any, gid: int) -> bool:

@@ -13,7 +13,6 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 
-from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
@@ -120,7 +119,7 @@ class ShardReads:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
             return succeed([_FAILED] * len(keys))
         body = READS.encode(self._query(keys))
-        return leader.attempt(KV_READ, body, ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
+        return leader.attempt(KV_READ, body, CALL_TIMEOUT_SECONDS).addCallback(_results_of, len(keys))
 
 
 def _collect(answer: list[Any], places: list[tuple[_Read, int]], results: list[Any]) -> None:

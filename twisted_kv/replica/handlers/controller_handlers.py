@@ -12,12 +12,12 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, NO_CLUSTER
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.memory.group_room import find_overflow
 from twisted_kv.replica.handlers.base import (
@@ -129,7 +129,8 @@ class ControllerHandlers(Handlers):
         is_successor = (
             replica is not None and replica.query(QueryConfiguration(0, cluster=request.cluster)).is_successor
         )
-        return self._answer(WrongCluster(self._node, own, request.cluster, is_successor))
+        endpoints = tuple(self._peers.values()) if request.cluster == NO_CLUSTER else ()
+        return self._answer(WrongCluster(self._node, own, request.cluster, is_successor, endpoints))
 
     def _forwarding(self, verb: str, handler: Handler) -> Handler:
         def answer(body: bytes) -> Deferred[bytes]:
@@ -144,7 +145,15 @@ class ControllerHandlers(Handlers):
         if not isinstance(turned, NotLeading) or turned.leader == self._node or turned.leader not in self._peers:
             return answer
         asked = self._network.call(self._peers[turned.leader], FORWARDED + verb, body, LEADER_SECONDS)
+        # A frozen leader would never answer. The client cannot notice that, since this controller is responsive.
+        replaced = self._long_polls.wait_until(partial(self._is_replaced, turned.leader), 2 * LEADER_SECONDS)
+        replaced.addCallbacks(lambda _: asked.cancel() if self._is_replaced(turned.leader) else None, lambda _: None)
+        asked.addBoth(_cancel_other, replaced)
         return asked.addCallbacks(self._on_forwarded, self._on_forward_failed, (answer,), errbackArgs=(answer, turned))
+
+    def _is_replaced(self, leader: int) -> bool:
+        replica = self._replica()
+        return replica is not None and replica.standing.leader not in (leader, NOBODY)
 
     def _on_forwarded(self, forwarded: bytes, answer: bytes) -> bytes:
         """Return the leader's answer, unless a controller of another cluster has its address now."""
@@ -156,7 +165,7 @@ class ControllerHandlers(Handlers):
     def _on_forward_failed(self, failure: Failure, answer: bytes, turned: NotLeading) -> bytes:
         if failure.check(NotSent):
             return answer
-        failure.trap(LostAnswer)
+        failure.trap(LostAnswer, CancelledError)
         return ANSWERS.encode(Unsettled(self._node, turned.leader))
 
     def enroll(self, command: OpenAdminSession) -> Deferred[Any]:
@@ -275,3 +284,8 @@ class ControllerHandlers(Handlers):
         replica = self._replica()
         applied: str = "" if replica is None else replica.query(QueryConfiguration(0)).cluster
         return applied or self._cluster()
+
+
+def _cancel_other(result: Any, other: Deferred[Any]) -> Any:
+    other.cancel()
+    return result

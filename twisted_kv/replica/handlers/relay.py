@@ -1,4 +1,4 @@
-"""Passes a request on to the leader for a caller that cannot reach it (client/routing/relay_search).
+"""Passes a request on to the leader for a caller that cannot reach it (client/routing/leader_monitor).
 
 The leader gets the original request, so it is passed on once, and a repeated write is recognized by its session. If the
 caller was authenticated, the leader also gets its name, and checks its rights as for a direct call (access/broker).
@@ -9,36 +9,29 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import MIB, WATCH_HELD_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
-from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import (
     ANSWERS,
-    FIND_LEADER,
     HELD_SECONDS,
-    IAM,
     KV_WATCH,
     PEER_RELAY,
     RELAY,
     RELAYED_VERBS,
     RELAYS,
-    WHO,
-    WHO_REQUEST,
     Busy,
     NotLeading,
-    ReachableLeader,
     Rejected,
     Relay,
     Unsettled,
-    Who,
 )
 
-CHECK_SECONDS: Final = 0.8
+MARGIN_SECONDS: Final = 0.8
 CALL_SECONDS_MAX: Final = 2 * WATCH_HELD_SECONDS
 CALLS_MAX: Final = 2048
 BYTES_MAX: Final = WIRE_BODY_BYTES_MAX + 2 * MIB
@@ -51,43 +44,19 @@ class RelayHandlers:
     """The handlers of one member for callers that cannot reach its leader.
 
     Args:
-        replica: returns the running replica; None until it answers requests.
+        leader: returns the leader that this member knows, or NOBODY.
     """
 
-    def __init__(self, parts: MemberParts, replica: Callable[[], Replica | None]) -> None:
+    def __init__(self, parts: MemberParts, leader: Callable[[], int]) -> None:
         self._parts = parts
-        self._replica = replica
+        self._leader = leader
         self._calls = 0
         self._bytes = 0
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
-        return {FIND_LEADER: self._find_leader, RELAY: lambda body: ensureDeferred(self._relay(body))}
-
-    def _find_leader(self, _: bytes) -> Deferred[bytes]:
-        def encode(leader: int) -> bytes:
-            return ANSWERS.encode(ReachableLeader(self._parts.node, leader))
-
-        return ensureDeferred(self._reachable_leader()).addCallback(encode)
-
-    async def _reachable_leader(self) -> int:
-        """Return the leader if it answers this member now. A follower goes on naming a dead one for some time."""
-        parts, replica = self._parts, self._replica()
-        leader = self._leader()
-        if replica is None or leader in (NOBODY, parts.node):
-            return leader
-        seconds = CHECK_SECONDS + parts.extra_seconds
-        try:
-            found = IAM.decode(await parts.network.call(parts.peers[leader], WHO, WHO_REQUEST.encode(Who()), seconds))
-        except (NotSent, LostAnswer, Malformed):
-            return NOBODY
-        return leader if found.identity == replica.members.identity else NOBODY
-
-    def _leader(self) -> int:
-        # While another epoch begins, the last leader may be a member no more.
-        replica = self._replica()
-        return replica.standing.leader if replica and replica.standing.leader in self._parts.peers else NOBODY
+        return {RELAY: lambda body: ensureDeferred(self._relay(body))}
 
     async def _relay(self, body: bytes) -> bytes:
         """Return the answer of the leader, or a refusal that says whether the leader may have got the request."""
@@ -119,7 +88,7 @@ class RelayHandlers:
     async def _call(self, endpoint: str, request: Relay, encoded: bytes) -> bytes:
         verb, body = (request.verb, request.body) if request.sender is None else (PEER_RELAY, encoded)
         # The leader may hold the request also after its caller has given up, so it is counted until then.
-        seconds = min(max(request.seconds, HELD_SECONDS.get(request.verb, 0.0) + CHECK_SECONDS), CALL_SECONDS_MAX)
+        seconds = min(max(request.seconds, HELD_SECONDS.get(request.verb, 0.0) + MARGIN_SECONDS), CALL_SECONDS_MAX)
         self._calls += 1
         self._bytes += len(encoded)
         try:

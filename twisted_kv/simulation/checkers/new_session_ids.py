@@ -10,7 +10,7 @@ from math import inf
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.interfaces import INetwork
+from twisted_kv.interfaces import INetwork, connections_of
 from twisted_kv.simulation.checkers.checkers import NEW_SESSION_ID, ReportViolation
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.state_machine.commands import OPENS, WRITES, Done, Expired, Open, Write
@@ -27,6 +27,7 @@ class SessionIdChecker:
 
     def __init__(self, network: INetwork, report: ReportViolation, name: str, shards: int) -> None:
         self._network = network
+        self.connections = connections_of(network)
         self._report = report
         self._name = name
         self._shards = shards

@@ -15,7 +15,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from twisted_kv.codec import Codec
-from twisted_kv.interfaces import INetwork
+from twisted_kv.interfaces import INetwork, connections_of
 from twisted_kv.simulation.checkers.permissions import PermissionChecker
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS
@@ -95,6 +95,7 @@ class AuthenticatedNetwork:
         self._permissions = permissions
         self._shards = shards
         self.watch = network.watch
+        self.connections = connections_of(network)
         self.close = network.close
 
     def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:

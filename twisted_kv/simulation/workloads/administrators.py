@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.client.routing.controller_list import ControllersClient
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.checkers import ChangeId
 from twisted_kv.simulation.checkers.configurations import ConfigurationChecker
@@ -105,7 +105,7 @@ class RecordingLeaderClient:
         sent_ids: (session, sequence) in the order of the first attempts.
     """
 
-    def __init__(self, seeker: LeaderClient) -> None:
+    def __init__(self, seeker: ControllersClient) -> None:
         self._leader = seeker
         self.close = seeker.close
         self.find_cluster = seeker.find_cluster

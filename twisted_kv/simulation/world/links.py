@@ -24,8 +24,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
         request_seconds, reply_seconds: latency.
         bytes_per_second: bandwidth, which all connections of the link share; only on simulated TCP.
         request_loss, reply_loss: the message is lost.
-        silence: share of the lost messages after which the caller sees nothing until its timeout; otherwise it sees a
-            lost connection.
+        silence: share of the lost messages after which the caller sees nothing for a second, or while the link is
+            cut; otherwise it sees a lost connection after ``error_seconds``.
         duplicate: the request is delivered twice; the second answer is discarded. If a call is executed a second time,
             the caller gets no answer, because a stream never repeats a request that was answered.
         late: the message is delayed by ``late_seconds`` more.

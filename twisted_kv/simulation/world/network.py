@@ -27,6 +27,8 @@ from twisted_kv.transport.connection import TIMEOUTS
 
 DISCONNECT_SECONDS_MAX: Final = 0.1
 """Callers of a server that died see the lost connection within this time."""
+SILENCE_SECONDS: Final = 1.0
+"""A caller notices a silent loss after this time, unless the link is cut."""
 PING_SECONDS: Final = (TIMEOUTS.ping_after + TIMEOUTS.ping) / 2
 """A server that is silent for two of these in a row has lost its connections."""
 
@@ -283,7 +285,7 @@ class SimulatedRequest:
         self._fail_later(self._link.error_seconds, self._not_sent_error(f"{self.endpoint} refused the connection"))
 
     def lose(self, reason: str) -> None:
-        """Lose the request or its answer. The caller sees a lost connection, or nothing until its timeout; if the link
+        """Lose the request or its answer. The caller sees a lost connection, soon or after some silence; if the link
         is cut, it may also get NotSent."""
         self.record(reason)
         outcome = self._hub.random.random()
@@ -291,6 +293,17 @@ class SimulatedRequest:
             self._fail_later(self._link.error_seconds, self._not_sent_error(f"no connection to {self.endpoint}"))
         elif outcome < 1 - self._link.silence:
             self._fail_later(self._link.error_seconds, LostAnswer(f"the connection to {self.endpoint} dropped"))
+        elif self.answer is not None:
+            self._hub.world.clock.callLater(SILENCE_SECONDS, self._end_silence)
+
+    def _end_silence(self) -> None:
+        """Break the connection once the link works: TCP never skips one message and delivers the following ones."""
+        if self.answer is None or self.source.clock.stopped:
+            return
+        if self._hub.is_cut(self.source.name, self.target) or self._hub.is_cut(self.target, self.source.name):
+            self._hub.world.clock.callLater(SILENCE_SECONDS, self._end_silence)
+        else:
+            self.fail(LostAnswer(f"the connection to {self.endpoint} dropped"))
 
     def send_reply(self, reply: bytes) -> None:
         """Send the answer."""

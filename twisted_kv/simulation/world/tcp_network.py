@@ -17,7 +17,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import KVError
-from twisted_kv.interfaces import Handler, INetwork, NotSent
+from twisted_kv.interfaces import Handler, INetwork, NotSent, Random, connections_of
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.simulation.world.links import RELIABLE, Conditions
 from twisted_kv.simulation.world.network import Hub
@@ -44,6 +44,7 @@ class TcpHub(Hub):
     def __init__(self, world: World, conditions: Conditions = RELIABLE) -> None:
         super().__init__(world, conditions)
         self.streams = TcpConnections(world, self)
+        self._jitter = world.random_for("jitter")
         self._transports: dict[Host, _HostTransport] = {}
         self._listening_ports: dict[str, tuple[Host, ListeningPort]] = {}
 
@@ -120,7 +121,7 @@ class TcpHub(Hub):
     def _transport_of(self, host: Host) -> _HostTransport:
         transport = self._transports.get(host)
         if transport is None:
-            transport = self._transports[host] = _HostTransport(self.streams.reactor(host))
+            transport = self._transports[host] = _HostTransport(self.streams.reactor(host), self._jitter)
         return transport
 
     def _find_leaks(self, host: Host, transport: _HostTransport) -> None:
@@ -153,9 +154,9 @@ def port_of(endpoint: str) -> int:
 class _HostTransport:
     """The transport of one process."""
 
-    def __init__(self, reactor: HostReactor) -> None:
+    def __init__(self, reactor: HostReactor, random: Random) -> None:
         self.reactor = reactor
-        self.network = PBNetwork(reactor)
+        self.network = PBNetwork(reactor, random=random)
         self.ports: list[ListeningPort] = []
         self.closing_ports: list[Deferred[None]] = []
 
@@ -168,6 +169,7 @@ class _ObservedNetwork:
         self._host = host
         self._network = network
         self.watch = network.watch
+        self.connections = connections_of(network)
         self.close = network.close
 
     def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:

@@ -1,0 +1,45 @@
+"""Applies a timeout to a call that may take much longer, as long as its leaders stay responsive."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from twisted_kv.client.batching.key_router import KeyRouter
+from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.scheduling.tasks import Timer
+
+CHECKS_PER_TIMEOUT: Final = 4
+STEP_DOWN_SECONDS: Final = 2 * ELECTION_TICKS * TICK_SECONDS
+"""A leader without a majority still passes its checks for this long. That was no progress if it has no successor."""
+_ROUNDING_SECONDS: Final = 1e-6
+
+
+@contextmanager
+def silence_limit(
+    router: KeyRouter, shards: Iterable[int], seconds: float, on_silence: Callable[[], object]
+) -> Iterator[None]:
+    """Within this block, call ``on_silence`` if one of the shards has had no responsive leader for ``seconds``."""
+    timer, began = Timer(router.clock), router.clock.seconds()
+    progress_at = dict.fromkeys(shards, began)
+
+    def check() -> None:
+        leaders = router.leaders_of(progress_at)
+        for leader, served in leaders.items():
+            heard_at = leader.monitor.heard_at - (STEP_DOWN_SECONDS if leader.monitor.route is None else 0.0)
+            progress_at.update(dict.fromkeys(served, max(began, heard_at)))
+        left = min(progress_at.values()) + seconds - router.clock.seconds()
+        if left < _ROUNDING_SECONDS:
+            on_silence()
+            return
+        timer.start(min(left, seconds / CHECKS_PER_TIMEOUT), check)
+        for leader in leaders:
+            leader.monitor.check()
+            leader.wait_for_route(seconds / CHECKS_PER_TIMEOUT)  # the monitor searches only while something waits
+
+    timer.start(seconds / CHECKS_PER_TIMEOUT, check)
+    try:
+        yield
+    finally:
+        timer.stop()

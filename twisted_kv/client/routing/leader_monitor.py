@@ -1,0 +1,426 @@
+"""Finds the route to the leader of one group, and detects when that route has failed.
+
+The monitor sends only FIND_LEADER probes (replica/handlers/leader_finder), and only while requests are waiting. So its
+timers can be short without cutting off a slow request. There are two kinds of probe:
+
+- A *check* asks the presumed leader whether it still leads, and has a short timeout.
+- A *question* asks any server for the leader. The server holds it until there is one, so no client polls during an
+  election. Servers are asked one after another, since each may cost a handshake.
+
+A server that claims to lead becomes the route. Rival claims need no rule, because a deposed leader soon steps down and
+rejects its requests. If a follower reaches a leader that fails its check, the follower relays the requests.
+
+Some answers prove only that a server is alive, as when it is too old to know the probe. It is then a *candidate*, which
+gets the next request if there is no other route. At first, every server is a candidate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.client.routing.failed_attempts import NotReached, decode_answer, is_silence
+from twisted_kv.consensus.types import NOBODY
+from twisted_kv.constants import LEADER_HELD_SECONDS
+from twisted_kv.interfaces import INetwork, Random, connections_of
+from twisted_kv.scheduling.backoff import FAILED_GROUP, FAILED_SERVER, UNREADY_SERVER
+from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.transport.protocol import (
+    FIND_LEADER,
+    FIND_LEADERS,
+    Busy,
+    FindLeader,
+    NotLeading,
+    ReachableLeader,
+    Unsettled,
+)
+
+SUSPECT_SECONDS: Final = 0.25
+"""Silence after a request until the route is checked, and after a probe until the next server is asked too."""
+CHECK_SECONDS: Final = 0.6
+"""The timeout of a check, and the interval between checks."""
+ROUND_TRIP_SECONDS_MAX: Final = 3.0
+"""Both limits are at least two round trips of the server, which count up to this value."""
+_ROUNDING_SECONDS: Final = 1e-6
+
+
+class KnownServer:
+    """What a client knows about the server at one endpoint.
+
+    Attributes:
+        node: its number in the group; NOBODY until it has answered, since endpoints may be proxies.
+        is_down: whether its last request or probe ended without a response.
+        misfit: the answer that showed that it is no working member of this group, or None.
+        failure: why its last request or probe did not lead to a result, or None.
+        failures: their number since the group last executed a request.
+        round_trip: the duration of its last check, even if that timed out, or of a faster request since then.
+        probe: the one in flight, which ``is_check`` or is a question.
+        ask_at: when its backoff ends.
+    """
+
+    def __init__(self, endpoint: str) -> None:
+        self.endpoint = endpoint
+        self.node = NOBODY
+        self.is_candidate = True
+        self.is_down = False
+        self.misfit: Any = None
+        self.failure: Any = None
+        self.failures = 0
+        self.round_trip = 0.0
+        self.probe: Deferred[Any] | None = None
+        self.is_check = False
+        self.ask_at = -inf
+
+    def patience(self, seconds: float) -> float:
+        """Return this time limit, or a longer one if the server is distant or slow."""
+        return max(seconds, 2 * self.round_trip)
+
+    def cancel_probe(self) -> None:
+        """Cancel the probe in flight, if there is one."""
+        probe, self.probe = self.probe, None
+        if probe is not None:
+            probe.cancel()
+
+
+class LeaderRoute(NamedTuple):
+    """The server that gets the requests, and the node to which it relays them; NOBODY if it executes them."""
+
+    server: KnownServer
+    relays_to: int = NOBODY
+
+
+class LeaderMonitor:
+    """The servers of one group, and the route to its leader.
+
+    Args:
+        answer_due: returns when the first answer to a waiting request is due; infinity if no request waits.
+        on_route: called with each route that was found, and with None if the route has no connection.
+        on_failing: called repeatedly, with backoff, while ``is_failing`` and requests wait.
+        extra_seconds: added to each time limit, if the servers are known to be distant.
+
+    Attributes:
+        servers: in the order in which they are asked.
+        route: None while requests must wait.
+        is_confirmed: whether the route has executed a request or passed a check.
+        heard_at: when it last did so.
+    """
+
+    def __init__(
+        self,
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+        answer_due: Callable[[], float],
+        on_route: Callable[[LeaderRoute | None], None],
+        on_failing: Callable[[], None],
+        extra_seconds: float,
+    ) -> None:
+        self._clock = clock
+        self._random = random
+        self._network = network
+        self._connections = connections_of(network)
+        self._standby_turns = 0
+        self._answer_due = answer_due
+        self._on_route = on_route
+        self._on_failing = on_failing
+        self._extra_seconds = extra_seconds
+        self._timer = Timer(clock)
+        self.servers: list[KnownServer] = []
+        self.route: LeaderRoute | None = None
+        self.is_confirmed = False
+        self.heard_at = -inf
+        # A follower that reaches the leader, while that leader is being checked.
+        self._relay: LeaderRoute | None = None
+        self._check_at = self._ask_next_at = self._ask_down_at = -inf
+        # When the outage is reported next; infinity if there is none.
+        self._report_at = inf
+        self._reports = 0
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether all servers are down, or the search for the leader has lasted longer than an election."""
+        return self._reports > 0 and not self.is_confirmed
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a server that seems to be alive has a question, and so will report a new leader immediately."""
+        return any(each.probe is not None and not (each.is_check or each.is_down) for each in self.servers)
+
+    @property
+    def failure(self) -> Any:
+        """The answer that best explains why there is no route."""
+        failed = sorted([each for each in self.servers if each.failure is not None], key=lambda each: each.is_down)
+        return failed[0].failure if failed else NotReached("no server has answered")
+
+    def use(self, endpoints: Sequence[str]) -> None:
+        """Forget all servers, and start with the first of these. Without any endpoints, the monitor stops."""
+        self.cancel()
+        self.servers = [KnownServer(endpoint) for endpoint in endpoints]
+        self.route, self.is_confirmed = None, False
+        self._try_candidate()
+
+    def cancel(self) -> None:
+        """Cancel all probes. The next request continues the search."""
+        for server in self.servers:
+            server.cancel_probe()
+        self._timer.stop()
+        self._relay = None
+
+    def add(self, endpoint: str) -> None:
+        """Add a server."""
+        self.servers.append(KnownServer(endpoint))
+        self.servers[-1].is_candidate = False
+        self._update_soon()
+
+    def prefer(self, endpoint: str) -> None:
+        """Use a server that has just answered, unless the route is confirmed."""
+        for server in self.servers:
+            if server.endpoint == endpoint and not self.is_confirmed:
+                self._set_route(LeaderRoute(server), is_confirmed=False)
+
+    def check(self) -> None:
+        """Check the route now, unless a check is in flight."""
+        if self.route is not None:
+            self._check(self.route.server)
+            self._update_soon()
+
+    def keep_standby(self) -> None:
+        """Keep a connection to the next follower in turn, so that a failover needs no handshakes."""
+        route = self.route
+        if route is not None and self.is_confirmed and len(self.servers) > 1:
+            followers = [each.endpoint for each in self.servers if each is not route.server]
+            self._standby_turns += 1
+            self._connections.keep_open(followers[self._standby_turns % len(followers)])
+
+    # Events of requests.
+
+    def on_waiting(self, answer_due: float) -> None:
+        """A request was sent, or has begun to wait for a route."""
+        route, due = self.route, self._timer.due
+        if route is None or route.server.probe is not None:
+            self._update_soon()
+            return
+        now = self._clock.seconds()
+        if due is None or answer_due + SUSPECT_SECONDS < due:
+            self._timer.start(max(0.0, answer_due - now) + SUSPECT_SECONDS, self._update)
+        if route.relays_to != NOBODY:
+            for server in self._servers_of(route.relays_to):
+                if server.probe is None and server.ask_at <= now:
+                    self._probe(server, LEADER_HELD_SECONDS)
+
+    def on_idle(self) -> None:
+        """No request waits any more. Probes in flight continue, so that the next request can use their results."""
+        self._timer.stop()
+
+    def on_executed(self, route: LeaderRoute, sent_at: float) -> None:
+        """The leader has answered a request on this route."""
+        server = route.server
+        self.heard_at = self._clock.seconds()
+        server.is_down, server.round_trip = False, min(server.round_trip, self.heard_at - sent_at)
+        self._check_at = self.heard_at + server.patience(SUSPECT_SECONDS)
+        if self._report_at != inf or not self.is_confirmed:
+            self._report_at, self._reports = inf, 0
+            for each in self.servers:
+                each.is_candidate, each.failure, each.failures, each.ask_at = False, None, 0, -inf
+            self._set_route(route, is_confirmed=True)
+
+    def on_failed(self, route: LeaderRoute, answer: Any) -> None:
+        """A request has failed on this route. Of several that fail together, only the first counts."""
+        if route is not self.route:
+            return
+        server, named = route.server, getattr(answer, "leader", NOBODY)
+        is_reached = not isinstance(answer, NotReached)
+        for other in self.servers:
+            if server.misfit is not None:  # only a request shows whether the others are misfits too
+                other.is_candidate = other.misfit is None and not other.is_down
+            elif is_reached and other.ask_at == -inf:  # this server can name the leader
+                other.is_candidate = False
+        # The leader that it has named is asked first. The server itself follows if that needs no new connection.
+        self.servers.remove(server)
+        self.servers.insert(len(self.servers) if server.is_down else 0, server)
+        self.servers.sort(key=lambda each: named == NOBODY or each.node != named or each.is_down)
+        self._back_off(server, answer, self._clock.seconds())
+        self._drop_route()
+        self._try_candidate()
+        self._update_soon()
+
+    # The search.
+
+    def _update_soon(self) -> None:
+        if self._answer_due() != inf:
+            self._timer.start(0, self._update)
+
+    def _update(self) -> None:
+        """Do what is due, and set the timer for the next step."""
+        now = self._clock.seconds() + _ROUNDING_SECONDS
+        route = self.route
+        if route is None:
+            next_at = min(self._ask_next(now), self._report_outage(now))
+        elif route.server.probe is not None and route.server.is_check:
+            suspected_at = self.heard_at + 2 * route.server.patience(SUSPECT_SECONDS)
+            next_at = self._ask_next(now) if suspected_at <= now else suspected_at
+        else:
+            silent_since = max(self._answer_due(), self._connections.handshake_due(route.server.endpoint))
+            suspected_at = silent_since + route.server.patience(SUSPECT_SECONDS)
+            next_at = max(suspected_at, self._check_at) + self._extra_seconds
+            if next_at <= now:
+                self._check(route.server)
+        if next_at != inf and not self._timer.is_running and self._answer_due() != inf:
+            self._timer.start(max(0.0, next_at - self._clock.seconds()), self._update)
+
+    def _ask_next(self, now: float) -> float:
+        """Ask one more server if that is due; return when to continue."""
+        ask_down_at = self._ask_down_at if self.is_held else -inf
+
+        def due(server: KnownServer) -> float:
+            return max(server.ask_at, ask_down_at if server.is_down else -inf)
+
+        unasked = [each for each in self.servers if each.probe is None]
+        if self._relay is not None or not unasked:
+            return inf
+        # A handshake that makes progress is not silence. More handshakes would only slow down a busy machine.
+        steps = [self._connections.handshake_due(each.endpoint) for each in self.servers if each.probe is not None]
+        stalled_at = max(steps, default=-inf) + SUSPECT_SECONDS
+        next_at = max(min([due(each) for each in unasked]), self._ask_next_at, stalled_at)
+        if next_at <= now:
+            server = next(each for each in unasked if due(each) <= now)
+            self.servers.remove(server)
+            self.servers.append(server)
+            self._ask_down_at = now + FAILED_GROUP.delay(self._reports, self._random)
+            self._probe(server, LEADER_HELD_SECONDS)
+        return next_at
+
+    def _report_outage(self, now: float) -> float:
+        """Call ``on_failing`` if that is due; return when it is due next."""
+        is_hopeless = not self._reports and all(each.is_down or each.misfit is not None for each in self.servers)
+        if is_hopeless or self._report_at <= now:
+            self._report_at = now + FAILED_GROUP.delay(self._reports, self._random)
+            self._reports += 1
+            self._on_failing()
+        return self._report_at
+
+    def _check(self, server: KnownServer) -> None:
+        if server.probe is None or not server.is_check:
+            server.cancel_probe()
+            self._probe(server, 0.0)
+
+    def _probe(self, server: KnownServer, held_seconds: float) -> None:
+        now = self._clock.seconds()
+        self._ask_next_at = (
+            now + (SUSPECT_SECONDS if held_seconds else server.patience(SUSPECT_SECONDS)) + self._extra_seconds
+        )
+        timeout = held_seconds + server.patience(CHECK_SECONDS) + self._extra_seconds
+        server.is_check, server.is_candidate = not held_seconds, False
+        probe = self._network.call(server.endpoint, FIND_LEADER, FIND_LEADERS.encode(FindLeader(held_seconds)), timeout)
+        server.probe = probe
+        probe.addBoth(self._on_probe_ended, server, now)
+
+    def _on_probe_ended(self, result: bytes | Failure, server: KnownServer, asked_at: float) -> None:
+        if server.probe is None:  # cancelled
+            return
+        server.probe, server.is_down, self._ask_next_at = None, is_silence(result), -inf
+        answer = decode_answer(result, server.endpoint)
+        if server.is_check:
+            server.round_trip = min(self._clock.seconds() - asked_at, ROUND_TRIP_SECONDS_MAX)
+        if isinstance(answer, ReachableLeader) and server.misfit is None:
+            server.node = answer.node
+            if answer.leader == NOBODY:
+                self._on_no_leader(server, NotLeading(answer.node, NOBODY), asked_at)
+            elif answer.leader == answer.node:
+                self._on_claim(LeaderRoute(server))
+            else:
+                self._on_hint(server, answer, asked_at)
+        elif server.is_down:
+            server.misfit, server.failures = None, max(1, server.failures)
+            self._on_no_leader(server, answer, asked_at)
+        elif isinstance(answer, NotLeading | Unsettled) or (isinstance(answer, Busy) and not answer.leads):
+            self._on_no_leader(server, answer, asked_at)
+        elif self.route is not None and self.route.server is server:
+            self._on_alive()
+        else:
+            server.is_candidate, server.ask_at = True, asked_at + CHECK_SECONDS
+        self._try_relay()
+        self._try_candidate()
+        self._update_soon()
+
+    def _on_no_leader(self, server: KnownServer, answer: Any, asked_at: float) -> None:
+        self._back_off(server, answer, asked_at)
+        if self.route is not None and self.route.server is server and self.heard_at <= asked_at:
+            self._drop_route()
+            if isinstance(answer, NotReached):
+                self._on_route(None)
+
+    def _on_claim(self, route: LeaderRoute) -> None:
+        current = self.route
+        if current is None or current.server is route.server or current.relays_to != NOBODY or self._is_doubted():
+            self._on_alive()
+            self._set_route(route, is_confirmed=True)
+
+    def _on_alive(self) -> None:
+        self.heard_at = self._clock.seconds()
+        self._check_at = self.heard_at + CHECK_SECONDS
+
+    def _on_hint(self, server: KnownServer, answer: ReachableLeader, asked_at: float) -> None:
+        """Check the leader that a follower reaches."""
+        relay = LeaderRoute(server, answer.leader)
+        if self.route in (relay, LeaderRoute(server)):  # a controller forwards requests, and others reject them
+            self._on_alive()
+            return
+        self._on_no_leader(server, NotLeading(answer.node, answer.leader), asked_at)
+        for each in self.servers:
+            if each.endpoint == answer.endpoint and each is not server and each.misfit is None:
+                each.node = answer.leader
+        if self._is_doubted():
+            self._relay = None
+            for each in self._servers_of(answer.leader):
+                self._check(each)
+            self._relay = relay if self._is_doubted() else None
+
+    def _is_doubted(self) -> bool:
+        route = self.route
+        return route is None or not self.is_confirmed or (route.server.probe is not None and route.server.is_check)
+
+    def _servers_of(self, node: int) -> list[KnownServer]:
+        """Return the servers that may be this node."""
+        known = [each for each in self.servers if each.node == node]
+        return known or [each for each in self.servers if each.node == NOBODY]
+
+    def _try_relay(self) -> None:
+        relay = self._relay
+        if relay is not None:
+            leaders = self._servers_of(relay.relays_to)
+            if not any(each.probe is not None and each.is_check for each in leaders):
+                self._relay = None
+                if self.route is None and all(each.is_down for each in leaders):
+                    self._set_route(relay, is_confirmed=True)
+
+    def _try_candidate(self) -> None:
+        candidates = [each for each in self.servers if each.is_candidate]
+        if self.route is None and candidates:
+            self._set_route(LeaderRoute(candidates[0]), is_confirmed=False)
+
+    def _back_off(self, server: KnownServer, failure: Any, since: float) -> None:
+        """Count a failure. A server is asked again immediately after its first one."""
+        backoff = FAILED_SERVER if server.is_down else UNREADY_SERVER
+        server.ask_at = since + (backoff.delay(server.failures - 1, self._random) if server.failures else 0.0)
+        server.failure, server.is_candidate = failure, False
+        server.failures += 1
+
+    def _drop_route(self) -> None:
+        self.route, self.is_confirmed, self._ask_next_at = None, False, -inf
+        if self._report_at == inf:
+            self._report_at = self._clock.seconds() + FAILED_GROUP.delay(0, self._random)
+
+    def _set_route(self, route: LeaderRoute, is_confirmed: bool) -> None:
+        self.is_confirmed, route.server.is_candidate = is_confirmed, False
+        if is_confirmed:
+            self._relay = None
+        if route != self.route:
+            self.route = route
+            self._update_soon()
+            self._on_route(route)

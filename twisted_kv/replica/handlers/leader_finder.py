@@ -1,0 +1,128 @@
+"""Answers FIND_LEADER, the probe of a client's monitor (client/routing/leader_monitor).
+
+A follower still knows a dead leader for some time, so it names a leader only after that has answered it. All waiting
+probes share one such call, so the work between the members does not grow with the number of clients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, succeed
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NOBODY
+from twisted_kv.constants import LEADER_HELD_SECONDS
+from twisted_kv.replica.handlers.base import NOT_READY_SECONDS
+from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.scheduling.deadlines import Deadlines
+from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    FIND_LEADERS,
+    IAM,
+    WHO,
+    WHO_REQUEST,
+    Busy,
+    ReachableLeader,
+    Rejected,
+    Who,
+)
+
+CALL_SECONDS: Final = 0.8
+
+
+class LeaderFinder:
+    """The probes that one member holds.
+
+    Args:
+        replica: returns the running replica; None until it answers requests.
+        long_polls: reports changes of state, and the end of the member.
+    """
+
+    def __init__(self, parts: MemberParts, replica: Callable[[], Replica | None], long_polls: LongPolls) -> None:
+        self._parts = parts
+        self._replica = replica
+        self._long_polls = long_polls
+        self._held: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_expired)
+        # Probes that must not be held. They wait only for the call to the leader.
+        self._unheld: list[Deferred[bytes]] = []
+        self._call: Deferred[Any] | None = None
+        self._called = NOBODY
+        self._retry = Timer(parts.clock)
+        long_polls.observe(self._on_change)
+
+    def leader(self) -> int:
+        """Return the leader that this member knows, or NOBODY."""
+        replica = self._replica()
+        if replica is None or self._long_polls.is_closed:
+            return NOBODY
+        leader = replica.standing.leader
+        # While another epoch begins, the last leader may no longer be a member.
+        return leader if (replica.is_leader if leader == self._parts.node else leader in self._parts.peers) else NOBODY
+
+    def find(self, body: bytes) -> Deferred[bytes]:
+        """Handle FIND_LEADER."""
+        try:
+            seconds = FIND_LEADERS.decode(body).seconds or 0.0
+        except Malformed as error:
+            return succeed(ANSWERS.encode(Rejected(self._parts.node, "BadRequest", str(error))))
+        answer: Deferred[bytes] = Deferred()
+        if seconds > 0 and len(self._held.waiting) < HELD_MAX:
+            self._held.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_HELD_SECONDS))
+        else:
+            self._unheld.append(answer)
+        self._call_leader()
+        return answer
+
+    def _on_change(self) -> None:
+        if self._long_polls.is_closed or ((self._held.waiting or self._unheld) and self.leader() != self._called):
+            self._call_leader()
+
+    def _call_leader(self) -> None:
+        parts, leader, call = self._parts, self.leader(), self._call
+        if call is not None:
+            if leader == self._called:
+                return
+            self._call = None
+            call.cancel()
+        self._called = leader
+        if leader in (NOBODY, parts.node):
+            self._answer(leader)
+        else:
+            seconds = CALL_SECONDS + parts.extra_seconds
+            self._call = parts.network.call(parts.peers[leader], WHO, WHO_REQUEST.encode(Who()), seconds)
+            self._call.addCallback(IAM.decode).addBoth(self._on_call_ended)
+
+    def _on_call_ended(self, result: Any) -> None:
+        if self._call is not None:  # otherwise it was cancelled
+            self._call, replica = None, self._replica()
+            is_member = replica is not None and getattr(result, "identity", None) == replica.members.identity
+            self._answer(self._called if is_member else NOBODY)
+
+    def _answer(self, leader: int) -> None:
+        answered, self._unheld = self._unheld, []
+        if leader == NOBODY and self._held.waiting and not self._long_polls.is_closed:
+            # No event reports that a link has healed, or that this member has become ready.
+            self._retry.start(NOT_READY_SECONDS, self._call_leader)
+        else:
+            answered += self._held.waiting
+            self._held.stop()
+            self._retry.stop()
+        encoded = self._encode(leader)
+        for answer in answered:
+            self._held.drop(answer)
+        for answer in answered:
+            answer.callback(encoded)
+
+    def _on_expired(self, answer: Deferred[bytes]) -> None:
+        answer.callback(self._encode(NOBODY))
+
+    def _encode(self, leader: int) -> bytes:
+        parts = self._parts
+        if self._replica() is None:
+            return ANSWERS.encode(Busy(parts.node, NOT_READY_SECONDS))
+        return ANSWERS.encode(ReachableLeader(parts.node, leader, parts.peers.get(leader, "")))

@@ -1,0 +1,35 @@
+"""The backoff policy of clients: exponential, with jitter so that many clients do not retry together."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from twisted_kv.interfaces import Random
+
+
+class Backoff(NamedTuple):
+    """A delay in seconds that starts at ``first``, and doubles after every ``step`` retries up to ``longest``."""
+
+    first: float
+    longest: float
+    step: int = 1
+
+    def delay(self, retries: int, random: Random) -> float:
+        """Return a random time between half of the delay and all of it, after this many earlier retries."""
+        return min(self.first * (1 << min(retries // self.step, 30)), self.longest) * (0.5 + 0.5 * random.random())
+
+
+FAILED_SERVER: Final = Backoff(0.05, 1.0)
+"""Between connection attempts or probes at a server that is down."""
+UNREADY_SERVER: Final = Backoff(0.1, 1.0, step=8)
+"""Between probes at a server that responds, but cannot hold them until there is a leader."""
+FAILED_GROUP: Final = Backoff(1.5, 3.0)
+"""While a group has no leader: between configuration queries, and between probes of servers that are down."""
+UNSERVED_SHARD: Final = Backoff(0.1, 0.6, step=12)
+"""Before a call is retried that no group could execute, usually because its shard is moving."""
+ABORTED_TRANSACTION: Final = Backoff(0.15, 0.15)
+
+
+def busy_leader(retry_after: float) -> Backoff:
+    """Return the backoff for a leader that has asked its client to wait for ``retry_after`` seconds."""
+    return Backoff(retry_after, 4 * retry_after)
