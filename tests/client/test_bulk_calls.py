@@ -362,3 +362,15 @@ def test_a_cancelled_call_sends_no_more_pieces(cluster: SimulatedCluster) -> Non
         cluster.run(writing)
     cluster.pass_time(2)
     assert cluster.run(clerk.count("cancelled/")) == 0
+
+
+@pytest.mark.parametrize("rejected", [0, 1])
+def test_a_retry_does_not_reorder_the_keys_of_a_shard(cluster: SimulatedCluster, rejected: int) -> None:
+    clerk, keys = plain_clerk(cluster), [f"{{retry}}{rejected}/{number}" for number in range(2)]
+    errors = {keys[rejected]: Overloaded("too many")}
+    writer = bulk.BulkWriter(
+        clerk.router, None, lambda key: fail(errors.pop(key)) if key in errors else clerk.put(key, "x")
+    )
+    cluster.run(writer.write(dict.fromkeys(keys, "x"), {}, in_order=True))
+    assert [*writer.failed] == ([] if rejected else keys[:1])
+    assert cluster.run(clerk.get_many(keys)).keys() == {*keys} - {*writer.failed}

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, pairwise
 from math import inf
 from typing import Any, Final, TypeVar
 
@@ -136,7 +136,7 @@ class BulkWriter:
         count = await self._router.count_shards(self._router.deadline_after(self._timeout))
         self._ttls = ttls
         await self._write_lanes(self._divide(changes, count, in_order))
-        while self._is_only_throttled():
+        while self._is_only_throttled() and not (in_order and self._has_overtaken_key(changes, count)):
             left = {key: value for key, value in changes.items() if key in self.failed}
             self.failed, self._outage, self._written_at = {}, None, -inf
             await self._write_lanes(self._divide(left, count, in_order))
@@ -145,6 +145,11 @@ class BulkWriter:
         """Return whether all failed keys were rejected as Overloaded although the servers are making progress."""
         is_recent = self._router.clock.seconds() - self._written_at < self._timeout_seconds() / 2
         return is_recent and {*map(type, self.failed.values())} == {Overloaded}
+
+    def _has_overtaken_key(self, changes: Changes, count: int) -> bool:
+        """Return whether a key has failed although a later key of its shard was written."""
+        pairs = (pair for own in _by_shard(changes, count).values() for pair in pairwise(own))
+        return any(key in self.failed and later not in self.failed for key, later in pairs)
 
     def _timeout_seconds(self) -> float:
         return self._router.deadline_after(self._timeout) - self._router.clock.seconds()
