@@ -47,6 +47,7 @@ from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
+from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key, check_write
 from twisted_kv.state_machine.quoting import quote
@@ -311,11 +312,13 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
 
     Each group is asked which prefixes the user may write, since groups learn of a change at different moments. The keys
     that no answer covers are probed: they are forbidden, their shard has moved, or their group is old or unresponsive.
+    Old groups cannot return prefixes, but one probe of the common prefix usually covers all of their keys.
     """
     deadline = router.deadline_after(timeout)
     by_shard = _by_shard(keys, await router.count_shards(deadline))
     asks_until = router.clock.seconds() + min(router.seconds_until(deadline) / 2, PERMISSIONS_SECONDS)
     writable: dict[int, tuple[str, ...]] = {}
+    leaders, old_shards = router.leaders_of(by_shard), list[int]()
     errors: list[KVError] = []
 
     async def ask(leader: LeaderClient) -> None:
@@ -326,6 +329,8 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
                 match answer.outcomes:
                     case (Done(shards), Done(prefixes)):
                         writable.update(dict.fromkeys(shards, tuple(prefixes)))
+                    case ():
+                        old_shards.extend(leaders[leader])
 
     async def probe(piece: Changes) -> None:
         nonlocal deadline
@@ -336,7 +341,12 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
         except KVError as error:
             errors.append(error)
 
-    await wait_for_all([ensureDeferred(ask(leader)) for leader in router.leaders_of(by_shard)])
+    await wait_for_all([ensureDeferred(ask(leader)) for leader in leaders])
+    if old_shards and (prefix := common_prefix(min(keys), max(keys) + "\0")):
+        with suppress(NotAuthorized):
+            await _probe(router, [prefix], router.seconds_until(deadline))
+            writable.update(dict.fromkeys(old_shards, (prefix,)))
+        deadline = router.deadline_after(timeout)
     pieces: list[Changes] = []
     for shard, own in by_shard.items():
         allowed = writable.get(shard, ())
