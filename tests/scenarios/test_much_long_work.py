@@ -200,6 +200,28 @@ def test_a_large_value_does_not_wait_for_unrelated_long_work(store, monkeypatch,
     store.run(DeferredList([call, *related], fireOnOneErrback=True))
 
 
+def test_a_large_value_leaves_the_keys_lane_when_its_shard_is_released(store, monkeypatch):
+    """The hold begins while the value waits for its permit."""
+    other, clerk, other_clerk = other_tags(store)[0], store.cluster.clerk(), store.cluster.clerk()
+    store.run(clerk.put(TAG, ""))
+    store.run(other_clerk.put(other, ""))
+    full_lanes, blocked = long_work._full_lanes, ["values"]
+    monkeypatch.setattr(long_work, "_full_lanes", lambda permitted: full_lanes(permitted) + blocked)
+    put = clerk.put(TAG, "x" * 700_000)
+    store.cluster.pass_time(0.1)
+    holder = store.clerk.transact((), store.puts(TAG, store.gid, number=150), timeout=60)
+    store.wait_until(lambda: store.machine().held, 5)
+    unrelated = other_clerk.transact((), store.puts(other, store.gid, number=1000), timeout=60)
+    store.cluster.pass_time(0.1)
+    blocked.clear()
+    store.keep_busy(store.puts(other, store.gid))  # its arrival makes the leader give out permits
+    began = store.cluster.now
+    store.run(put)
+    assert store.cluster.now - began < 3
+    assert holder.called and not unrelated.called
+    store.run(unrelated)
+
+
 def test_a_large_value_for_a_held_shard_is_refused_in_time(store):
     store.run(store.clerk.put(TAG, ""))
     store.keep_busy(store.puts(TAG, store.gid, number=600))

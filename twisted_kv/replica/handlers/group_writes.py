@@ -253,7 +253,7 @@ class GroupWrites(Handlers):
         """Execute a long operation that has given up its permit, when it has a new one."""
         counted = sum([extent.keys for extent in write.extents.values()])
         keys = self._size_if_long(write.command.operations[0], None) or counted
-        if keys == LARGE_VALUE and not write.is_large_value:
+        if keys == LARGE_VALUE and is_long(counted):
             keys = lane_keys()
         return ensureDeferred(self._write_long(write, keys, proceed, patience))
 
@@ -261,7 +261,7 @@ class GroupWrites(Handlers):
         """Execute one long operation when it has a permit. A transaction keeps that until it is decided.
 
         A repeated operation that has begun needs no permit, since only its result is returned. A large value waits
-        in the lane of keys if it turns out to have many, or if such work holds its shard.
+        in the lane of keys if it turns out to have many, or while such work holds its shard.
         """
         (operation,), spanning = write.command.operations, self._machine.spanning
         if (turned_away := self._machine.wrong_group_outcomes(write.command)) is not None:
@@ -271,9 +271,9 @@ class GroupWrites(Handlers):
             return await self._check_steps(write._replace(end_permit=lambda: None, is_large_value=False), proceed)
         if self._turns is not None and self._turns.reserved and _turn_of(operation) in self._turns.reserved:
             patience = patience._replace(blocks_locks=True)
-        if keys == LARGE_VALUE and id_[0] in self._machine.held:
-            keys = lane_keys()
         since = self.long_work.note_arrival(write.caller, id_, keys)
+        if keys == LARGE_VALUE and id_[0] in self._machine.held:
+            keys = lane_keys()  # for this attempt only: the hold may end long before the lane is free
         try:
             if not await self.long_work.begin(write.caller, id_, keys, patience, self._is_cross_group(operation)):
                 return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
@@ -285,12 +285,13 @@ class GroupWrites(Handlers):
             if not (permitted.is_large_value and id_[0] in self._machine.held):
                 with suppress(NeedsPermit):
                     return await self._check_steps(permitted, proceed)
+                keys = lane_keys()
             end_permit()
         finally:
             is_decided = lambda: not self._is_leader() or not spanning.are_open([id_])  # noqa: E731
             self._long_polls.wait_until(is_decided, PERMIT_SECONDS_MAX).addCallback(lambda _: end_permit())
-        self.long_work.note_arrival(write.caller, id_, lane_keys(), since)
-        return await self._write_long(write, lane_keys(), proceed, patience)
+        self.long_work.note_arrival(write.caller, id_, keys, since)
+        return await self._write_long(write, keys, proceed, patience)
 
     def _check_composite(self, write: CheckedWrite) -> Work[Refused | None]:
         """Check the steps of transactions, and fill in the extents."""
