@@ -210,3 +210,20 @@ def test_loading_may_exceed_the_timeout_while_pages_arrive(monkeypatch: pytest.M
         cluster.run(settings.complete)
         assert settings.copy() == values and cluster.now - began > 2 * clerk.timeout
         cluster.run(clerk.close())
+
+
+def test_a_responsive_leader_may_take_longer_than_the_timeout_for_a_page(cluster, monkeypatch) -> None:
+    """The first scan of a shard sorts all of its keys."""
+    clerk = cluster.clerk()
+    cluster.run(clerk.put("slow/a", "1"))
+    clerk.timeout, page = 1, clerk.router.reader.page
+
+    async def slow_page(*arguments: Any) -> Any:
+        await cluster.sleep(3)
+        return await page(*arguments)
+
+    monkeypatch.setattr(clerk.router.reader, "page", slow_page)
+    keys = clerk.live_dict("slow/")
+    cluster.run(keys.complete)
+    assert keys == {"slow/a": "1"}
+    keys.close()

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
-from contextlib import suppress
 from typing import Any, Self
 from weakref import WeakKeyDictionary
 
-from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred, fail, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination.watches import KeyWatch
-from twisted_kv.errors import BadRequest, Closed, NotAuthorized, Unavailable
+from twisted_kv.errors import BadRequest, Closed, NotAuthorized
 from twisted_kv.scheduling.tasks import Occurrence
 
 
@@ -93,7 +92,7 @@ class LiveDict(LiveMapping):
 
     Args:
         watch: begins with the present keys.
-        seconds: the timeout for the start of the watch, and for each page of the initial keys.
+        seconds: the timeout for the start of the watch, and for an unresponsive leader while the initial keys are read.
         check_right: raises NotAuthorized if the user may not read the prefix. A watch just leaves out such keys.
 
     All changes of one revision of a shard appear together, also if they arrive in several answers.
@@ -113,7 +112,6 @@ class LiveDict(LiveMapping):
         self._next: dict[str, Any] | None = None
         self._held: dict[tuple[int, int], dict[str, Any]] = {}
         self._is_complete = False
-        self._progress_at = 0.0
         self._changes = 0
         self._changes_seen: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self._error: BaseException | None = None
@@ -183,13 +181,10 @@ class LiveDict(LiveMapping):
                 raise
 
     async def _wait_for_pages(self) -> None:
-        clock = self._watch._clock
-        began = clock.seconds()
-        while not self._is_complete and self._error is None:
-            if (left := max(began, self._progress_at, self._watch._loaded_at) + self._seconds - clock.seconds()) <= 0:
-                raise Unavailable(f"no server has answered within {self._seconds:g} s")
-            with suppress(TimeoutError):
-                await self._change.wait().addTimeout(left, clock)
+        if self._is_complete or self._error is not None:
+            return
+        ended = self._change.wait()  # the first change is the completion or an error
+        await self._watch._while_responsive(ended, self._seconds)
 
     def _check(self, _: None) -> None:
         if self._error is not None:
@@ -211,8 +206,6 @@ class LiveDict(LiveMapping):
 
     def _publish(self) -> None:
         """Show the program all revisions whose changes have arrived completely."""
-        if not self._is_complete:
-            self._progress_at = self._watch._clock.seconds()
         if not self._watch.is_drained or (self._next is None and not self._held):
             return
         partial = self._watch.partial_revisions()

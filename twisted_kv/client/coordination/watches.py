@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
 from twisted_kv.client.calls.leases import Seconds, in_seconds
+from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.coordination.watch_requests import (
     AT_ONCE_SECONDS,
@@ -80,7 +81,6 @@ class KeyWatch:
         end: str | None = None,
         after: str | None = None,
     ) -> None:
-        self._loaded_at = 0.0  # when the reading of the present keys last made progress
         self.on_progress: Callable[[], None] | None = None
         self._shard_count = 0
         self._is_started = False
@@ -126,6 +126,20 @@ class KeyWatch:
             await self.started.addTimeout(seconds, self._clock)
         except TimeoutError:
             raise Unavailable(f"no server has answered within {seconds:g} s") from None
+
+    async def _while_responsive(self, waiting: Deferred[None], seconds: float) -> None:
+        """Await ``waiting``. Raises Unavailable if a shard of this started watch has no leader for ``seconds``."""
+
+        def give_up() -> None:
+            limited.errback(Unavailable(f"no server has answered within {seconds:g} s"))
+
+        limited: Deferred[None] = Deferred()
+        waiting.addBoth(lambda result: None if limited.called else limited.callback(result))
+        try:
+            with silence_limit(self._router, shards_of_prefix(self._prefix, self._shard_count), seconds, give_up):
+                await limited
+        finally:
+            waiting.cancel()
 
     @property
     def position(self) -> str:
@@ -499,13 +513,11 @@ class KeyWatch:
 
         That page may come from a follower that has applied more than the leader, which sends the changes.
         """
-        self._loaded_at = self._clock.seconds()
         newest = await self._present_positions(shards)
         if self._missing:
             return
         positions = [self._unwatched[shard] for shard in shards]
         while True:
-            self._loaded_at = self._clock.seconds()
             page = await next_changes(self._router, self._clock, self._bounds, positions, (), AT_ONCE_SECONDS)
             if page.lost:
                 self._is_outdated = True
