@@ -374,3 +374,20 @@ def test_a_retry_does_not_reorder_the_keys_of_a_shard(cluster: SimulatedCluster,
     cluster.run(writer.write(dict.fromkeys(keys, "x"), {}, in_order=True))
     assert [*writer.failed] == ([] if rejected else keys[:1])
     assert cluster.run(clerk.get_many(keys)).keys() == {*keys} - {*writer.failed}
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("keys", "size", "timeout", "round_trips"), [(200, 50_000, 1, [6, 4]), (2, 600_000, 10, [1])], ids=["many", "two"]
+)
+def test_latency_does_not_shrink_the_window(keys: int, size: int, timeout: float, round_trips: list[int]) -> None:
+    """A second call continues with the window of the first."""
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=64) as cluster:
+        clerk = plain_clerk(cluster)
+        cluster.pass_time(3)
+        cluster.run(clerk.put_many({f"level/{number}": "" for number in range(1000)}))  # a session in each shard
+        cluster.network(delay=(0.1, 0.1))
+        for expected in round_trips:
+            began = cluster.now
+            cluster.run(clerk.put_many({f"b{number}": bytes(size) for number in range(keys)}, timeout=timeout))
+            assert cluster.now - began < 0.2 * (expected + 0.5)

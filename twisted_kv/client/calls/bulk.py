@@ -26,7 +26,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, plain_text
 from twisted_kv.client.calls.leases import Seconds, to_ms
-from twisted_kv.client.calls.router import Router
+from twisted_kv.client.calls.router import BulkWindow, Router
 from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.codec import Malformed
@@ -64,11 +64,16 @@ PIECE_KEYS_MIN: Final = 3
 """Fewer keys cost less in single calls."""
 KEYS_IN_FLIGHT: Final = 2000
 BYTES_IN_FLIGHT: Final = 1 * MIB
-"""The initial window, and twice the smallest one. A piece that is larger than the window is sent alone."""
+"""The initial window, and twice the smallest one. A piece that fills the window is sent alone; any other may be joined
+by a second one of any size."""
+WINDOW_KEPT_SECONDS: Final = 2.0
+"""A write continues with the window of the previous one, unless the link has been idle for longer and may differ."""
 CALL_BYTES: Final = 1 * KIB
 """Each call takes this much of the window besides its keys and values, since a round trip carries only so many."""
 QUICK_SHARE: Final = 0.15
 """A piece is quick if it takes less than this share of its timeout, and of the default timeout."""
+DISTANT_QUICK_SHARE: Final = 0.5
+"""Up to this share, twice the time of the fastest piece is quick too: a smaller window cannot reduce latency."""
 PERMISSIONS_SECONDS: Final = 2.0
 """A group that has not returned the permissions by then may have left. The probes find the new owners of its shards."""
 PROBES_IN_FLIGHT: Final = 60
@@ -104,6 +109,8 @@ class BulkWriter:
         self._ttls: Mapping[str, Seconds] = {}
         self._outage: KVError | None = None
         self._window_bytes = BYTES_IN_FLIGHT
+        self._peak_bytes = 0
+        self._fastest_seconds = inf
         self._written_at = -inf
         self.written = self.deleted = 0
         self.failed: dict[str, KVError] = {}
@@ -136,11 +143,29 @@ class BulkWriter:
             return
         count = await self._router.count_shards(self._router.deadline_after(self._timeout))
         self._ttls = ttls
+        self._take_window()
         await self._write_lanes(self._divide(changes, count, in_order))
         while self._is_only_throttled() and not (in_order and self._has_overtaken_key(changes, count)):
             left = {key: value for key, value in changes.items() if key in self.failed}
             self.failed, self._outage, self._written_at = {}, None, -inf
             await self._write_lanes(self._divide(left, count, in_order))
+        if not self.failed:
+            self._leave_window()
+
+    def _take_window(self) -> None:
+        """Continue with the window of the previous write. Of concurrent writes, only one gets it."""
+        kept, self._router.bulk_window = self._router.bulk_window, None
+        if kept is not None and self._router.clock.seconds() - kept.ended_at < WINDOW_KEPT_SECONDS:
+            scaled = int(kept.size_bytes * self._sizing_seconds() / kept.timeout)
+            self._window_bytes = min(kept.size_bytes, max(scaled, BYTES_IN_FLIGHT))
+
+    def _leave_window(self) -> None:
+        """Store the window for the next write, as far as this one has tested it."""
+        size = min(self._window_bytes, max(2 * self._peak_bytes, BYTES_IN_FLIGHT))
+        self._router.bulk_window = BulkWindow(size, self._sizing_seconds(), self._router.clock.seconds())
+
+    def _sizing_seconds(self) -> float:
+        return min(self._timeout_seconds(), CALL_TIMEOUT_SECONDS)
 
     def _is_only_throttled(self) -> bool:
         """Return whether all failed keys were rejected as Overloaded although the servers are making progress."""
@@ -172,27 +197,31 @@ class BulkWriter:
         """Start each lane when its largest piece fits into the window, and wait for all of them."""
         ended: DeferredQueue[tuple[int, int, Failure | None]] = DeferredQueue()
         started: list[Deferred[None]] = []
-        keys_in_flight = bytes_in_flight = 0
+        lanes_in_flight = keys_in_flight = bytes_in_flight = 0
 
         def on_ended(failure: Failure | None, keys: int, size: int) -> None:
             ended.put((keys, size, failure))
 
         async def wait_for_one() -> None:
-            nonlocal keys_in_flight, bytes_in_flight
+            nonlocal lanes_in_flight, keys_in_flight, bytes_in_flight
             keys, size, failure = await ended.get()
             if failure is not None:
                 failure.raiseException()
             keys_in_flight, bytes_in_flight = keys_in_flight - keys, bytes_in_flight - size
+            lanes_in_flight -= 1
 
         try:
             for lane in lanes:
                 keys = max([len(piece) for _, piece in lane])
                 size = max([_size(piece) + CALL_BYTES * (len(piece) if shard is None else 1) for shard, piece in lane])
                 while keys_in_flight and (
-                    keys_in_flight + keys > KEYS_IN_FLIGHT or bytes_in_flight + size > self._window_bytes
+                    keys_in_flight + keys > KEYS_IN_FLIGHT
+                    or bytes_in_flight + (size if lanes_in_flight > 1 else 0) > self._window_bytes
                 ):
                     await wait_for_one()
                 keys_in_flight, bytes_in_flight = keys_in_flight + keys, bytes_in_flight + size
+                lanes_in_flight += 1
+                self._peak_bytes = max(self._peak_bytes, bytes_in_flight)
                 writing = self._write_lane(lane, size, bytes_in_flight)
                 started.append(ensureDeferred(writing).addBoth(on_ended, keys, size))
             while keys_in_flight:
@@ -215,9 +244,14 @@ class BulkWriter:
 
     def _resize_window(self, began: float, size: int, bytes_in_flight: int) -> None:
         """Set the window to what would have been quick at the speed of this piece. It grows by at most two pieces."""
-        now = self._router.clock.seconds()
-        quick_seconds = QUICK_SHARE * min(self._timeout_seconds(), CALL_TIMEOUT_SECONDS)
-        fitting = bytes_in_flight * quick_seconds / (now - began) if now > began else ROUND_BYTES
+        if self._outage is not None and self._router.clock.seconds() == began:
+            return  # the piece was not sent
+        seconds, timeout = self._router.clock.seconds() - began, self._sizing_seconds()
+        self._fastest_seconds = min(self._fastest_seconds, seconds)
+        quick_seconds = max(QUICK_SHARE * timeout, min(2 * self._fastest_seconds, DISTANT_QUICK_SHARE * timeout))
+        fitting = bytes_in_flight * quick_seconds / seconds if seconds > 0 else ROUND_BYTES
+        if seconds <= quick_seconds:  # it may have been sent while the window was nearly empty
+            fitting = max(fitting, self._window_bytes)
         self._window_bytes = max(BYTES_IN_FLIGHT // 2, int(min(fitting, self._window_bytes + 2 * size)))
 
     async def _write_together(self, piece: Changes) -> bool:

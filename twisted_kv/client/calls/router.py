@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
@@ -66,12 +66,21 @@ BULK_KEY_WEIGHT: Final = 280
 _SECONDS_LEFT_MIN: Final = 1e-3
 
 
+class BulkWindow(NamedTuple):
+    """The window at the end of a bulk write (client/calls/bulk), and the timeout for which it was sized."""
+
+    size_bytes: int
+    timeout: float
+    ended_at: float
+
+
 class Router(KeyRouter):
     """Arguments as for KeyRouter. ``key`` is any key of the shard; of a spanning transaction, one of its home.
 
     Attributes:
         reader: reads ranges of keys.
         hot_keys: the keys on which transactions of this Clerk had conflicts.
+        bulk_window: left by the latest bulk write for the next one.
         leases: those of this Clerk. While a lease is renewed, its timer refers to it.
         may_lack_rights: whether its servers know it as a user.
         unix_time, process_name: outside a simulation, the maker of the Clerk sets them to the time of day, and to the
@@ -85,6 +94,7 @@ class Router(KeyRouter):
         self.hot_keys = HotKeys(self.clock)
         self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock)
         self.has_old_group_until = -inf
+        self.bulk_window: BulkWindow | None = None
         self.may_lack_rights = bool(self.caller)
         self.shielded = ShieldedWork(self.clock)
         self._unfinished: dict[Deferred[Any], None] = {}
