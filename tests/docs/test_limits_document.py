@@ -49,6 +49,14 @@ SOURCES = {
     "Characters of such a prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
     "Failed logins in a burst, for one user from one address": ("access.login_throttle.LOGINS_AT_ONCE",),
     "Failed logins per second after that burst": ("access.login_throttle.LOGINS_PER_SECOND",),
+    "Connections that have not logged in": ("transport.listener.CONNECTION_LIMITS.handshakes_max",),
+    "Idle ones among these, with no TLS handshake or login in progress": (
+        "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
+    ),
+    "Time for one step of a handshake, and for all steps": (
+        "transport.listener.CONNECTION_LIMITS.authentication_seconds",
+        "transport.listener.CONNECTION_LIMITS.handshake_seconds",
+    ),
     "Size of all requests in progress at one server": ("etcd.http_server.BODIES_BYTES_MAX",),
     "Watches in one call": ("etcd.watch.WATCHES_MAX",),
     "Words in one request": ("redis.requests.LIMITS.words_max",),
@@ -83,6 +91,8 @@ IN_SENTENCES = [
     ("limits", "must be below {}", "consensus.paxos.ballots.NODES_MAX", 1),
     ("limits", "at least {} connections", "transport.listener.CONNECTION_LIMITS.connections_max", 1),
     ("limits", "no more than {}, unless", "constants.CONNECTIONS_DEFAULT_MAX", 1),
+    ("limits", "a connection {} s after", "transport.tcp_options.VANISHED_SECONDS", 1),
+    ("limits", "or {} s at `--etcd`", "etcd.http_server.IDLE_SECONDS", 1),
     ("etcd", "larger than {} MiB", "admin.import_formats.LINE_BYTES_MAX", constants.MIB),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
     ("console", "after {} minutes without use", "web.console_auth.SESSION_SECONDS", 60),

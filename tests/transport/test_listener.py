@@ -514,3 +514,21 @@ def test_unauthenticated_connections_are_replaced_first():
     unauthenticated = [Wire(clock=clock, factory=factory) for _ in range(5)]
     assert not authenticated.aborted
     assert [wire.aborted for wire in unauthenticated] == [True, True, True, False, False]
+
+
+def test_handshakes_that_fill_the_port_neither_displace_nor_lock_out_authenticated_clients():
+    early = authenticating_wire()
+    early.call("enter")
+
+    def begin_handshakes(count):
+        for _ in range(count):
+            wrapped_connection(early.factory).protocol.dataReceived(HANDSHAKE[0])
+
+    begin_handshakes(CONNECTION_LIMITS.handshakes_max + 1)
+    assert early.factory.connections == CONNECTION_LIMITS.connections_max
+    late = Wire(clock=early.clock, factory=early.factory)
+    begin_handshakes(300)
+    late.call("enter")
+    begin_handshakes(CONNECTION_LIMITS.connections_max)
+    for wire in (early, late):
+        assert not wire.aborted and wire.call("echo", b"x") == [b"x"]
