@@ -19,6 +19,7 @@ from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.constants import NO_CLUSTER, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import Reason
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.scheduling.tasks import CancelledUnsent
 from twisted_kv.simulation.checkers.independent_rules import execute
 from twisted_kv.simulation.world.network import SILENCE_SECONDS
 from twisted_kv.state_machine.commands import (
@@ -68,7 +69,6 @@ from twisted_kv.transport.protocol import (
     Unsettled,
     WrongCluster,
 )
-from twisted_kv.transport.wire_errors import CancelledUnsent
 
 LATENCY = 0.002
 CONTROLLERS = ("c1", "c2", "c3")

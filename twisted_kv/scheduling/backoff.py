@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import Final, NamedTuple
-
-from twisted_kv.interfaces import Random
 
 
 class Backoff(NamedTuple):

@@ -16,6 +16,10 @@ from twisted.python.failure import Failure
 T = TypeVar("T")
 
 
+class CancelledUnsent(CancelledError):
+    """A call was cancelled before its request could reach the server."""
+
+
 class Timer:
     """At most one delayed call."""
 

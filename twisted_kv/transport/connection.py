@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from math import inf
-from random import Random as DefaultRandom
+from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
@@ -34,17 +34,16 @@ from twisted_kv.constants import (
     WIRE_BODY_BYTES_MAX,
 )
 from twisted_kv.errors import KVError, NotAuthorized, Reason
-from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent, Random
+from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.scheduling.backoff import FAILED_SERVER
 from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.tasks import Occurrence, Timer
+from twisted_kv.scheduling.tasks import CancelledUnsent, Occurrence, Timer
 from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE
 from twisted_kv.transport.jelly import PlainOnly
 from twisted_kv.transport.protocol import SHARD_LOCK
 from twisted_kv.transport.transfers import Window, fetch_parts, upload_parts
-from twisted_kv.transport.wire_errors import CancelledUnsent
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress, IStreamClientEndpoint
@@ -117,7 +116,7 @@ class Connection:
         problem_with: Callable[[Any], str] | None = None,
         random: Random | None = None,
     ) -> None:
-        self._random = random or DefaultRandom()
+        self._random = random or Random()
         self._clock = reactor
         self._name = name
         self._endpoint = endpoint

@@ -11,8 +11,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from twisted.internet.defer import CancelledError
-
 from twisted_kv.errors import KVError, OutcomeUnknown, Unavailable, by_name
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport.jelly import Jelly, from_jelly, to_jelly
@@ -23,10 +21,6 @@ TEXT_MAX: Final = 2000
 _MODULE: Final = "twisted_kv.errors."
 _TAG: Final = b"twisted.spread.pb.CopyableFailure"
 _DESCRIBED = re.compile(r"\w+: (?P<text>.*); (?P<outcome>definite|unknown); (?:retryable|final)", re.DOTALL)
-
-
-class CancelledUnsent(CancelledError):
-    """The call was cancelled before its request could reach the server."""
 
 
 def error_to_send(error: BaseException) -> KVError | None:

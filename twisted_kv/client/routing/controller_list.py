@@ -99,7 +99,7 @@ class ControllersClient(LeaderClient):
             if server.endpoint in answers and not cluster_of(answers[server.endpoint]):
                 server.failure = answers[server.endpoint]
         if not cluster and not self._voted.is_awaited:
-            raise CancelledError  # nobody needs another round
+            raise CancelledError  # all callers have timed out
         if cluster:
             self.monitor.prefer(next(endpoint for endpoint in answers if cluster_of(answers[endpoint]) == cluster))
 

@@ -35,7 +35,7 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.errors import KVError, Reason, by_name, reason_in
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
 from twisted_kv.scheduling.backoff import busy_leader
-from twisted_kv.scheduling.tasks import RunningTasks, Timer
+from twisted_kv.scheduling.tasks import CancelledUnsent, RunningTasks, Timer
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.outcomes import WrongGroup
@@ -58,7 +58,6 @@ from twisted_kv.transport.protocol import (
     WrongServer,
     cluster_of,
 )
-from twisted_kv.transport.wire_errors import CancelledUnsent
 
 DEADLINE_MARGIN_SECONDS: Final = 0.01
 """No attempt begins this close to a deadline. A batch ends this early, since its answer decides the calls' errors."""
