@@ -7,6 +7,7 @@ class SingleCalls:
     def __init__(self, clerk):
         self._clerk = clerk
         self.clock = Clock()
+        self.bulk_window = None
 
     def deadline_after(self, timeout):
         return timeout
