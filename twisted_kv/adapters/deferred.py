@@ -173,7 +173,7 @@ def _make_parts(
     if invalid is not None:
         raise invalid
     clock = with_steady_timers(reactor)
-    network = PBNetwork(clock, security=security, login=make_login(credentials))
+    network = PBNetwork(clock, security=security, login=make_login(credentials), random=Random())
     if _must_be_started(reactor):
         _warn_unless_started(reactor, network)
     observer: Any = _show_unless_logged

@@ -13,9 +13,10 @@ class Backoff(NamedTuple):
     longest: float
     step: int = 1
 
-    def delay(self, retries: int, random: Random) -> float:
+    def delay(self, retries: int, random: Random | None) -> float:
         """Return a random time between half of the delay and all of it, after this many earlier retries."""
-        return min(self.first * (1 << min(retries // self.step, 30)), self.longest) * (0.5 + 0.5 * random.random())
+        share = 1.0 if random is None else 0.5 + 0.5 * random.random()
+        return min(self.first * (1 << min(retries // self.step, 30)), self.longest) * share
 
 
 FAILED_SERVER: Final = Backoff(0.05, 1.0)

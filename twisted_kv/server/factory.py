@@ -77,7 +77,7 @@ def make_network(settings: Settings, reactor: Any) -> PBNetwork:
         StartRefused: the certificate files cannot be used.
     """
     limits = ConnectionLimits(connections_max(settings))
-    return PBNetwork(reactor, limits=limits, security=_security(settings))
+    return PBNetwork(reactor, limits=limits, security=_security(settings), random=fresh_random())
 
 
 def make_authenticator(

@@ -98,7 +98,7 @@ class Connection:
         lost: called when an established connection was lost.
         login: logs in before the connection is used; None: no login.
         problem_with: returns why the server at the other end of a transport must not be trusted; "": it may be.
-        random: the source of jitter; None: one with a seed from the system.
+        random: the source of jitter; None: no jitter.
     """
 
     log: ClassVar[Logger] = Logger()
@@ -116,7 +116,7 @@ class Connection:
         problem_with: Callable[[Any], str] | None = None,
         random: Random | None = None,
     ) -> None:
-        self._random = random or Random()
+        self._random = random
         self._clock = reactor
         self._name = name
         self._endpoint = endpoint

@@ -42,7 +42,7 @@ class PBNetwork:
         limits: limits of listening ports.
         security: TLS settings; None: no TLS on listening ports.
         login: logs in on new connections; None: no login.
-        random: the source of jitter in a simulation.
+        random: the source of jitter for reconnections; None: no jitter.
 
     Attributes:
         security: as given.
