@@ -38,6 +38,8 @@ from twisted_kv.transport.tls import HOST_ATTRIBUTE
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
 LEVELS = {release.commit: release.level for release in reversed(RELEASES) if release.has_hosts}
 """Commit → its feature level."""
+MEMORY = "/dev/shm"
+"""The trial allows no logged error, and a host logs one if a sync takes too long on a disk that other programs use."""
 HOSTS = (1, 2, 3)
 RESERVE = 4
 TOO_OLD = "could not take over a server of"
@@ -92,7 +94,8 @@ def repeat_long_work(clerk: Clerk) -> None:
 
 def main() -> None:
     for commit in [LEVEL_2] if IS_SHORT else sys.argv[1:] or LEVELS:
-        with tempfile.TemporaryDirectory() as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
+        folder = tempfile.TemporaryDirectory(dir=MEMORY if os.access(MEMORY, os.W_OK) else None)
+        with folder as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
             run_trial(hosts, commit, {"old": extract(commit, Path(path) / "old"), "new": ROOT}, stack)
 
 
