@@ -13,7 +13,7 @@ from twisted_kv import Unavailable
 pytestmark = pytest.mark.process
 
 PAGE = (Path(__file__).parents[2] / "docs" / "controllers-and-groups" / "losses.md").read_text()
-SECTION = PAGE.partition("## A group of another cluster was joined")[2].partition("\n## ")[0]
+SECTION = PAGE.partition("## Remove a group that belongs to another cluster")[2].partition("\n## ")[0]
 KEYS = [f"key {number}" for number in range(20)]
 
 
