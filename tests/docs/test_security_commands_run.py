@@ -11,7 +11,7 @@ import pytest
 from tests.docs.page_runner import run_blocks, shell_blocks, with_free_ports, working_directory
 from tests.support.manual_pages import page_text
 
-PAGE = page_text("certificates") + page_text("security").partition("## Prefixes for rights")[0]
+PAGE = page_text("certificates") + page_text("security").partition("## Permission prefixes")[0]
 """The later sections run in test_start_documents.py and hosts/test_host_revocation.py."""
 # On the page, the first server runs in the foreground at the default port, and the cluster on other hosts.
 REPLACEMENTS = {

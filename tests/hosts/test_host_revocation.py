@@ -153,7 +153,7 @@ def test_after_a_theft_of_the_authority_the_data_move_to_a_new_one(hosts, tmp_pa
         commands = [shlex.split(line.replace("/var/lib/kv", str(hosts.data(1))))[1:] for line in block.splitlines()]
         return "".join([hosts.run("--timeout", 60, *words) for words in commands if words])
 
-    section = PAGE.partition("### The key of the authority is stolen")[2].partition("\n## ")[0]
+    section = PAGE.partition("### If the CA key is stolen")[2].partition("\n## ")[0]
     save, restore = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
     token = hosts.found()
     hosts.kv("user", "set", "shop", "--reads", "shop/", "--writes", "shop/", "--out", "old.toml")
