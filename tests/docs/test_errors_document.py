@@ -22,7 +22,7 @@ KINDS = [name for name in errors.__all__ if name[0].isupper() and name not in NO
 
 
 def test_every_error_has_one_row() -> None:
-    tables = PAGE.partition("## In a program")[2].partition("\n## ")[0]
+    tables = PAGE.partition("## Exceptions")[2].partition("\n## ")[0]
     assert sorted(re.findall(r"^\| `(\w+)` \| .+ \|$", tables, re.MULTILINE)) == sorted(KINDS)
 
 
