@@ -22,8 +22,8 @@ from tests.support.real_processes import RealServers
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "other-clients" / "etcd.md"
-PAGE = DOCUMENT.read_text().partition("## Programs that were written for etcd")[2].partition("\n## ")[0]
-MOVE = DOCUMENT.read_text().partition("### Move from etcd")[2].partition("\n##")[0]
+PAGE = DOCUMENT.read_text().partition("## Serve the etcd API")[2].partition("\n## ")[0]
+MOVE = DOCUMENT.read_text().partition("### Migrate from etcd")[2].partition("\n##")[0]
 BLOCKS = [
     re.sub("^   ", "", block, flags=re.M) for block in re.findall(r"^ *```sh\n(.*?)^ *```$", PAGE + MOVE, re.S | re.M)
 ]

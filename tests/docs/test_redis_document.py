@@ -60,8 +60,8 @@ def test_the_page_names_the_commands_that_are_served() -> None:
     served = (
         (DOCS / "other-clients" / "redis-commands.md")
         .read_text()
-        .partition("## Commands that work as in Redis")[2]
-        .partition("## Refused")[0]
+        .partition("## Supported commands")[2]
+        .partition("## Unsupported commands")[0]
     )
     named = set(re.findall(r"`([A-Z_]+)`", served))
     assert named == {name.decode().upper() for name in (*COMMANDS, *OTHER_COMMANDS)}
