@@ -99,7 +99,7 @@ def first_out_of_order(named, calls):
         ("A put", Store.put, ("handle_append", "LogStore.save")),
         ("A retry", Store.retry, ("GroupWrites.check_write", "Sessions.recall")),
         ("A get", Store.get, ("handle_heartbeat", "ClientRequests.read")),
-        ("The move of a shard", Store.move, ("ShardMoves.freeze", "ShardMoves.install")),
+        ("A shard move", Store.move, ("ShardMoves.freeze", "ShardMoves.install")),
     ],
 )
 def test_the_named_functions_are_called_in_this_order(tmp_path, section, operation, essential):

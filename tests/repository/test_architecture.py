@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "twisted_kv"
 
 SHARED, PURE, IO, REPLICAS, TOP = range(5)
-_MAP, _, _ = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Code for older versions")
+_MAP, _, _ = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Backward compatibility")
 _SECTIONS = _MAP.split("\n### ")[1:]
 ROWS = [
     (layer, re.findall(r"`([\w/]+)`", cell))
@@ -254,7 +254,7 @@ def test_a_plain_group_loads_no_optional_part(tmp_path: Path) -> None:
 
 def test_the_code_and_the_tests_of_the_courses_exist() -> None:
     rows = re.findall(
-        r"^\| .+ \| (`.+`) \| (`.+`) \|$", _MAP.partition("## The systems of the courses")[2], re.MULTILINE
+        r"^\| .+ \| (`.+`) \| (`.+`) \|$", _MAP.partition("## Course assignments")[2], re.MULTILINE
     )
     assert len(rows) == 7
     for row in rows:
