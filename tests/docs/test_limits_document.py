@@ -20,64 +20,60 @@ UNITS = {
     "min": 60,
 }
 SOURCES = {
-    "Size of a key in UTF-8, which must not be empty": ("constants.KEY_BYTES_MAX",),
-    "Size of a value by default, also after an append": ("constants.VALUE_BYTES_DEFAULT",),
-    "Size of a value with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
-    "Size of a value in a [plain script](../other-clients/perspective-broker.md#large-values)": (
+    "Key size in UTF-8 (keys must not be empty)": ("constants.KEY_BYTES_MAX",),
+    "Value size by default, including after an append": ("constants.VALUE_BYTES_DEFAULT",),
+    "Value size with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
+    "Value size in a [plain script](../other-clients/perspective-broker.md#large-values)": (
         "transport.jelly.STRING_BYTES_MAX",
     ),
-    "Steps of a transaction; the same limit applies to its conditions": ("state_machine.transactions.STEPS_MAX",),
-    "Size of a transaction, with about 15 bytes for each step; the same limit applies to its results": (
+    "Steps in a transaction, and separately its conditions": ("state_machine.transactions.STEPS_MAX",),
+    "Transaction size, including about 15 bytes per step, and separately its results": (
         "constants.VALUE_BYTES_CEILING",
     ),
-    "Length of a [turn](../programming/keys.md#keys-that-many-clients-change)": (
+    "Duration of a [turn on a contended key](../programming/keys.md#contended-keys)": (
         "state_machine.commit_commands.TURN_SECONDS_MAX",
     ),
-    "Keys of one lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
-    "Timeout of a call by default": ("constants.CALL_TIMEOUT_SECONDS",),
-    "Age of the changes in the history, by default (`--history-seconds`)": ("constants.HISTORY_SECONDS_DEFAULT",),
-    "Size of the history of all shards together, by default (`--history-bytes`)": ("constants.HISTORY_BYTES_DEFAULT",),
-    "Time for which a shard keeps its history after its last watch": (
-        "replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",
-    ),
-    "Time for which a session stays without a write, at least": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
-    "Sessions in one shard": ("constants.SESSIONS_PER_SHARD_MAX",),
+    "Keys per lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
+    "Default call timeout": ("constants.CALL_TIMEOUT_SECONDS",),
+    "History age by default (`--history-seconds`)": ("constants.HISTORY_SECONDS_DEFAULT",),
+    "History size across all shards, by default (`--history-bytes`)": ("constants.HISTORY_BYTES_DEFAULT",),
+    "History retention after a shard's last watch ends": ("replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",),
+    "Time that a session is kept without a write": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
+    "Sessions per shard": ("constants.SESSIONS_PER_SHARD_MAX",),
     "Users": ("state_machine.users.USERS_MAX",),
-    "Prefixes that a user may read; the same limit applies to prefixes for writing": (
-        "state_machine.users.PREFIXES_MAX",
-    ),
-    "Characters of such a prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
-    "Failed logins in a burst, for one user from one address": ("access.login_throttle.LOGINS_AT_ONCE",),
+    "Read prefixes per user, and separately write prefixes": ("state_machine.users.PREFIXES_MAX",),
+    "Characters per prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
+    "Burst of failed logins per user and address": ("access.login_throttle.LOGINS_AT_ONCE",),
     "Failed logins per second after that burst": ("access.login_throttle.LOGINS_PER_SECOND",),
-    "Connections that have not logged in": ("transport.listener.CONNECTION_LIMITS.handshakes_max",),
-    "Idle ones among these, with no TLS handshake or login in progress": (
+    "Unauthenticated connections": ("transport.listener.CONNECTION_LIMITS.handshakes_max",),
+    "Idle unauthenticated connections, with no TLS handshake or login in progress": (
         "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
     ),
-    "Time for one step of a handshake, and for all steps": (
+    "Time for one handshake step, and for the whole handshake": (
         "transport.listener.CONNECTION_LIMITS.authentication_seconds",
         "transport.listener.CONNECTION_LIMITS.handshake_seconds",
     ),
-    "Size of all requests in progress at one server": ("etcd.http_server.BODIES_BYTES_MAX",),
-    "Watches in one call": ("etcd.watch.WATCHES_MAX",),
-    "Words in one request": ("redis.requests.LIMITS.words_max",),
-    "Size of one request, or of a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
-    "Size of one reply": ("redis.replies.REPLY_BYTES_MAX",),
-    "Keys that a command, a `MULTI` or a script reads": ("redis.execution.view.KEYS_MAX",),
-    "Keys and pages that it changes, and their size": (
+    "Total size of in-flight requests per server": ("etcd.http_server.BODIES_BYTES_MAX",),
+    "Watches per call": ("etcd.watch.WATCHES_MAX",),
+    "Arguments per request, including the command name": ("redis.requests.LIMITS.words_max",),
+    "Size of a request or a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
+    "Reply size": ("redis.replies.REPLY_BYTES_MAX",),
+    "Keys read by a command, `MULTI` or script": ("redis.execution.view.KEYS_MAX",),
+    "Keys and pages changed by one of these, and their size": (
         "state_machine.transactions.STEPS_MAX",
         "constants.VALUE_BYTES_CEILING",
     ),
-    "Size of all values and pages that it reads and writes": ("redis.execution.view.HANDLED_BYTES_MAX",),
-    "Members of collections that one command reads or writes": ("redis.commands.containers.MEMBERS_MAX",),
-    "Members of a list that one command searches": ("redis.commands.list_commands.SEARCHED_MAX",),
-    "Size of the key of a collection": ("redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
-    "Keys for which the clients of one server wait": ("redis.execution.waiters.KEYS_MAX",),
-    "Size of a script, its time without commands, and its memory": (
+    "Total size of the values and pages read and written by one of these": ("redis.execution.view.HANDLED_BYTES_MAX",),
+    "Collection members read or written by one command": ("redis.commands.containers.MEMBERS_MAX",),
+    "List elements searched by one command": ("redis.commands.list_commands.SEARCHED_MAX",),
+    "Key size for a collection": ("redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
+    "Keys that clients are blocked on, per server": ("redis.execution.waiters.KEYS_MAX",),
+    "Script size, run time excluding commands, and memory": (
         "redis.commands.script_commands.SCRIPT_BYTES_MAX",
         "redis.lua.processes.SCRIPT_SECONDS_MAX",
         "redis.lua.processes.SCRIPT_MEMORY_BYTES_MAX",
     ),
-    "Commands of a script, and its time with these": (
+    "Commands per script, and run time including commands": (
         "redis.lua.processes.CALLS_MAX",
         "redis.lua.processes.TOTAL_SECONDS_MAX",
     ),
@@ -86,13 +82,13 @@ SOURCES = {
 IN_SENTENCES = [
     ("limits", "has {} shards by default", "constants.SHARDS_DEFAULT", 1),
     ("limits", "and at most {}. Choose", "constants.SHARDS_MAX", 1),
-    ("limits", "at most {} places", "constants.PLACES_MAX", 1),
+    ("limits", "at most {} replica slots", "constants.PLACES_MAX", 1),
     ("limits", "at most {} hosts", "hosts.messages.REPLICAS_MAX", 1),
     ("limits", "must be below {}", "consensus.paxos.ballots.NODES_MAX", 1),
     ("limits", "at least {} connections", "transport.listener.CONNECTION_LIMITS.connections_max", 1),
     ("limits", "no more than {}, unless", "constants.CONNECTIONS_DEFAULT_MAX", 1),
     ("limits", "a connection {} s after", "transport.tcp_options.VANISHED_SECONDS", 1),
-    ("limits", "or {} s at `--etcd`", "etcd.http_server.IDLE_SECONDS", 1),
+    ("limits", "or {} s on `--etcd`", "etcd.http_server.IDLE_SECONDS", 1),
     ("etcd", "larger than {} MiB", "admin.import_formats.LINE_BYTES_MAX", constants.MIB),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
     ("console", "after {} minutes without use", "web.console_auth.SESSION_SECONDS", 60),
@@ -100,7 +96,7 @@ IN_SENTENCES = [
 """Page, words around a figure, its constant, and the unit of the figure."""
 WITHOUT_CONSTANT = {
     "64 bits": "the size of an integer in MessagePack",
-    "about 15 bytes for each step": "an estimate of the encoding",
+    "about 15 bytes per step": "an estimate of the encoding",
     "UTF-8": "a name",
     "IPv4 address or an IPv6 /64 network": "names, and the usual size of a network",
     "status 429": "a status of HTTP",

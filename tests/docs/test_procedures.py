@@ -88,7 +88,7 @@ ON_ONE_CLUSTER = (
     "Add or remove a group",
     "Move a server with its data",
     "Renew certificates",
-    "Replace the authority",
+    "Replace the CA",
     "Take a backup",
     "Move to a new cluster",
 )
@@ -101,12 +101,12 @@ IN_OTHER_TESTS = (
     "Change all addresses",
     "A lost disk",
     "Recover a group",
-    "Better directories are found after a recovery",
+    "Merge directories found after a recovery",
     "Recover the controllers",
-    "A group of another cluster was joined",  # processes/test_processes_two_clusters.py
+    "Remove a group that belongs to another cluster",  # processes/test_processes_two_clusters.py
     "A damaged directory",  # hosts/test_failing_servers.py
     "Most hosts are lost",  # hosts/test_kv_host.py
-    "Regular backups",  # hosts/run_s3_backups.py
+    "Scheduled backups",  # hosts/run_s3_backups.py
     "Restore a backup",  # admin/test_restore_replace.py
 )
 
@@ -331,7 +331,7 @@ def test_a_group_is_recovered(tmp_path: Path) -> None:
     """And again, from the directories that seemed to be lost."""
     blocks = [block for block, _ in shell_blocks(WALK)[:4]]
     first = confirmed_steps("Recover a group")
-    second = confirmed_steps("Better directories are found after a recovery")
+    second = confirmed_steps("Merge directories found after a recovery")
     script = with_free_ports("\0".join([*blocks, LOSE_A_MAJORITY, first, SHOW, FIND_THE_LOST_ONES, second, SHOW]))
     with working_directory(tmp_path) as directory:
         *_, recovered, shown, _, _, shown_again = run_blocks(script.split("\0"), directory)

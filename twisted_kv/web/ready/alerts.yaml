@@ -174,7 +174,7 @@ groups:
           description: >-
             After that, new connections fail. A host renews its own certificates if it reaches a host with a controller.
             Otherwise renew the certificate, or replace the authority if it expires first; no restart is needed.
-            See "Renew certificates" and "Replace the authority" in docs/controllers-and-groups/procedures.md.
+            See "Renew certificates" and "Replace the CA" in docs/controllers-and-groups/procedures.md.
 
       - alert: TwistedKvSlowFsync
         expr: >-
