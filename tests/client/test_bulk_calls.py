@@ -378,7 +378,9 @@ def test_a_retry_does_not_reorder_the_keys_of_a_shard(cluster: SimulatedCluster,
 
 @pytest.mark.pure
 @pytest.mark.parametrize(
-    ("keys", "size", "timeout", "round_trips"), [(200, 50_000, 1, [6, 4]), (2, 600_000, 10, [1])], ids=["many", "two"]
+    ("keys", "size", "timeout", "round_trips"),
+    [(200, 50_000, 1, [6, 4]), (200, 50_000, 10, [4, 3]), (2, 600_000, 10, [1])],
+    ids=["short timeout", "many", "two"],
 )
 def test_latency_does_not_shrink_the_window(keys: int, size: int, timeout: float, round_trips: list[int]) -> None:
     """A second call continues with the window of the first."""

@@ -66,6 +66,8 @@ KEYS_IN_FLIGHT: Final = 2000
 BYTES_IN_FLIGHT: Final = 1 * MIB
 """The initial window, and twice the smallest one. A piece that fills the window is sent alone; any other may be joined
 by a second one of any size."""
+GROWTH_MAX: Final = 8
+"""A quick piece enlarges the window by at most this multiple of its size."""
 WINDOW_KEPT_SECONDS: Final = 2.0
 """A write continues with the window of the previous one, unless the link has been idle for longer and may differ."""
 CALL_BYTES: Final = 1 * KIB
@@ -243,7 +245,7 @@ class BulkWriter:
             self._resize_window(began, size, bytes_in_flight)
 
     def _resize_window(self, began: float, size: int, bytes_in_flight: int) -> None:
-        """Set the window to what would have been quick at the speed of this piece. It grows by at most two pieces."""
+        """Set the window to what would have been quick at the speed of this piece."""
         if self._outage is not None and self._router.clock.seconds() == began:
             return  # the piece was not sent
         seconds, timeout = self._router.clock.seconds() - began, self._sizing_seconds()
@@ -252,7 +254,7 @@ class BulkWriter:
         fitting = bytes_in_flight * quick_seconds / seconds if seconds > 0 else ROUND_BYTES
         if seconds <= quick_seconds:  # it may have been sent while the window was nearly empty
             fitting = max(fitting, self._window_bytes)
-        self._window_bytes = max(BYTES_IN_FLIGHT // 2, int(min(fitting, self._window_bytes + 2 * size)))
+        self._window_bytes = max(BYTES_IN_FLIGHT // 2, int(min(fitting, self._window_bytes + GROWTH_MAX * size)))
 
     async def _write_together(self, piece: Changes) -> bool:
         """Send one operation; return False if it was refused, so that the keys must be written singly."""
