@@ -28,6 +28,8 @@ BATCH_KEYS: Final = 1000
 AT_ONCE_KEYS_MAX: Final = 100
 """More keys always take a request. A large command makes many such reads, and the reactor must run between them."""
 
+ATTEMPT_SECONDS: Final = 2.0
+"""After this time, a read continues as ordinary calls of the Clerk, which have their own timeout."""
 _FAILED: Final = object()
 
 Results = tuple[list[Any] | None, bool]
@@ -119,7 +121,7 @@ class ShardReads:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
             return succeed([_FAILED] * len(keys))
         body = READS.encode(self._query(keys))
-        return leader.attempt(KV_READ, body, CALL_TIMEOUT_SECONDS).addCallback(_results_of, len(keys))
+        return leader.attempt(KV_READ, body, ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
 
 
 def _collect(answer: list[Any], places: list[tuple[_Read, int]], results: list[Any]) -> None:
