@@ -390,12 +390,18 @@ class IConnections(Protocol):
     def handshake_due(self, endpoint: str) -> float:
         """Return the time until which the last handshake with this endpoint explains silence, or minus infinity."""
 
+    def transferred_at(self, endpoint: str) -> float:
+        """Return when a part of a large request or answer has last arrived, or minus infinity."""
+
 
 class _NoConnections:
     def keep_open(self, endpoint: str) -> None:
         pass
 
     def handshake_due(self, endpoint: str) -> float:
+        return float("-inf")
+
+    def transferred_at(self, endpoint: str) -> float:
         return float("-inf")
 
 

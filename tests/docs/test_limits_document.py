@@ -49,7 +49,7 @@ SOURCES = {
     "Idle unauthenticated connections, with no TLS handshake or login in progress": (
         "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
     ),
-    "Time for one handshake step, and for the whole handshake": (
+    "Time for which such a connection may be idle, and for one handshake step": (
         "transport.listener.CONNECTION_LIMITS.authentication_seconds",
         "transport.listener.CONNECTION_LIMITS.handshake_seconds",
     ),

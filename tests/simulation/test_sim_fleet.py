@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
+from math import inf
 
 import pytest
 from twisted.internet.defer import ensureDeferred
 
 from tests.simulation.test_sim_broken_link import Setup
+from twisted_kv.client.calls import key_scans
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_reactor import HostReactor
 from twisted_kv.transport.connection import Connection
 from twisted_kv.transport.listener import ServerFactory
-from twisted_kv.transport.protocol import ANSWERS, FIND_LEADER, FIND_LEADERS, WHO, FindLeader
+from twisted_kv.transport.protocol import ANSWERS, FIND_LEADER, FIND_LEADERS, RELAY, WHO, FindLeader
 
 OUTAGE_SECONDS = 6
 
@@ -156,4 +158,46 @@ def test_a_distant_clerk_recovers_from_an_outage_with_large_values(tmp_path, siz
     set_round_trip(setup, 0.15)
     put_for(30)
     assert {*setup.result(put_for(10))} == {None}
+    setup.close()
+
+
+def limit_bandwidth(setup, bytes_per_second):
+    slow = Conditions(request_seconds=(0.03,) * 2, reply_seconds=(0.03,) * 2, bytes_per_second=bytes_per_second)
+    for server in setup.cluster.alive:
+        setup.hub.set_conditions("clerk", server, slow)
+        setup.hub.set_conditions(server, "clerk", slow)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [60_000, 400_000])
+def test_a_check_that_waits_behind_an_upload_does_not_cancel_it(tmp_path, size):
+    setup = Setup(tmp_path, wire=True)
+    limit_bandwidth(setup, 50_000)
+    setup.result(setup.clerk.put(setup.key, ""))
+    for _ in range(2):
+        setup.result(setup.clerk.put(setup.key, bytes(size)), 1.2 * size / 50_000)
+        setup.world.run_for(3)
+    assert setup.hub.traffic.attempts[RELAY] == 0
+    setup.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["failover", "new endpoints", "slow link"])
+def test_a_live_dict_may_load_for_longer_than_its_timeout(tmp_path, monkeypatch, event):
+    setup = Setup(tmp_path, wire=True)
+    if event != "slow link":
+        monkeypatch.setattr(key_scans, "PAGE_KEYS", 1)
+    setup.result(setup.clerk.put_many({f"c/{number}": bytes(10_000) for number in range(100)}))
+    limit_bandwidth(setup, 100_000 if event == "slow link" else inf)
+    setup.clerk.timeout = 1
+    mirror = setup.clerk.live_dict("c/")
+    loading = mirror.complete
+    setup.world.run_for(1.2)
+    assert not loading.called
+    if event == "failover":
+        setup.cluster.kill(setup.leader)
+    elif event == "new endpoints":
+        setup.result(setup.cluster.controller_clerk("admin").readdress(100, setup.cluster.endpoints(100)[::-1]))
+    setup.result(loading, 30)
+    assert len(mirror) == 100
     setup.close()

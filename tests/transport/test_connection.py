@@ -150,11 +150,11 @@ def error_within(seconds, env, **call):
 
 
 def test_errors_of_short_calls_contain_the_reason_of_the_last_attempt():
-    """A Clerk tries an unreachable server again for 20 ms only; a text with that timeout would be misleading."""
+    """A call may have only 20 ms left; a text with that timeout would be misleading."""
     env = Env()
     assert error_within(1.0, env) == "there cannot be reached: no connection within 1 s"
     assert error_within(0.0200105, env) == "there cannot be reached: no connection within 1.02 s"
-    env.clock.advance(TIMEOUTS.connect)
+    env.advance(TIMEOUTS.connect)
     assert error_within(0.0200105, env) == "there cannot be reached: no connection within 3 s"
     env.clock.advance(1.0)
     env.refuse()
@@ -713,6 +713,47 @@ def test_too_many_logins_are_retried_after_a_pause():
     _, short = env.call(timeout=0.01)
     env.clock.advance(0.02)
     assert type(short[0].value) is NotSent and "too many logins" in str(short[0].value), "it has not reconnected yet"
+
+
+def test_each_step_of_a_login_has_the_whole_handshake_timeout():
+    steps = [Deferred() for _ in range(3)]
+
+    async def log_in(call):
+        for number in range(len(steps)):
+            await call("login", number)
+
+    env = Env(
+        plain={"login": lambda number: steps[number]},
+        login=lambda call, transport: Deferred.fromCoroutine(log_in(call)),
+    )
+    _, fired = env.call(timeout=100)
+    env.accept()
+    for step in steps:
+        env.advance(TIMEOUTS.handshake - 1)
+        step.callback(None)
+        env.pump()
+    assert fired == [b"x"] and len(env.attempts) == 1
+
+
+def test_a_handshake_gets_more_time_after_one_that_has_stalled():
+    env = Env()
+    for seconds in (5, 10, 20, 20):
+        _, fired = env.call(timeout=100)
+        env.advance(1, pumping=False)
+        env.accept(silent=True)
+        env.advance(seconds - 0.5, pumping=False)
+        assert fired == []
+        env.advance(1.2, pumping=False)
+        assert env.client.aborted and type(fired[0].value) is NotSent
+
+
+def test_a_process_that_was_not_running_does_not_abandon_its_connection_attempt():
+    env = Env()
+    _, fired = env.call(timeout=100)
+    for _ in range(3):
+        env.clock.advance(2 * TIMEOUTS.connect)
+    env.accept()
+    assert fired == [b"x"] and len(env.attempts) == 1
 
 
 def test_a_login_times_out():

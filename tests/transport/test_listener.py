@@ -430,38 +430,27 @@ def wrapped_connection(factory):
     return transport
 
 
-def test_a_handshake_that_makes_progress_may_take_twenty_seconds():
+def test_a_handshake_that_makes_progress_is_kept():
     wire = authenticating_wire()
     slow = wrapped_connection(wire.factory)
-    for data in HANDSHAKE:
-        advance(wire.clock, 5)
+    idle, busy = CONNECTION_LIMITS.authentication_seconds, CONNECTION_LIMITS.handshake_seconds
+    for seconds, data in zip((idle, busy, idle, busy), HANDSHAKE, strict=True):
+        advance(wire.clock, seconds)
         assert not slow.aborted
         slow.protocol.dataReceived(data)
     advance(wire.clock, 60)
     assert not slow.aborted
 
 
-def test_no_handshake_takes_longer_than_twenty_seconds():
-    wire = authenticating_wire()
-    slow = wrapped_connection(wire.factory)
-    advance(wire.clock, 5)
-    slow.protocol.wrappedProtocol.handshakeCompleted()
-    for data in HANDSHAKE[:-1]:
-        advance(wire.clock, 5)
-        slow.protocol.dataReceived(data)
-    assert not slow.aborted
-    advance(wire.clock, 1)
-    assert slow.aborted
-
-
-@pytest.mark.parametrize("steps", [1, 2, 3])
-def test_input_that_completes_no_new_step_does_not_prolong_a_handshake(steps):
+@pytest.mark.parametrize(("steps", "limit_seconds"), [(1, 20), (2, 5), (3, 20)])
+def test_input_that_completes_no_new_step_does_not_prolong_a_handshake(steps, limit_seconds):
     wire = authenticating_wire()
     stuck = wrapped_connection(wire.factory)
     stuck.protocol.dataReceived(b"".join(HANDSHAKE[:steps]))
-    for _ in range(6):
+    for second in range(limit_seconds + 1):
         assert not stuck.aborted
-        stuck.protocol.dataReceived(b"\x01" if steps == 1 else HANDSHAKE[steps - 1])
+        if second % 4 == 0:
+            stuck.protocol.dataReceived(b"\x01" if steps == 1 else HANDSHAKE[steps - 1])
         advance(wire.clock, 1)
     assert stuck.aborted
 

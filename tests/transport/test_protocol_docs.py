@@ -73,7 +73,8 @@ def test_the_timing_on_the_architecture_page():
         f"confirm it within {CHECK_SECONDS:g} s",
         f"probe for up to {LEADER_HELD_SECONDS:g} s",
         f"TCP gets {TIMEOUTS.connect:g} s",
-        f"the login {TIMEOUTS.handshake:g} s more",
+        f"the login gets {TIMEOUTS.handshake:g} s",
+        f"doubles up to {TIMEOUTS.handshake_max:g} s",
         f"a ping after {TIMEOUTS.ping_after:g} s and is closed {TIMEOUTS.ping:g} s later",
     ):
         assert text in page

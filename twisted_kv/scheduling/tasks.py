@@ -7,13 +7,16 @@ directly, which saves calls.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
 T = TypeVar("T")
+
+ROUNDING_SECONDS: Final = 1e-6
+"""A time this close counts as reached, since a timer's delay and the clock are rounded separately."""
 
 
 class CancelledUnsent(CancelledError):

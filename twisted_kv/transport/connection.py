@@ -37,7 +37,7 @@ from twisted_kv.errors import KVError, NotAuthorized, Reason
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.scheduling.backoff import FAILED_SERVER
 from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.tasks import CancelledUnsent, Occurrence, Timer
+from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, CancelledUnsent, Occurrence, Timer
 from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE
@@ -56,7 +56,8 @@ class Timeouts(NamedTuple):
 
     Attributes:
         connect: to establish the TCP connection.
-        handshake: from then on, to negotiate TLS and Perspective Broker, and to log in.
+        handshake: from then on, for each step of TLS, of the negotiation of Perspective Broker, and of the login.
+        handshake_max: that time doubles up to this value after each handshake that has exceeded it.
         stable: a connection that lasted this long is reconnected at once when it is lost.
         idle: until an unused connection is closed.
         ping_after: without data on a connection in use, until a ping is sent.
@@ -65,7 +66,8 @@ class Timeouts(NamedTuple):
     """
 
     connect: float = 3.0
-    handshake: float = 20.0
+    handshake: float = 5.0
+    handshake_max: float = 20.0
     stable: float = 1.0
     idle: float = 60.0
     ping_after: float = 3.0
@@ -78,7 +80,9 @@ TIMEOUTS: Final = Timeouts()
 
 CHECK_SECONDS: Final = 0.5
 """The interval of pings during a large request. Other pings may be this early, which saves a wake-up."""
-_ROUNDING_SECONDS: Final = 1e-6
+CONNECT_TICKS: Final = 6
+"""The time limits of connecting are counted in ticks. Each step takes several reactor turns, and a process without CPU
+time could otherwise give up before it has even tried."""
 MISSING_SECONDS: Final = 10.0
 """Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
 NO_HANDSHAKE: Final = "the server sent no handshake"
@@ -145,6 +149,7 @@ class Connection:
         self._failures = 0
         self._not_before = 0.0
         self._attempted_at = 0.0
+        self._handshake_seconds = timeouts.handshake
         # Why the last attempt failed; "" after a successful one. If the server refused the login, both are equal.
         self._last_error = ""
         self._last_refusal = ""
@@ -165,6 +170,14 @@ class Connection:
     def backlog(self) -> int:
         """Bytes that were accepted and not yet passed to the transport."""
         return self._held_bytes + (self._broker.queued_bytes if self._broker is not None else 0)
+
+    @property
+    def transferred_at(self) -> float:
+        """When a part of a large request or answer has last arrived."""
+        broker = self._broker
+        if broker is not None and self._root is not None and broker.has_partial_message:
+            return broker.received_at
+        return max(self._upload_window.progressed_at, self._fetch_window.progressed_at)
 
     def send(self, verb: str, body: bytes) -> Deferred[None] | None:
         """Send a one-way message (``INetwork.send``). It is dropped if more than OUTBOX_BYTES_MAX wait already."""
@@ -225,7 +238,7 @@ class Connection:
         self._used_at = now = float(self._clock.seconds())
         if self._is_dormant and self._root is not None and not self._is_closing:
             self._is_dormant = False
-            self._timer.start(self._timeouts.ping_after, self._check)
+            self._timer.start(CHECK_SECONDS, self._check)
         return now
 
     def close(self) -> Deferred[None]:
@@ -266,13 +279,9 @@ class Connection:
 
     def _on_overdue(self, exchange: CallOutcome) -> None:
         """Cancel a call, unless there was progress within its timeout."""
-        progressed_at, broker = max(self._upload_window.progressed_at, self._fetch_window.progressed_at), self._broker
-        if broker is not None and self._root is not None:
-            if broker.has_partial_message:
-                progressed_at = broker.received_at
-            elif exchange in self._large_calls:
-                waits_until = max(progressed_at, exchange.began_at) + TRANSFER_IDLE_SECONDS
-                progressed_at = min(broker.received_at, waits_until)
+        progressed_at, broker = self.transferred_at, self._broker
+        if broker is not None and self._root is not None and exchange in self._large_calls:
+            progressed_at = min(broker.received_at, max(progressed_at, exchange.began_at) + TRANSFER_IDLE_SECONDS)
         due = min(max(progressed_at, exchange.progressed_at, self.handshake_due) + exchange.timeout, exchange.ends_at)
         if due > self._clock.seconds():
             self._answers_due.add(exchange, due)
@@ -359,7 +368,7 @@ class Connection:
             # Limited, in case the clock was set back.
             self._pause.start(min(wait, FAILED_SERVER.longest), self._on_pause_over)
             return
-        self._timer.start(self._timeouts.connect, self._on_timeout)
+        self._limit_step(self._timeouts.connect)
         self._attempted_at = self._clock.seconds()
         self._attempt = maybeDeferred(self._endpoint.connect, _ConnectionFactory(self))
         self._on_handshake_step()
@@ -369,8 +378,12 @@ class Connection:
         self._not_before = 0.0
         self._connect()
 
-    def _on_timeout(self) -> None:
-        if self._broker is not None:
+    def _limit_step(self, seconds: float, ticks: int = CONNECT_TICKS) -> None:
+        """End the attempt unless it makes progress within this time."""
+        if ticks:
+            self._timer.start(seconds / CONNECT_TICKS, self._limit_step, seconds, ticks - 1)
+        elif self._broker is not None:
+            self._handshake_seconds = min(2 * self._handshake_seconds, self._timeouts.handshake_max)
             self._broker.end_reason = NO_LOGIN if self._broker.is_negotiated else self._no_handshake_text()
             self._broker.abort()
         elif self._attempt is not None:
@@ -415,15 +428,16 @@ class Connection:
         broker = LimitedBroker(True, self._clock, self._logger, LIMITS)
         broker.notifyOnDisconnect(lambda: self._on_disconnected(broker.end_reason or "it closed the connection"))
         self._broker = broker
-        self._timer.start(self._timeouts.handshake, self._on_timeout)
         broker.on_handshake_step = self._on_handshake_step
         self._on_handshake_step()
         return broker
 
     def _on_handshake_step(self, result: Any = None) -> Any:
-        """Allow the next step as much time as all earlier ones took, since the link or this machine may be slow."""
+        """Expect the next step to take as long as all earlier ones, since the link or this machine may be slow."""
         now = self._clock.seconds()
         self.handshake_due = now + min(now - self._attempted_at, self._timeouts.connect)
+        if self._broker is not None and self._root is None and not self._is_closing:
+            self._limit_step(self._handshake_seconds)
         return result
 
     def on_negotiated(self, broker: LimitedBroker) -> None:
@@ -456,7 +470,8 @@ class Connection:
         if self._broker is None:
             return
         self._attempt = None
-        self._last_error = ""
+        self._last_error = self._last_refusal = ""
+        self._handshake_seconds = self._timeouts.handshake
         self._missing_since = None
         self._missing_seconds = MISSING_SECONDS
         self._timer.stop()
@@ -487,7 +502,8 @@ class Connection:
         else:
             self._not_before = now + FAILED_SERVER.delay(self._failures, self._random)
             self._failures += 1
-            self._report_missing(reason, now)
+            if self._waiting or self._used_at >= self._kept_at:  # nothing depends on a standby connection
+                self._report_missing(reason, now)
         self._attempt = self._root = self._broker = None
         self._answers_due.stop()  # the broker fails these calls
         self._timer.stop()
@@ -518,7 +534,7 @@ class Connection:
         """Check that the server answers and that the connection is in use, and sleep until that may have changed."""
         broker, root, timeouts = self._broker, self._root, self._timeouts
         assert broker is not None and root is not None
-        now = self._clock.seconds() + _ROUNDING_SECONDS
+        now = self._clock.seconds() + ROUNDING_SECONDS
         if self._pinged_at is not None:
             # On a slow connection the ping may wait behind large requests, whose answers arrive meanwhile.
             due = max(self._pinged_at, broker.received_at) + timeouts.ping

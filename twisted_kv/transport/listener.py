@@ -49,8 +49,9 @@ class ConnectionLimits(NamedTuple):
         connections_max: connections at a time.
         unauthenticated_max: of these, unauthenticated ones that are idle: before TLS, or between it and a login.
         handshakes_max: unauthenticated ones, including those whose handshake is in progress.
-        authentication_seconds: time for each step of a handshake, which is one round trip.
-        handshake_seconds: time for all steps together.
+        authentication_seconds: time for which an unauthenticated connection may be idle.
+        handshake_seconds: time for each step of the TLS handshake or the login. A client whose machine is starting
+            hundreds of processes needs seconds for one, and would need more CPU time if it had to begin again.
         idle_seconds: silence without a pending call, after which a connection is closed.
         stuck_seconds: the same with unread answers or an incomplete request.
         closing_seconds: time to read pending answers when the server stops.
@@ -105,6 +106,12 @@ class _Handshakes:
     def idle_longest(self) -> LimitedBroker | None:
         """Return the connection that has gone longest without progress."""
         return next(iter(self.progressed_at), None)
+
+    def due(self, broker: LimitedBroker, made_at: float) -> float:
+        """Return when a connection must have completed its next step."""
+        is_busy = broker in self.progressed_at and broker not in self._idle
+        seconds = self._limits.handshake_seconds if is_busy else self._limits.authentication_seconds
+        return self.progressed_at.get(broker, made_at) + seconds
 
     def excess(self) -> LimitedBroker | None:
         """Return the connection that a new one must replace; None if the limits allow one more."""
@@ -239,8 +246,7 @@ class ServerFactory(pb.PBServerFactory):
                 if not self._is_stopping:  # otherwise it has ``closing_seconds``
                     broker.abort()  # it was idle, and the other side does not close its end
             elif not (broker.is_negotiated and broker.is_authenticated):
-                step_due = self._handshakes.progressed_at.get(broker, made_at) + self._limits.authentication_seconds
-                if now > min(step_due, made_at + self._limits.handshake_seconds):
+                if now > self._handshakes.due(broker, made_at):
                     broker.cut(f"it did not {'authenticate' if broker.is_negotiated else 'negotiate'} in time")
                     overdue += 1
                     if overdue == CLOSED_PER_CHECK:

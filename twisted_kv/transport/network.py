@@ -92,6 +92,11 @@ class PBNetwork:
         link = self._connections.get((endpoint, False))
         return -inf if link is None else link.handshake_due
 
+    def transferred_at(self, endpoint: str) -> float:
+        """As in ``IConnections``."""
+        link = self._connections.get((self._node.resolve(endpoint), False))
+        return -inf if link is None else link.transferred_at
+
     def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
         """Send a one-way message, which may be lost. Small messages overtake large ones (``INetwork.send``)."""
         try:
@@ -185,7 +190,7 @@ class PBNetwork:
             raise NotSent(str(error)) from None
         trouble_with = None if self.security is None else self.security.problem_with
         # Members retry all the time, and a stuck handshake would keep one of them out of its group.
-        timeouts = self._timeouts._replace(handshake=self._timeouts.ping) if key[1] else self._timeouts
+        timeouts = self._timeouts._replace(handshake_max=self._timeouts.handshake) if key[1] else self._timeouts
         link = Connection(
             self._reactor,
             endpoint,

@@ -8,12 +8,11 @@ from typing import Final
 
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, Timer
 
 CHECKS_PER_TIMEOUT: Final = 4
 STEP_DOWN_SECONDS: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A leader without a majority still passes its checks for this long. That was no progress if it has no successor."""
-_ROUNDING_SECONDS: Final = 1e-6
 
 
 @contextmanager
@@ -27,10 +26,13 @@ def silence_limit(
     def check() -> None:
         leaders = router.leaders_of(progress_at)
         for leader, served in leaders.items():
-            heard_at = leader.monitor.heard_at - (STEP_DOWN_SECONDS if leader.monitor.route is None else 0.0)
-            progress_at.update(dict.fromkeys(served, max(began, heard_at)))
+            latest = leader.monitor.progressed_at
+            if leader.monitor.is_failing and latest > began:
+                progress_at.update(dict.fromkeys(served, max(began, latest - STEP_DOWN_SECONDS)))
+            else:  # the monitor of a group with new servers has heard nothing yet
+                progress_at.update({shard: max(progress_at[shard], latest) for shard in served})
         left = min(progress_at.values()) + seconds - router.clock.seconds()
-        if left < _ROUNDING_SECONDS:
+        if left < ROUNDING_SECONDS:
             on_silence()
             return
         timer.start(min(left, seconds / CHECKS_PER_TIMEOUT), check)

@@ -68,12 +68,15 @@ _LONG_POLL_SECONDS: Final = {verb: held for verb, held in HELD_SECONDS.items() i
 class _Attempt:
     """A request in flight. ``end_reason`` is set if this client cancels it, rather than its caller."""
 
-    __slots__ = ("answer_due", "deadline", "end_reason", "request", "route", "sent_at", "verb")
+    __slots__ = ("answer_due", "deadline", "end_reason", "request", "route", "sent_at", "size", "verb")
 
-    def __init__(self, request: Deferred[Any], route: LeaderRoute, verb: str, now: float, seconds: float) -> None:
+    def __init__(
+        self, request: Deferred[Any], route: LeaderRoute, verb: str, size: int, now: float, seconds: float
+    ) -> None:
         self.request = request
         self.route = route
         self.verb = verb
+        self.size = size
         self.sent_at = now
         self.answer_due = now + _LONG_POLL_SECONDS.get(verb, 0.0)
         self.deadline = now + 0.99 * seconds  # timers are not exact
@@ -126,7 +129,7 @@ class LeaderClient:
         self._interruptions = 0
         self._closed = False
         self.monitor = LeaderMonitor(
-            clock, random, network, self._answer_due, self._on_route, on_failing, extra_seconds
+            clock, random, network, self._answer_due, self._bytes_in_flight, self._on_route, on_failing, extra_seconds
         )
         first = int(random.random() * len(self.endpoints))
         self.monitor.use(self.endpoints[first:] + self.endpoints[:first])
@@ -192,7 +195,7 @@ class LeaderClient:
             request = self._network.call(endpoint, verb, body, seconds, limit)
         else:
             request = self._network.call(endpoint, RELAY, RELAYS.encode(Relay(verb, body, seconds)), seconds, limit)
-        attempt = _Attempt(request, route, verb, now, seconds)
+        attempt = _Attempt(request, route, verb, len(body), now, seconds)
         self._in_flight[attempt] = None
         self.monitor.on_waiting(attempt.answer_due)
         return request.addBoth(self._on_result, attempt)
@@ -297,6 +300,9 @@ class LeaderClient:
 
     def _answer_due(self) -> float:
         return -inf if self._waiting else min([attempt.answer_due for attempt in self._in_flight], default=inf)
+
+    def _bytes_in_flight(self, server: KnownServer) -> int:
+        return sum([attempt.size for attempt in self._in_flight if attempt.route.server is server])
 
     def _on_route(self, route: LeaderRoute | None) -> None:
         reason = "another server leads" if self.monitor.is_confirmed else failure_text(self.monitor.failure)

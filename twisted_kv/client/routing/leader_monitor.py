@@ -26,10 +26,10 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import NotReached, decode_answer, is_silence
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import LEADER_HELD_SECONDS
+from twisted_kv.constants import KIB, LEADER_HELD_SECONDS
 from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import FAILED_GROUP, FAILED_SERVER, UNREADY_SERVER
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, Timer
 from twisted_kv.transport.protocol import (
     FIND_LEADER,
     FIND_LEADERS,
@@ -39,6 +39,7 @@ from twisted_kv.transport.protocol import (
     ReachableLeader,
     Unsettled,
 )
+from twisted_kv.transport.transfers import WINDOW_BYTES_FIRST
 
 SUSPECT_SECONDS: Final = 0.25
 """Silence after a request until the route is checked, and after a probe until the next server is asked too."""
@@ -46,7 +47,8 @@ CHECK_SECONDS: Final = 0.6
 """The timeout of a check, and the interval between checks."""
 ROUND_TRIP_SECONDS_MAX: Final = 3.0
 """Both limits are at least two round trips of the server, which count up to this value."""
-_ROUNDING_SECONDS: Final = 1e-6
+SLOW_LINK_BYTES_PER_SECOND: Final = 32 * KIB
+"""A check waits behind the requests in transit, so its timeout includes their transfer at this rate."""
 
 
 class KnownServer:
@@ -99,6 +101,7 @@ class LeaderMonitor:
 
     Args:
         answer_due: returns when the first answer to a waiting request is due; infinity if no request waits.
+        bytes_in_flight: returns the size of the requests that a server has not answered yet.
         on_route: called with each route that was found, and with None if the route has no connection.
         on_failing: called repeatedly, with backoff, while ``is_failing`` and requests wait.
         extra_seconds: added to each time limit, if the servers are known to be distant.
@@ -116,6 +119,7 @@ class LeaderMonitor:
         random: Random,
         network: INetwork,
         answer_due: Callable[[], float],
+        bytes_in_flight: Callable[[KnownServer], int],
         on_route: Callable[[LeaderRoute | None], None],
         on_failing: Callable[[], None],
         extra_seconds: float,
@@ -126,6 +130,7 @@ class LeaderMonitor:
         self._connections = connections_of(network)
         self._standby_turns = 0
         self._answer_due = answer_due
+        self._bytes_in_flight = bytes_in_flight
         self._on_route = on_route
         self._on_failing = on_failing
         self._extra_seconds = extra_seconds
@@ -150,6 +155,12 @@ class LeaderMonitor:
     def is_held(self) -> bool:
         """Whether a server that seems to be alive has a question, and so will report a new leader immediately."""
         return any(each.probe is not None and not (each.is_check or each.is_down) for each in self.servers)
+
+    @property
+    def progressed_at(self) -> float:
+        """When the route has last executed a request, passed a check, or transferred a part of a large message."""
+        route = self.route
+        return max(self.heard_at, -inf if route is None else self._connections.transferred_at(route.server.endpoint))
 
     @property
     def failure(self) -> Any:
@@ -257,7 +268,7 @@ class LeaderMonitor:
 
     def _update(self) -> None:
         """Do what is due, and set the timer for the next step."""
-        now = self._clock.seconds() + _ROUNDING_SECONDS
+        now = self._clock.seconds() + ROUNDING_SECONDS
         route = self.route
         if route is None:
             next_at = min(self._ask_next(now), self._report_outage(now))
@@ -314,7 +325,8 @@ class LeaderMonitor:
         self._ask_next_at = (
             now + (SUSPECT_SECONDS if held_seconds else server.patience(SUSPECT_SECONDS)) + self._extra_seconds
         )
-        timeout = held_seconds + server.patience(CHECK_SECONDS) + self._extra_seconds
+        transfer_seconds = min(self._bytes_in_flight(server), WINDOW_BYTES_FIRST) / SLOW_LINK_BYTES_PER_SECOND
+        timeout = held_seconds + server.patience(CHECK_SECONDS) + transfer_seconds + self._extra_seconds
         server.is_check, server.is_candidate = not held_seconds, False
         probe = self._network.call(server.endpoint, FIND_LEADER, FIND_LEADERS.encode(FindLeader(held_seconds)), timeout)
         server.probe = probe
