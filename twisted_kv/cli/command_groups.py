@@ -29,8 +29,8 @@ COMMANDS_OF_OTHER_STORES: Final = {
 """Command names of other stores → ours."""
 
 COMMON_OPTIONS_HELP: Final = (
-    "This command also takes -c EP, --timeout, --json, and the options for TLS and logins, which 'twisted-kv --help' "
-    "explains. EP is the endpoint of a server, such as tcp:HOST:PORT."
+    "This command also takes -c EP, --timeout, --json, and the TLS and login options; see 'twisted-kv --help'. "
+    "EP is a server endpoint, such as tcp:HOST:PORT."
 )
 COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
@@ -175,14 +175,14 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
     """A sharded, replicated, linearizable key/value store.
 
     \b
-    twistd -n kv-node --data DIR          start a store in one process
+    twistd -n kv-node --data DIR          start a single-process store
     twisted-kv put greeting hello         write a key
     twisted-kv demo                       try a cluster on this machine
 
     EP is the endpoint of a server: tcp:HOST:PORT, or tls:HOST:PORT if the server uses TLS. Without -c, commands connect
-    to the kv-node of this machine, at tcp:127.0.0.1:7000. The options below can also follow the name of a command.
+    to the local kv-node at tcp:127.0.0.1:7000. The options below can also follow the command name.
 
-    Exit status: 0 done, 1 refused or not found, 2 wrong usage, 3 outcome unknown, 4 unavailable or overloaded.
+    Exit status: 0 success, 1 rejected or not found, 2 usage error, 3 outcome unknown, 4 unavailable or overloaded.
     """
     check_utf8(ctx)
     from_environment, typed = split_by_source(ctx, options)

@@ -198,12 +198,12 @@ _LOGIN_METHODS: Final = (("tls_cert", "tls_key"), ("user", "secret_file"))
 """Options of the two ways to identify a user."""
 _BUNDLES: Final = (("data",), ("credentials_file",))
 _CREDENTIAL_OPTIONS: Final = (
-    ("tls-ca", "FILE", "PEM file: certificate authority of the servers; turns on TLS."),
-    ("tls-cert", "FILE", "PEM file: client certificate."),
-    ("tls-key", "FILE", "PEM file: private key of --tls-cert, readable by its owner only."),
-    ("tls-label", "LABEL", "Name of the cluster, if no client certificate contains it."),
+    ("tls-ca", "FILE", "CA certificate for the servers (PEM); enables TLS."),
+    ("tls-cert", "FILE", "Client certificate (PEM)."),
+    ("tls-key", "FILE", "Private key for --tls-cert (PEM), readable only by its owner."),
+    ("tls-label", "LABEL", "Cluster name, if no client certificate provides it."),
     ("user", "NAME", "Log in as this user, instead of using a certificate."),
-    ("secret-file", "FILE", "File with the password of --user; - reads standard input."),
+    ("secret-file", "FILE", "File with the password for --user; - reads standard input."),
 )
 _OPTION_NAMES: Final = tuple(field.name for field in fields(ConnectionOptions))
 _TECHNICAL_BOUND_MIN: Final = 10**12
@@ -293,20 +293,20 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "credentials_file",
             metavar="FILE",
             envvar=client_environment.CREDENTIALS_VARIABLE,
-            help="File with the addresses of the cluster and a login, as 'user set --out' writes it.",
+            help="Credentials file with the cluster's addresses and a login, from 'user set --out'.",
         ),
         common(
             "--data",
             metavar="DIR",
             envvar="TWISTED_KV_DATA",
-            help="Directory of the kv-host on this machine: connect to its cluster as an administrator.",
+            help="Connect as an administrator, using the local kv-host's data directory.",
         ),
         common("--json", "as_json", is_flag=True, help="Print the result as JSON."),
         common(
             "--timeout",
             type=NumberRange(0, SECONDS_MAX, min_open=True),
             metavar="SECONDS",
-            help=f"Time limit of each call (default {CALL_TIMEOUT_SECONDS:g}).",
+            help=f"Time limit for each call (default {CALL_TIMEOUT_SECONDS:g}).",
         ),
         common(
             "-c",
@@ -314,8 +314,8 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "controllers",
             multiple=True,
             metavar="EP",
-            help=f"Endpoint of a host, a controller or a kv-node (default {NODE_ENDPOINT}). Repeat it for several, "
-            f"or set {CONTROLLERS_VARIABLE} (comma-separated).",
+            help=f"Endpoint of a host, controller or kv-node (default {NODE_ENDPOINT}). Repeat the option for "
+            f"several, or set {CONTROLLERS_VARIABLE} (comma-separated).",
         ),
     ):
         function = option(function)

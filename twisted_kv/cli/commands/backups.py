@@ -105,23 +105,22 @@ def _explaining_interrupt(advice: str) -> Iterator[None]:
 @click.option(
     "--escapes/--no-escapes",
     default=None,
-    help="Whether a table has backslash escapes, as from mysql, psql's \\copy and jq's @tsv. By default it has none, "
-    "and a warning names the rows that look so.",
+    help="Whether CSV or TSV input has backslash escapes, as written by mysql, psql's \\copy and jq's @tsv. By "
+    "default, none are decoded, and rows that seem to have them cause a warning.",
 )
 @pass_connection_options
 def load_command(options: ConnectionOptions, file: BinaryIO, escapes: bool | None) -> int:
-    """Store the keys of a file of JSON lines, CSV or TSV.
+    """Load keys from a JSON Lines, CSV or TSV file.
 
-    Each line is {"key": ..., "value": ...}, or has "value_base64" for bytes; "ttl" are the seconds until the key
-    expires. CSV and TSV have a header with the same names; printed tables are refused. Exports of etcd and Consul also
-    work. Keys with a lease, such as locks, are left out. If FILE is -, standard input is read. The exit status is 1 if
-    the file shows that it is incomplete; its other keys are still loaded.
+    Each line is {"key": ..., "value": ...}. Use "value_base64" for bytes, and "ttl" for the seconds until expiry. CSV
+    and TSV files need a header with the same names; formatted tables are rejected. etcd and Consul exports also work.
+    Leased keys, such as locks, are skipped. Use - as FILE for standard input. If the file is detectably incomplete,
+    loads the keys it has and exits with 1.
 
-    The header of CSV names the columns in any order and case. Other columns are refused, except the unnamed row numbers
-    of pandas and R. The delimiter is a comma, a semicolon, a tab or |, as in the header. If the header has spaces
-    around its names, the spaces around all cells are removed, except within quotes. Empty rows, and up to 20 lines
-    above the header, are skipped. In files that were joined, each header applies to the rows below it. If a key occurs
-    twice, its last value is stored.
+    CSV column names can be in any order and case. Unknown columns are rejected, except the unnamed row numbers from
+    pandas and R. The header determines the delimiter: comma, semicolon, tab or |. If the header has spaces around its
+    names, unquoted spaces are stripped from all cells. Empty rows, and up to 20 lines above the header, are skipped. In
+    concatenated files, each header applies to the rows below it. For duplicate keys, the last value wins.
 
     \b
     twisted-kv load backup.jsonl
@@ -165,16 +164,16 @@ def _share_read(file: BinaryIO) -> float:
     "directory",
     type=PathParameter(exists=True, file_okay=False),
     metavar="DIR",
-    help="Read the directory of a stopped server of a group, in place of the cluster.",
+    help="Read a stopped group member's directory instead of the cluster.",
 )
-@click.option("--prefix", default="", help="Only the keys that begin with this text.")
+@click.option("--prefix", default="", help="Dump only keys with this prefix.")
 @pass_connection_options
 def dump_command(options: ConnectionOptions, file: str, directory: str | None, prefix: str) -> int:
-    """Write all keys and values as JSON lines, for load.
+    """Export all keys and values as JSON Lines, for 'load'.
 
-    Shards are read one after the other, so the result is not as of one moment. Keys with a lease, such as locks, are
-    left out: the clients that own them store them again. Each collection of Redis is as of one moment. The exit status
-    is 1 if something else was left out. An existing FILE is replaced only when the new one is complete.
+    Shards are read one at a time, so the result is not a point-in-time snapshot, although each Redis collection is read
+    atomically. Leased keys, such as locks, are skipped, because their owners recreate them. Exits with 1 if anything
+    else was skipped. An existing FILE is replaced only when the new one is complete.
 
     \b
     twisted-kv dump backup.jsonl
@@ -221,12 +220,12 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
 @click.argument("target")
 @pass_connection_options
 def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> int:
-    """Copy the keys of a running Redis, of all types and with their deadlines.
+    """Copy keys of all types from a running Redis server, with their expiry times.
 
-    SOURCE is the URL of Redis, and TARGET that of the option --redis of a server. If SOURCE names no database, all are
-    copied; if it is a node of a Redis Cluster, all nodes are. Keys that exist at TARGET are replaced. Stop the programs
-    that write to Redis first, since later changes are not copied. The exit status is 1 if a key could not be copied;
-    all others are still copied.
+    SOURCE is the Redis URL, and TARGET is the URL of a server's --redis listener. If SOURCE names no database, all
+    databases are copied; if it is a Redis Cluster node, all nodes are copied. Existing keys at TARGET are overwritten.
+    Stop all writers first, because later changes are not copied. If a key cannot be copied, copies the rest and exits
+    with 1.
 
     \b
     twisted-kv copy-redis redis://old:6379 redis://127.0.0.1:6379
@@ -266,12 +265,12 @@ def _utc_time() -> str:
 @click.argument("target", metavar="DIR", type=_TargetParameter(file_okay=False))
 @pass_connection_options
 def backup_command(options: ConnectionOptions, target: str) -> int:
-    """Write the keys and the users of the running cluster to DIR.
+    """Back up the running cluster's keys and users to DIR.
 
-    DIR must be new or empty. It can also be the URL of a folder in object storage. Each shard is complete, as of one
-    moment, and contains every write that was acknowledged before the backup began. Keys with a lease, such as locks,
-    are left out: the clients that own them store them again. An interrupted backup has no manifest, and cannot be
-    restored. Keep a backup secret, since it contains the hashes of all passwords.
+    DIR is a new or empty directory, or an object storage URL. Each shard is a point-in-time snapshot that includes
+    every write acknowledged before the backup began. Leased keys, such as locks, are skipped, because their owners
+    recreate them. An interrupted backup has no manifest and cannot be restored. Keep backups private: they contain all
+    password hashes.
 
     \b
     twisted-kv backup backups/monday
@@ -353,8 +352,8 @@ def _open_backup(text: str, earlier_max: int | None) -> Iterator[Archive]:
 def verify_backup_command(options: ConnectionOptions, target: str) -> int:
     """Check that the backup in DIR is complete and undamaged.
 
-    This reads every file, and needs no cluster. Of a folder of regular backups, it lists all and checks the newest. The
-    exit status is 1 if the backup cannot be restored.
+    Reads every file, and does not need a cluster. If DIR contains scheduled backups, lists them all and checks the
+    latest. Exits with 1 if the backup cannot be restored.
 
     \b
     twisted-kv verify-backup backups/monday
@@ -375,14 +374,14 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
 
 @DATA.command("restore")
 @click.argument("target", metavar="DIR", type=_TargetParameter(exists=True, file_okay=False))
-@click.option("--merge", is_flag=True, help="Write only missing keys; the cluster may hold others.")
-@click.option("--overwrite", is_flag=True, help="Also replace keys that differ; the cluster may hold other keys.")
-@click.option("--replace", is_flag=True, help="Make the keys equal to the backup: also delete those that it lacks.")
-@click.option("--prefix", "prefixes", multiple=True, help="Only the keys that begin with this text; can be repeated.")
-@click.option("--queue", "queues", multiple=True, metavar="NAME", help="Only this queue; can be repeated.")
-@click.option("--users", is_flag=True, help="Also create the missing users; when keys are replaced, so are users.")
-@click.option("--check", is_flag=True, help="Write nothing; exit with 1 unless the cluster has what the backup has.")
-@click.option("--yes", is_flag=True, help="Do not ask before --replace.")
+@click.option("--merge", is_flag=True, help="Write only missing keys; allow other keys in the cluster.")
+@click.option("--overwrite", is_flag=True, help="Like --merge, but also overwrite keys that differ.")
+@click.option("--replace", is_flag=True, help="Match the backup exactly, deleting keys that are not in it.")
+@click.option("--prefix", "prefixes", multiple=True, help="Restore only keys with this prefix (repeatable).")
+@click.option("--queue", "queues", multiple=True, metavar="NAME", help="Restore only this queue (repeatable).")
+@click.option("--users", is_flag=True, help="Also create missing users. If keys are overwritten, so are users.")
+@click.option("--check", is_flag=True, help="Write nothing; exit with 1 unless the cluster has the backup's data.")
+@click.option("--yes", is_flag=True, help="Do not prompt before --replace.")
 @pass_connection_options
 def restore_command(
     options: ConnectionOptions,
@@ -394,14 +393,15 @@ def restore_command(
     yes: bool,
     **modes: bool,
 ) -> int:
-    """Write the keys of the backup in DIR into the running cluster.
+    """Restore the backup in DIR into the running cluster.
 
-    DIR can also be the URL of a folder in object storage. Of a folder of regular backups, the one that was taken last
-    is used. The cluster may have other groups and shards. If it has other keys, --merge, --overwrite or --replace is
-    needed. Only --replace deletes keys, and it asks first; with --check, it finds them. All files are checked before
-    the first write. After an interruption, run the same command again. Revisions, and so the tokens of locks, continue
-    above those of the lost cluster. Running clients of that cluster continue with this one, if it has the same
-    addresses.
+    DIR can also be an object storage URL. If it contains scheduled backups, the latest is used. The cluster's groups
+    and shard count may differ from the backup's. If the cluster contains other keys, pass --merge, --overwrite or
+    --replace. Only --replace deletes keys, and it prompts first; with --check, it only reports them.
+
+    All files are verified before the first write. If interrupted, run the same command again. Revisions, and therefore
+    lock tokens, continue above those of the original cluster. Its running clients keep working if the addresses are the
+    same.
 
     \b
     twisted-kv restore --users backups/monday

@@ -26,14 +26,14 @@ _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 @COORDINATION.command()
 @click.argument("prefix", default="")
-@click.option("--present", is_flag=True, help="Begin with all present keys.")
-@click.option("--after", metavar="POSITION", help="Continue after this change: its field position in --json.")
+@click.option("--present", is_flag=True, help="Print all existing keys first.")
+@click.option("--after", metavar="POSITION", help='Resume after this change (the "position" field in --json).')
 @pass_connection_options
 def watch(options: ConnectionOptions, prefix: str, present: bool, after: str | None) -> int:
-    """Print the changes of keys that begin with PREFIX.
+    """Print changes to keys that start with PREFIX.
 
-    Runs until Ctrl-C. Each line is "put", the key and the value, or "delete" and the key. After "resync" come all
-    present keys, since changes may have been missed.
+    Runs until Ctrl-C. Each line is "put KEY VALUE" or "delete KEY". A "resync" line means that changes may have been
+    missed, and is followed by all existing keys.
 
     \b
     twisted-kv watch jobs/
@@ -72,11 +72,11 @@ def text_change(change: Change) -> Sequence[str]:
 
 
 def _lock_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    wait = "Give up after this time if others hold it; exits with 4. 0: do not wait."
+    wait = "Wait at most this long, then exit with 4; 0 means do not wait."
     waits = NumberRange(0, SECONDS_MAX, max_open=True)
     command = click.option("--wait", type=waits, metavar="SECONDS", help=wait)(command)
     seconds = NumberRange(0, SECONDS_MAX, min_open=True)
-    ttl = f"Others get it this long after this program has died (default {TTL_SECONDS:g})."
+    ttl = f"If this process dies, others can take over after this long (default {TTL_SECONDS:g})."
     return click.option("--ttl", type=seconds, default=TTL_SECONDS, metavar="SECONDS", help=ttl)(command)
 
 
@@ -86,14 +86,14 @@ def _lock_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @_lock_options
 @pass_connection_options
 def lock(options: ConnectionOptions, name: str, command: tuple[str, ...], ttl: float, wait: float | None) -> int:
-    """Run COMMAND while holding the lock NAME; exit with its status.
+    """Run COMMAND while holding the lock NAME, and exit with its status.
 
-    The lock is released when COMMAND and all processes of its group have ended. If the lock cannot be renewed, they get
-    SIGTERM, and SIGKILL before others can hold it, usually 5 s later. If twisted-kv itself is killed, so are they.
-    Ctrl-Z does not suspend them. The environment of COMMAND has TWISTED_KV_TOKEN, a number that grows from holder to
-    holder.
+    The lock is released when COMMAND's entire process group has exited. If the lock cannot be renewed, the processes
+    receive SIGTERM, then SIGKILL before another client can acquire it, usually 5 s later. They are also killed if
+    twisted-kv is killed. Ctrl-Z does not suspend them. COMMAND receives TWISTED_KV_TOKEN, a fencing token that
+    increases with each holder.
 
-    To run something on one machine only, use "once".
+    To run a command on only one machine, use "once".
 
     \b
     twisted-kv lock backup --wait 1 -- pg_dump -f all.sql
@@ -124,18 +124,23 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # of a later click t
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
-    "--for", "within", type=Duration(), required=True, metavar="TIME", help="Once in this time: 30m, 12h, 7d."
+    "--for",
+    "within",
+    type=Duration(),
+    required=True,
+    metavar="TIME",
+    help="Run once per period, such as 30m, 12h or 7d.",
 )
 @_lock_options
 @pass_connection_options
 def once(
     options: ConnectionOptions, name: str, command: tuple[str, ...], within: float, ttl: float, wait: float | None
 ) -> int:
-    """Run COMMAND on only one machine, once in TIME.
+    """Run COMMAND on only one machine, once per TIME.
 
-    The first machine that asks runs COMMAND, and exits with its status. The other machines wait until it has ended,
-    print which one ran it, and exit with 0. If COMMAND fails, or its machine dies, the next one runs it. COMMAND is
-    ended as by "lock" if others could begin.
+    The first machine to ask runs COMMAND and exits with its status. The others wait for it to finish, print which
+    machine ran it, and exit with 0. If COMMAND fails or its machine dies, the next machine runs it. As with "lock",
+    COMMAND is terminated before another machine can start it.
 
     \b
     twisted-kv once nightly --for 12h -- ./backup.sh
@@ -171,9 +176,10 @@ def elect(
     ttl: float,
     wait: float | None,
 ) -> int:
-    """Run COMMAND while leading the election NAME, as lock does.
+    """Run COMMAND as the leader of the election NAME, like 'lock'.
 
-    Others see VALUE. Without VALUE and COMMAND, that of the present leader is printed; exits with 1 if there is none.
+    Other clients see VALUE. Without VALUE and COMMAND, prints the current leader's value, or exits with 1 if there is
+    no leader.
 
     \b
     twisted-kv elect scheduler node-7 -- ./scheduler
@@ -204,12 +210,12 @@ async def _print_leader(options: ConnectionOptions, clerk: Any, name: str) -> in
 @COORDINATION.command()
 @click.argument("name")
 @click.option("--election", is_flag=True, help="NAME is an election.")
-@click.option("--semaphore", type=IntegerRange(1), metavar="N", help="NAME is a semaphore for N holders.")
+@click.option("--semaphore", type=IntegerRange(1), metavar="N", help="NAME is a semaphore with N slots.")
 @pass_connection_options
 def holders(options: ConnectionOptions, name: str, election: bool, semaphore: int | None) -> int:
-    """Print the holder of the lock NAME, and how many clients wait.
+    """Print the holder of the lock NAME and the number of waiters.
 
-    A holder is shown as HOST:PID, and the leader of an election by its value. Exits with 1 if there is none.
+    Shows a holder as HOST:PID, and an election's leader by its value. Exits with 1 if there is none.
 
     \b
     twisted-kv holders backup

@@ -31,7 +31,7 @@ def check_key(context: click.Context, parameter: click.Parameter, key: str) -> s
 @DATA.command()
 @click.argument("key", callback=check_key)
 @click.option("--exists", is_flag=True, help="Exit with 1 if the key does not exist.")
-@click.option("--revision", is_flag=True, help="Print the revision instead, 0 for a missing key.")
+@click.option("--revision", is_flag=True, help="Print the revision instead (0 for a missing key).")
 @pass_connection_options
 def get(options: ConnectionOptions, key: str, exists: bool, revision: bool) -> int:
     """Print the value of KEY.
@@ -94,12 +94,12 @@ def add_write_command(name: str, method: str, help_text: str, option: Callable[[
         return run_with_clients(options, work)
 
 
-_FROM_STDIN = "If VALUE is -, standard input is read: as text if it is UTF-8, otherwise as bytes."
+_FROM_STDIN = "Use - as VALUE to read standard input: as text if it is valid UTF-8, otherwise as bytes."
 _EXAMPLE = "\b\ntwisted-kv"
 
 
 def _put_options(command: Any) -> Any:
-    condition = "Write only if the key has this revision, 0: if it does not exist."
+    condition = "Write only if the key has this revision; 0 means it must not exist."
     command = click.option("--if-revision", type=IntegerRange(0), help=condition)(command)
     return click.option("--ttl", type=float, metavar="SECONDS", help="Delete the key after this time.")(command)
 
@@ -111,7 +111,7 @@ add_write_command(
     _put_options,
 )
 add_write_command(
-    "append", "append", f"Add VALUE to the end of the value of KEY.\n\n{_FROM_STDIN}\n\n{_EXAMPLE} append log more"
+    "append", "append", f"Append VALUE to the value of KEY.\n\n{_FROM_STDIN}\n\n{_EXAMPLE} append log more"
 )
 add_write_command(
     "puthash",
@@ -124,14 +124,14 @@ add_write_command(
 @DATA.command()
 @click.argument("key")
 @click.option("--if-revision", type=IntegerRange(0), help="Delete only if the key has this revision.")
-@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY, and print their number.")
-@click.option("--everything", is_flag=True, help="Allow the empty prefix, which deletes all keys of the store.")
+@click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY, and print the count.")
+@click.option("--everything", is_flag=True, help="Allow an empty prefix, which deletes every key.")
 @pass_connection_options
 def delete(options: ConnectionOptions, key: str, if_revision: int | None, prefix: bool, everything: bool) -> int:
     """Delete KEY; exit with 1 if it does not exist.
 
-    With --prefix, the keys of each shard are deleted at one moment, and the status is 0 also if there were none. After
-    an error, some shards may still have theirs.
+    With --prefix, deletion is atomic within each shard, and the exit status is 0 even if no keys match. After an error,
+    keys may remain in some shards.
 
     \b
     twisted-kv delete greeting
@@ -166,10 +166,10 @@ def delete(options: ConnectionOptions, key: str, if_revision: int | None, prefix
 @DATA.command("incr")
 @click.argument("key", callback=check_key)
 @click.argument("by", type=int, default=1)
-@click.option("--ttl", type=float, metavar="SECONDS", help="If the key is missing, create it with this time to live.")
+@click.option("--ttl", type=float, metavar="SECONDS", help="Time to live, set only if this creates the key.")
 @pass_clients
 async def increment(options: ConnectionOptions, clients: CommandClients, key: str, by: int, ttl: float | None) -> int:
-    """Add BY (1) to the whole number under KEY, and print the sum.
+    """Add BY (default 1) to the integer at KEY, and print the result.
 
     A missing key counts as 0.
 
@@ -188,12 +188,12 @@ async def increment(options: ConnectionOptions, clients: CommandClients, key: st
 
 @DATA.command()
 @click.argument("prefix", default="")
-@click.option("--start", metavar="KEY", help="Begin with this key.")
-@click.option("--end", metavar="KEY", help="End before this key.")
+@click.option("--start", metavar="KEY", help="Start at this key.")
+@click.option("--end", metavar="KEY", help="Stop before this key.")
 @click.option("--keys", is_flag=True, help="Print only the keys.")
-@click.option("--count", is_flag=True, help="Print only their number.")
-@click.option("--limit", type=IntegerRange(0), help="Print so many at most.")
-@click.option("--reverse", is_flag=True, help="Print the last keys first.")
+@click.option("--count", is_flag=True, help="Print only the number of keys.")
+@click.option("--limit", type=IntegerRange(0), help="Maximum number of keys.")
+@click.option("--reverse", is_flag=True, help="Print in reverse order.")
 @pass_connection_options
 def scan(
     options: ConnectionOptions,
@@ -205,9 +205,9 @@ def scan(
     limit: int | None,
     reverse: bool,
 ) -> int:
-    """Print the keys that begin with PREFIX, and their values.
+    """Print the keys that start with PREFIX, with their values.
 
-    The keys are sorted. Control characters are printed as escapes and bytes as Python literals; --json is exact.
+    Keys are sorted. Control characters are escaped, and bytes appear as Python literals; use --json for exact output.
 
     \b
     twisted-kv scan user/
@@ -245,12 +245,12 @@ def scan(
 @click.argument("file", type=FileParameter("rb"))
 @pass_connection_options
 def transact(options: ConnectionOptions, file: BinaryIO) -> int:
-    """Execute the transaction in a JSON file.
+    """Run a transaction from a JSON file.
 
-    Exits with 1 if its conditions do not hold, and with 2 if it is invalid.
+    Prints the results as JSON. Exits with 1 if the conditions are not met, or 2 if the transaction is invalid.
 
-    Prints the results as JSON. Steps are put, append, delete, increment, get and enqueue, which also takes
-    delay and id. Conditions are revision, created, version, value and exists. If FILE is -, standard input is read.
+    The steps are put, append, delete, increment, get and enqueue (which also takes delay and id). The conditions are
+    revision, created, version, value and exists. Use - as FILE for standard input.
 
     \b
     {"when": [{"key": "cart/42", "exists": false}],

@@ -21,9 +21,7 @@ from twisted_kv.state_machine.controller_commands import ConfigurationChange
 
 GROUPS = cli.add_section("Groups")
 
-unchecked_option = click.option(
-    "--unchecked", is_flag=True, help="Do not check first that the servers belong to the group."
-)
+unchecked_option = click.option("--unchecked", is_flag=True, help="Skip checking that the servers belong to the group.")
 
 
 @GROUPS.command()
@@ -31,13 +29,13 @@ unchecked_option = click.option(
 @unchecked_option
 @pass_connection_options
 def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -> int:
-    """Add groups, which then get their part of the shards.
+    """Add groups, and assign them a share of the shards.
 
-    Several groups make one configuration. Nothing is changed unless a majority of the servers of each group answers,
-    and all that answer belong to this group and cluster. Servers that are not named are found.
+    All the groups join in one configuration change. Nothing changes unless a majority of each group's servers respond,
+    and all that respond belong to that group and cluster. Unlisted servers are discovered automatically.
 
-    After --unchecked with a group that does not exist, leave alone does not bring its shards back. Also start a new
-    group with that gid, readdress it, and stop it when status shows that it holds nothing more.
+    If you joined a nonexistent group with --unchecked, 'leave' alone does not recover its shards. You must also start a
+    new group with that gid and readdress it. Stop it when 'status' shows that it holds no data.
 
     \b
     twisted-kv join 100=tcp:127.0.0.1:7101,tcp:127.0.0.1:7102,tcp:127.0.0.1:7103
@@ -63,13 +61,13 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
 
 @GROUPS.command()
 @click.argument("gids", nargs=-1, required=True, type=int, metavar="GID ...")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation before removing the last group.")
+@click.option("--yes", is_flag=True, help="Do not prompt before removing the last group.")
 @pass_clients
 async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple[int, ...], yes: bool) -> int:
-    """Remove groups; their shards move to the others.
+    """Remove groups, and move their shards to the others.
 
-    Shut the servers of a group down only when status shows that it holds nothing more. Groups that have left already
-    are skipped. If no group would remain, no key could be read or written: on a terminal, this is asked first.
+    Do not shut down a group's servers until 'status' shows that it holds no data. Groups that have already left are
+    skipped. Removing the last group makes all keys unavailable, so on a terminal the command prompts first.
 
     \b
     twisted-kv leave 100
@@ -100,7 +98,7 @@ async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple
 @click.argument("gid", type=int)
 @pass_clients
 async def move(options: ConnectionOptions, clients: CommandClients, shard: int, gid: int) -> int:
-    """Move one SHARD to group GID.
+    """Move SHARD to group GID.
 
     \b
     twisted-kv move 3 100
@@ -112,9 +110,9 @@ async def move(options: ConnectionOptions, clients: CommandClients, shard: int, 
 @click.argument("num", type=int, default=-1)
 @pass_clients
 async def query(options: ConnectionOptions, clients: CommandClients, num: int) -> int:
-    """Print configuration NUM, or the newest one.
+    """Print configuration NUM, or the latest one.
 
-    If NUM does not exist yet, prints the newest one and a warning.
+    If NUM does not exist yet, prints the latest with a warning.
 
     \b
     twisted-kv query
@@ -132,22 +130,22 @@ async def query(options: ConnectionOptions, clients: CommandClients, num: int) -
 @click.option(
     "--newer-servers-lost",
     is_flag=True,
-    help="Accept a recovered group that lacks writes, since the servers that have them are lost for good.",
+    help="Accept a recovered group that is missing writes, because the servers that had them are permanently lost.",
 )
 @pass_connection_options
 def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_servers_lost: bool) -> int:
-    """Change the endpoints of a group; no shard moves.
+    """Change a group's endpoints without moving shards.
 
-    Nothing is changed if one of the servers belongs to another group or cluster. If there is no answer at a new
-    address, a terminal is asked first, and a script needs --unchecked.
+    Nothing changes if any of the servers belongs to another group or cluster. If a new address does not respond, the
+    command prompts on a terminal; scripts must pass --unchecked.
 
-    If two groups have exchanged their addresses, first give one of them an unused address, with --unchecked.
+    If two groups have swapped addresses, first give one of them an unused address with --unchecked.
 
-    If a group of another cluster was joined with this gid by mistake, new servers of this cluster can replace it:
-    readdress first, then start them with empty directories.
+    If another cluster's group was joined under this gid by mistake, you can replace it with new servers: readdress
+    first, then start them with empty directories.
 
-    A group that was recovered (twisted-kv recover) serves again after this command. Refused if the controllers know
-    that other servers have later writes.
+    This command also returns a group to service after 'twisted-kv recover', unless the controllers know that other
+    servers have newer writes.
 
     \b
     twisted-kv readdress 100=tcp:10.0.0.1:7101,tcp:10.0.0.2:7101,tcp:10.0.0.3:7101
@@ -184,13 +182,13 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
 
 @GROUPS.group()
 def plan() -> None:
-    """Show what a change of groups or servers would do.
+    """Preview a change to groups or servers.
 
-    Shows which shards would move, or how many failures a group would survive. Warns if the failure of a single host
-    would stop a group afterwards.
+    Shows which shards would move, or how many failures a group would survive. Warns if a single host failure could then
+    stop a group.
 
-    Changes nothing. Exits with 1 if the controllers would refuse the change. Unlike join, does not check the servers of
-    the groups.
+    Changes nothing. Exits with 1 if the controllers would reject the change. Unlike 'join', does not check the groups'
+    servers.
 
     \b
     twisted-kv plan join 101=tcp:10.0.0.4:7101,tcp:10.0.0.5:7101,tcp:10.0.0.6:7101
@@ -228,7 +226,7 @@ def plan_leave(options: ConnectionOptions, gids: tuple[int, ...]) -> int:
 @click.argument("gid", type=int)
 @pass_connection_options
 def plan_move(options: ConnectionOptions, shard: int, gid: int) -> int:
-    """Show what would move with SHARD to group GID.
+    """Preview moving SHARD to group GID.
 
     \b
     twisted-kv plan move 3 100

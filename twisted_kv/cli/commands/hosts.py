@@ -69,7 +69,7 @@ HOSTS = cli.add_section("Hosts")
 
 @HOSTS.group()
 def host() -> None:
-    """Found a cluster of hosts, and add or remove machines.
+    """Create a cluster of hosts, and add or remove machines.
 
     \b
     twistd -n kv-host --data /var/lib/kv --address 10.0.0.1
@@ -82,30 +82,36 @@ def host() -> None:
 def placement_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that ``host init`` and ``host set`` share."""
     for verb, purpose in (
-        ("balance", "Exchange shards when the load has been uneven"),
-        ("replace", "Replace the servers of a host that is silent"),
+        ("balance", "Swap shards when the load has been uneven"),
+        ("replace", "Replace a host's servers when it has been unresponsive"),
     ):
         name = f"{verb}_seconds"
-        text = f"{purpose} for so long; -1: never (at first {getattr(_DEFAULTS, name)})."
+        text = f"{purpose} this long; -1 means never (initially {getattr(_DEFAULTS, name)})."
         seconds = IntegerRange(-1, AFTER_SECONDS_MAX)
         function = click.option(f"--{verb}-after", name, type=seconds, metavar="SECONDS", help=text)(function)
-    text = f"Number of hosts that keep a copy of each key (at first {_DEFAULTS.replicas})."
+    text = f"Number of hosts that store each key (initially {_DEFAULTS.replicas})."
     return click.option("--replicas", type=IntegerRange(1, REPLICAS_MAX), help=text)(function)
 
 
 @host.command("init")
 @placement_options
 @click.option(
-    "--shards", type=IntegerRange(1, SHARDS_MAX), help=f"Number of shards, for ever (default {SHARDS_DEFAULT})."
+    "--shards",
+    type=IntegerRange(1, SHARDS_MAX),
+    help=f"Number of shards; cannot be changed (default {SHARDS_DEFAULT}).",
 )
-@click.option("--value-bytes-max", type=IntegerRange(1, VALUE_BYTES_CEILING), help="Largest size of a value, for ever.")
-@click.option("--consensus", type=click.Choice(["raft", "paxos"]), default="raft", show_default=True, help="Algorithm.")
-@click.option("--label", default="twisted-kv", show_default=True, help="Name of the cluster in its certificates.")
+@click.option(
+    "--value-bytes-max", type=IntegerRange(1, VALUE_BYTES_CEILING), help="Maximum value size; cannot be changed."
+)
+@click.option(
+    "--consensus", type=click.Choice(["raft", "paxos"]), default="raft", show_default=True, help="Consensus algorithm."
+)
+@click.option("--label", default="twisted-kv", show_default=True, help="Cluster name used in certificates.")
 @click.option(
     "--authority",
     type=PathParameter(exists=True, file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Directory with ca.pem and ca.key of a cluster that is taken over. The host must be able to read them.",
+    help="Directory with the ca.pem and ca.key of a cluster being migrated. The host must be able to read them.",
 )
 @pass_connection_options
 def init_cluster(
@@ -117,10 +123,10 @@ def init_cluster(
     authority: Path | None,
     **given: int | None,
 ) -> int:
-    """Found a cluster on the host that waits in --data, and print a token for further hosts.
+    """Create a cluster on the host running in --data, and print a join token.
 
-    Give it once, on the first machine. If the directory contains servers of an existing cluster, such as a kv-node, the
-    host takes them over with their data.
+    Run this once, on the first machine. If the directory contains servers from an existing cluster, such as a kv-node,
+    the host adopts them and their data.
 
     \b
     twisted-kv host init --data /var/lib/kv
@@ -186,17 +192,16 @@ def _ask_to_found(directory: HostDirectory, request: InitRequest, seconds: float
     default=VALID_SECONDS_DEFAULT,
     show_default=True,
     metavar="SECONDS",
-    help="For how long hosts can join with the token.",
+    help="How long the token is valid.",
 )
-@click.option("--list", "lists", is_flag=True, help="Show the ids of the valid tokens, and make none.")
-@click.option(
-    "--revoke", metavar="TOKEN", help="Let no further host join with this token, or that of this id, or 'all'."
-)
+@click.option("--list", "lists", is_flag=True, help="List the IDs of valid tokens; do not create one.")
+@click.option("--revoke", metavar="TOKEN", help="Revoke a token, given as the token itself, its ID, or 'all'.")
 @pass_connection_options
 def token_command(options: ConnectionOptions, seconds: float, lists: bool, revoke: str | None) -> int:
-    """Print a token with which any number of hosts can join; or list or revoke tokens.
+    """Create, list or revoke join tokens.
 
-    Keep it as secret as a password: a host can read all data. Hosts that have joined stay when their token is revoked.
+    Any number of hosts can join with one token. Protect it like a password, because a host can read all data. Revoking
+    a token does not remove hosts that have already joined.
 
     \b
     twisted-kv host token --data /var/lib/kv
@@ -259,17 +264,17 @@ async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: flo
 
 
 @host.command("list")
-@click.option("--wait", "waits", is_flag=True, help="Show the progress until everything is in place, then the list.")
+@click.option("--wait", "waits", is_flag=True, help="Show progress until placement is complete, then the list.")
 @click.option(
-    "--hosts", "count", type=IntegerRange(1), metavar="N", help="As --wait, and also wait until N hosts have joined."
+    "--hosts", "count", type=IntegerRange(1), metavar="N", help="Like --wait, but also wait until N hosts have joined."
 )
-@click.option("--history", is_flag=True, help="Show the last changes too.")
+@click.option("--history", is_flag=True, help="Also show recent changes.")
 @pass_connection_options
 def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, history: bool) -> int:
-    """Show the hosts, their servers, and what is being moved and why.
+    """List the hosts, their servers, and any moves with their reasons.
 
-    A * marks a leader. Exits with 1 if something needs an administrator, as 'status --check' judges it, and with 4
-    if --timeout ends the waiting.
+    A * marks a leader. Exits with 1 if a problem needs an administrator (as in 'status --check'), or 4 if --timeout
+    expires while waiting.
 
     \b
     twisted-kv host list --wait
@@ -311,13 +316,13 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
 
 @host.command("remove")
 @click.argument("names", nargs=-1, required=True, metavar="HOST…")
-@click.option("--cancel", is_flag=True, help="Keep a host whose removal is in progress.")
+@click.option("--cancel", is_flag=True, help="Cancel a removal in progress.")
 @pass_connection_options
 def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool) -> int:
-    """Move all servers away from a host, and wait until it may be switched off.
+    """Move all servers off a host, and wait until it is safe to shut down.
 
-    HOST is its address, as 'host list' shows it. The host may be dead. The removal goes on if this command is
-    interrupted, or ends at its --timeout. No host is removed if some of their data would have no place.
+    HOST is the address shown by 'host list'. The host may be down. The removal continues if this command is interrupted
+    or times out. No host is removed if the remaining hosts cannot take all the data.
 
     \b
     twisted-kv host remove 10.0.0.2
@@ -381,11 +386,11 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
 @click.argument("name", metavar="SERVER")
 @pass_connection_options
 def replace_server(options: ConnectionOptions, name: str) -> int:
-    """Replace one server, such as one with damaged files, and wait until its successor has the data.
+    """Replace a server, such as one with damaged files, and wait until the new one has the data.
 
-    SERVER is its name, as 'host list' shows it. Its directory is deleted, and its group gets a new server, on the same
-    host if no other one is better. The command is refused if the group could not serve without it and the hosts in
-    maintenance.
+    SERVER is the name shown by 'host list'. Its directory is deleted, and its group gets a new server, on the same host
+    unless another is better. The request is rejected if the group would be unavailable without this server and the
+    hosts in maintenance.
 
     \b
     twisted-kv host replace group-1-2
@@ -428,15 +433,15 @@ def replace_server(options: ConnectionOptions, name: str) -> int:
     default=MAINTENANCE_SECONDS_DEFAULT,
     show_default=True,
     metavar="SECONDS",
-    help="After this time the maintenance ends by itself.",
+    help="End maintenance automatically after this long.",
 )
-@click.option("--end", "ends", is_flag=True, help="End the maintenance now.")
+@click.option("--end", "ends", is_flag=True, help="End maintenance now.")
 @pass_connection_options
 def maintain_host(options: ConnectionOptions, name: str, seconds: float, ends: bool) -> int:
-    """Announce the maintenance of a host, and say whether it may stop now.
+    """Put a host into maintenance mode, and report whether it is safe to stop.
 
-    The cluster moves its leaders away, and does not replace it during the maintenance. If a group could not serve
-    without the host, the command waits for that to change until --timeout, and then exits with 1.
+    The cluster moves leaders off the host, and does not replace it during maintenance. If a group would be unavailable
+    without the host, the command waits, and exits with 1 if --timeout expires.
 
     \b
     twisted-kv host maintain 10.0.0.2
@@ -466,35 +471,37 @@ def maintain_host(options: ConnectionOptions, name: str, seconds: float, ends: b
 
 @host.command("set")
 @placement_options
-@click.option("--leader-zone", metavar="ZONE", help="Let the hosts of this zone lead where they can; '': of any zone.")
-@click.option("--no-leaders", multiple=True, metavar="HOST", help="Let this host lead only if no other one can.")
+@click.option("--leader-zone", metavar="ZONE", help="Prefer leaders in this zone; '' means any zone.")
+@click.option(
+    "--no-leaders", multiple=True, metavar="HOST", help="Keep leaders off this host, unless no other can lead."
+)
 @click.option("--allow-leaders", multiple=True, metavar="HOST", help="Undo --no-leaders for this host.")
 @click.option(
     "--backup-to",
     "backup_target",
     metavar="TARGET",
-    help="Take regular backups, into a folder such as s3://BUCKET/kv or /mnt/backups; '': take none.",
+    help="Destination for scheduled backups, such as s3://BUCKET/kv or /mnt/backups; '' disables them.",
 )
 @click.option(
     "--backup-every",
     "backup_seconds",
     type=IntegerRange(BACKUP_SECONDS_MIN, AFTER_SECONDS_MAX),
     metavar="SECONDS",
-    help=f"Time between two regular backups (at first {_BACKUP_DEFAULTS.interval_seconds}).",
+    help=f"Interval between scheduled backups (initially {_BACKUP_DEFAULTS.interval_seconds}).",
 )
 @click.option(
     "--backup-keep",
     type=IntegerRange(1, BACKUPS_KEPT_MAX),
     metavar="N",
-    help=f"Number of regular backups that are kept (at first {_BACKUP_DEFAULTS.keep}).",
+    help=f"Number of scheduled backups to keep (initially {_BACKUP_DEFAULTS.keep}).",
 )
 @pass_connection_options
 def set_command(
     options: ConnectionOptions, no_leaders: tuple[str, ...], allow_leaders: tuple[str, ...], **given: int | str | None
 ) -> int:
-    """Change the settings of the cluster, and show them.
+    """Change and show the cluster settings.
 
-    The host that leads tries the folder of --backup-to. If it cannot keep a file there, nothing is changed.
+    The controller leader's host tests the --backup-to destination. If it cannot store a file there, nothing changes.
 
     \b
     twisted-kv host set --replicas 5
@@ -532,13 +539,13 @@ def set_command(
 @click.option(
     "--seconds", type=NumberRange(0, 3600, min_open=True), default=10, show_default=True, help="How long to measure."
 )
-@click.option("--apply", "applies", is_flag=True, help="Make the exchange, instead of only showing it.")
+@click.option("--apply", "applies", is_flag=True, help="Perform the swap instead of only showing it.")
 @pass_connection_options
 def balance(options: ConnectionOptions, seconds: float, applies: bool) -> int:
-    """Measure the load of the groups, and find two shards whose exchange makes it more even.
+    """Measure the load on each group, and find two shards to swap for a better balance.
 
-    A cluster of hosts does this by itself. In other clusters, repeat the command until it finds nothing. Shards that
-    were placed by 'move' stay where they are.
+    A cluster of hosts does this automatically. In other clusters, repeat the command until it finds no swap. Shards
+    placed with 'move' stay where they are.
 
     \b
     twisted-kv balance

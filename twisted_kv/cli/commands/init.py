@@ -35,16 +35,16 @@ SETUP = cli.add_section("Setup")
     "--out",
     default=".",
     type=PathParameter(file_okay=False, path_type=Path),
-    help="Directory for the files (default: the current one).",
+    help="Output directory (default: the current directory).",
 )
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
-@click.option("--only-new", is_flag=True, help="Keep existing files, and write those of new groups.")
-@click.option("--example", is_flag=True, help="Print an example of CLUSTER.TOML, and do nothing else.")
+@click.option("--only-new", is_flag=True, help="Keep existing files; write only those for new groups.")
+@click.option("--example", is_flag=True, help="Print an example CLUSTER.TOML and exit.")
 def init_command(file: Path | None, out: Path, force: bool, only_new: bool, example: bool) -> int:
-    """Write the configuration files of all servers of a cluster.
+    """Generate configuration files for all servers in a cluster.
 
-    There is a directory for each host, with one file for each of its servers, and STEPS.txt with the commands that
-    start the servers and join the groups. No server is started or contacted.
+    Writes a directory per host with a file per server, and STEPS.txt with the commands to start the servers and join
+    the groups. Does not start or contact any server.
 
     \b
     twisted-kv init --example > cluster.toml

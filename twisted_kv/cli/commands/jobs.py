@@ -26,11 +26,11 @@ EXAMPLES_DIRECTORY: Final = Path(__file__).parents[2] / "mapreduce" / "examples"
 
 @JOBS.command("mapreduce")
 @click.argument("job", type=PathParameter(dir_okay=False))
-@click.option("--source", required=True, metavar="PREFIX", help="Read the keys that begin with it.")
-@click.option("--into", required=True, metavar="PREFIX", help="Replace all keys that begin with it by the results.")
-@click.option("--scheduler", metavar="ADDRESS", help="Use this Dask cluster instead of workers on this machine.")
-@click.option("--workers", type=IntegerRange(1), metavar="N", help="Workers on this machine (default: one per core).")
-@click.option("--allow-empty", is_flag=True, help="Let a job without results succeed: it deletes all keys of --into.")
+@click.option("--source", required=True, metavar="PREFIX", help="Read the keys with this prefix.")
+@click.option("--into", required=True, metavar="PREFIX", help="Replace all keys under this prefix with the results.")
+@click.option("--scheduler", metavar="ADDRESS", help="Use this Dask cluster instead of local workers.")
+@click.option("--workers", type=IntegerRange(1), metavar="N", help="Number of local workers (default: one per core).")
+@click.option("--allow-empty", is_flag=True, help="Allow an empty result, which deletes all keys under --into.")
 @pass_connection_options
 def mapreduce_command(
     options: ConnectionOptions,
@@ -43,8 +43,8 @@ def mapreduce_command(
 ) -> int:
     """Run a MapReduce job on Dask.
 
-    JOB is a Python file with two functions: map(key, value) yields pairs of a key and a value, and reduce(key, values)
-    returns the value to store. Or it is one of the examples word-count and inverted-index.
+    JOB is a built-in example (word-count or inverted-index), or a Python file with two functions: map(key, value)
+    yields key/value pairs, and reduce(key, values) returns the value to store.
 
     \b
     twisted-kv mapreduce word-count --source text/ --into count/

@@ -68,7 +68,7 @@ group_argument = click.argument("group", type=GroupParameter(), metavar="GID|con
 
 @SERVERS.group("member")
 def member() -> None:
-    """Change the servers of a group, or of the controllers.
+    """Manage the servers of a group or the controllers.
 
     \b
     twisted-kv member list 100
@@ -166,9 +166,9 @@ def _replicas_text(members: MembersReport) -> str:
 @group_argument
 @pass_connection_options
 def list_members(options: ConnectionOptions, group: int) -> int:
-    """Print the servers of a group.
+    """List a group's servers.
 
-    Each line has the number of a server, its endpoint, whether it votes, and how far behind the leader it is.
+    Shows each server's number and endpoint, whether it votes, and how far it lags behind the leader.
 
     \b
     twisted-kv member list 100
@@ -184,10 +184,10 @@ def list_members(options: ConnectionOptions, group: int) -> int:
 def add_member(options: ConnectionOptions, group: int, server: tuple[int, str]) -> int:
     """Add a server to a group.
 
-    First start the server with an empty directory, and with --join or --spare.
+    First start the server with an empty directory and either --join or --spare.
 
-    It copies the data, and then votes; a spare waits until a voter stays away. N must be higher than every number that
-    was used in this group. If the command is interrupted, give it again.
+    The server copies the data and then becomes a voter; a spare waits until a voter fails. N must be higher than any
+    number ever used in this group. If the command is interrupted, run it again.
 
     \b
     twisted-kv member add 100 4=tcp:10.0.0.4:7101
@@ -202,8 +202,8 @@ def add_member(options: ConnectionOptions, group: int, server: tuple[int, str]) 
 def remove_member(options: ConnectionOptions, group: int, node: int) -> int:
     """Remove server N from a group.
 
-    The server stops, and its directory cannot be used again. The command is refused if the other servers could not
-    serve without it.
+    The server stops, and its directory cannot be reused. The request is rejected if the group would be unavailable
+    without it.
 
     \b
     twisted-kv member remove 100 2
@@ -217,13 +217,13 @@ def remove_member(options: ConnectionOptions, group: int, node: int) -> int:
 @click.argument("server", type=ServerParameter(), metavar="[NEW=]ENDPOINT")
 @pass_connection_options
 def replace_member(options: ConnectionOptions, group: int, node: int, server: tuple[int, str]) -> int:
-    """Replace server N by a new server.
+    """Replace server N with a new server.
 
-    Server N may be dead. First start the new server with an empty directory and --join.
+    Server N may be down. First start the new server with an empty directory and --join.
 
-    A new server with the number N takes its place at once, and votes when it has the data. One with the number NEW is
-    added as by `add`, and N votes until then. NEW can be a spare of the group.
-    If N is a spare, so is its successor.
+    If the new server reuses the number N, it replaces the old one immediately, and votes once it has the data. If it
+    has the number NEW, it is added as with 'add', and N votes until that finishes. NEW can be an existing spare. If N
+    is a spare, so is its replacement.
 
     \b
     twisted-kv member replace 100 2 tcp:10.0.0.4:7101
@@ -237,7 +237,7 @@ def replace_member(options: ConnectionOptions, group: int, node: int, server: tu
 @click.argument("node", type=IntegerRange(1), metavar="N")
 @pass_connection_options
 def let_lead(options: ConnectionOptions, group: int, node: int) -> int:
-    """Let server N lead the group.
+    """Transfer leadership to server N.
 
     \b
     twisted-kv member lead 100 2
@@ -247,15 +247,15 @@ def let_lead(options: ConnectionOptions, group: int, node: int) -> int:
 
 @member.command("set")
 @group_argument
-@click.option("--replicas", type=IntegerRange(1, 999), required=True, help="Voters that the group is meant to have.")
+@click.option("--replicas", type=IntegerRange(1, 999), required=True, help="Target number of voters.")
 @pass_connection_options
 def set_replicas(options: ConnectionOptions, group: int, replicas: int) -> int:
-    """Set how many voters a group is meant to have.
+    """Set a group's target number of voters.
 
-    Spares take the places of missing voters. No voter is ever removed.
+    Spares are promoted to replace missing voters. Voters are never removed.
 
-    With 2, either of two voters goes on alone when the other one is lost. With any other number, two voters need each
-    other.
+    With a target of 2, either voter continues alone if the other fails. With any other target, a group with two voters
+    needs both.
 
     \b
     twisted-kv member set 100 --replicas 2
@@ -265,7 +265,7 @@ def set_replicas(options: ConnectionOptions, group: int, replicas: int) -> int:
 
 @plan.group("member")
 def plan_member() -> None:
-    """Show how many failures a group would survive after a change of its servers.
+    """Show how many failures a group would survive after a membership change.
 
     \b
     twisted-kv plan member remove 100 2
@@ -301,7 +301,7 @@ def show_server_plan(options: ConnectionOptions, change: ServerChange, is_spare:
 @click.option("--spare", is_flag=True, help="The server will be started with --spare.")
 @pass_connection_options
 def plan_add(options: ConnectionOptions, group: int, server: tuple[int, str], spare: bool) -> int:
-    """Show the effect of another server; it need not run yet.
+    """Preview adding a server, which need not be running yet.
 
     \b
     twisted-kv plan member add 100 4=tcp:10.0.0.4:7101
@@ -314,7 +314,7 @@ def plan_add(options: ConnectionOptions, group: int, server: tuple[int, str], sp
 @click.argument("node", type=IntegerRange(1), metavar="N")
 @pass_connection_options
 def plan_remove(options: ConnectionOptions, group: int, node: int) -> int:
-    """Show the effect of removing server N.
+    """Preview removing server N.
 
     \b
     twisted-kv plan member remove 100 2
@@ -328,7 +328,7 @@ def plan_remove(options: ConnectionOptions, group: int, node: int) -> int:
 @click.argument("server", type=ServerParameter(), metavar="[NEW=]ENDPOINT")
 @pass_connection_options
 def plan_replace(options: ConnectionOptions, group: int, node: int, server: tuple[int, str]) -> int:
-    """Show the effect of replacing server N by NEW; it need not run yet.
+    """Preview replacing server N with NEW, which need not be running yet.
 
     \b
     twisted-kv plan member replace 100 2 4=tcp:10.0.0.4:7101

@@ -27,13 +27,13 @@ from twisted_kv.storage.home_paths import expand_home
 
 @STATUS.command("probe")
 @click.argument("endpoint", required=False)
-@click.option("--serving", is_flag=True, help="Exit with 1 unless the server knows a leader, has caught up, and votes.")
+@click.option("--serving", is_flag=True, help="Exit with 1 unless the server has a leader, is caught up, and votes.")
 @pass_connection_options
 def probe_command(options: ConnectionOptions, endpoint: str | None, serving: bool) -> int:
-    """Show the state of one server or host, for health checks.
+    """Check the health of one server or host.
 
-    Sends one request to ENDPOINT, without retries. Exits with 4 if there is no answer. With --data and without
-    ENDPOINT, it checks the host on this machine, which is serving only if all its servers are.
+    Sends one request to ENDPOINT, without retries, and prints its state. Exits with 4 if there is no response. With
+    --data and no ENDPOINT, checks the local host, which counts as serving only if all its servers are.
 
     \b
     twisted-kv probe --timeout 5 tcp:127.0.0.1:7101

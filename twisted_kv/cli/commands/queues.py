@@ -27,7 +27,7 @@ from twisted_kv.errors import LeaseLost
 
 @COORDINATION.group()
 def queue() -> None:
-    """Add, list, cancel and do the jobs of queues.
+    """Add, list, cancel and run queued jobs.
 
     \b
     twisted-kv queue list
@@ -40,9 +40,9 @@ def queue() -> None:
 @click.argument("name", required=False)
 @pass_clients
 async def list_queues(options: ConnectionOptions, clients: CommandClients, name: str | None) -> int:
-    """Print the number of jobs in each state, of the queue NAME or of all queues.
+    """Print job counts by state, for the queue NAME or all queues.
 
-    "oldest" is the age of the oldest job that is due, and neither done nor failed.
+    "oldest" is the age of the oldest job that is due and has not finished or failed.
 
     \b
     twisted-kv queue list
@@ -66,9 +66,9 @@ async def list_queues(options: ConnectionOptions, clients: CommandClients, name:
 
 @queue.command()
 @click.argument("name")
-@click.option("--state", type=click.Choice(JOB_STATES), help="Print only the jobs in this state.")
-@click.option("--limit", type=IntegerRange(0), help="Print so many at most.")
-@click.option("--long", "is_long", is_flag=True, help="Print the table of a terminal also into a pipe or a file.")
+@click.option("--state", type=click.Choice(JOB_STATES), help="List only jobs in this state.")
+@click.option("--limit", type=IntegerRange(0), help="Maximum number of jobs.")
+@click.option("--long", "is_long", is_flag=True, help="Print the full table even to a pipe or file.")
 @pass_clients
 async def jobs(
     options: ConnectionOptions,
@@ -78,10 +78,10 @@ async def jobs(
     limit: int | None,
     is_long: bool,
 ) -> int:
-    """Print the jobs of the queue NAME.
+    """List the jobs in the queue NAME.
 
-    A terminal gets a table with the time at which a delayed job is due, and with the time, the worker and the traceback
-    of a failed one. Elsewhere each line has the id, the state, the attempts, the value and the last error.
+    On a terminal, prints a table that includes each delayed job's due time, and each failed job's time, worker and
+    traceback. Otherwise, each line has the ID, state, attempts, value and last error.
 
     \b
     twisted-kv queue jobs images --state failed
@@ -130,13 +130,13 @@ def _write_table(found: Sequence[StoredJob]) -> None:
 @queue.command()
 @click.argument("name")
 @click.argument("value")
-@click.option("--delay", type=Duration(), metavar="TIME", help="Run it after this time: 90, 30m, 12h, 7d.")
-@click.option("--id", "id", metavar="ID", help="Add nothing if a job with this id was added within a day.")
+@click.option("--delay", type=Duration(), metavar="TIME", help="Delay the job by this long: 90, 30m, 12h, 7d.")
+@click.option("--id", "id", metavar="ID", help="Do nothing if a job with this ID was added in the last day.")
 @pass_connection_options
 def add(options: ConnectionOptions, name: str, value: str, delay: float | None, id: str | None) -> int:
-    """Add a job to the queue NAME, and print its id.
+    """Add a job to the queue NAME, and print its ID.
 
-    If VALUE is -, standard input is read: as text if it is UTF-8, otherwise as bytes.
+    Use - as VALUE to read standard input: as text if it is valid UTF-8, otherwise as bytes.
 
     \b
     twisted-kv queue add mail "remind order 17" --delay 12h --id order-17
@@ -156,9 +156,9 @@ def add(options: ConnectionOptions, name: str, value: str, delay: float | None, 
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
 @pass_clients
 async def cancel(options: ConnectionOptions, clients: CommandClients, name: str, ids: tuple[str, ...]) -> int:
-    """Remove jobs that wait, are delayed or have failed.
+    """Remove waiting, delayed or failed jobs.
 
-    Exits with 1 if one of them is running, done or unknown.
+    Exits with 1 if any of the jobs is running, finished or unknown.
 
     \b
     twisted-kv queue cancel mail order-17
@@ -169,12 +169,12 @@ async def cancel(options: ConnectionOptions, clients: CommandClients, name: str,
 @queue.command()
 @click.argument("name")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "everything", is_flag=True, help="Retry all failed jobs, and print their number.")
+@click.option("--all", "everything", is_flag=True, help="Retry all failed jobs, and print the count.")
 @pass_connection_options
 def retry(options: ConnectionOptions, name: str, ids: tuple[str, ...], everything: bool) -> int:
-    """Let failed jobs wait again, with all their attempts.
+    """Requeue failed jobs, and reset their attempt counts.
 
-    Exits with 1 if one of them has not failed.
+    Exits with 1 if any of the jobs has not failed.
 
     \b
     twisted-kv queue retry mail order-17
@@ -214,9 +214,9 @@ async def _change(
 @click.argument("name")
 @pass_clients
 async def clear(options: ConnectionOptions, clients: CommandClients, name: str) -> int:
-    """Remove all jobs of the queue NAME, and print their number.
+    """Remove all jobs from the queue NAME, and print the count.
 
-    This includes delayed, failed and running jobs. The workers of running jobs are not interrupted.
+    This includes delayed, failed and running jobs. Workers are not interrupted.
 
     \b
     twisted-kv queue clear images
@@ -228,19 +228,21 @@ async def clear(options: ConnectionOptions, clients: CommandClients, name: str) 
 @queue.command()
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--attempts-max", type=IntegerRange(1), metavar="N", help="Keep a job as failed after so many attempts.")
+@click.option(
+    "--attempts-max", type=IntegerRange(1), metavar="N", help="Mark a job as failed after this many attempts."
+)
 @click.option(
     "--wait",
     type=NumberRange(0, SECONDS_MAX, max_open=True),
     metavar="SECONDS",
-    help="Exit with 0 when no job has come for this time. 0: as soon as none waits.",
+    help="Exit with 0 after this long without a job; 0 exits as soon as no job is waiting.",
 )
 @click.option(
     "--ttl",
     type=NumberRange(0, SECONDS_MAX, min_open=True),
     default=TTL_SECONDS,
     metavar="SECONDS",
-    help=f"Another worker gets the job this long after this one has died (default {TTL_SECONDS:g}).",
+    help=f"If this worker dies, reassign its job after this long (default {TTL_SECONDS:g}).",
 )
 @pass_connection_options
 def work(
@@ -251,12 +253,12 @@ def work(
     wait: float | None,
     ttl: float,
 ) -> int:
-    """Run COMMAND for each job of the queue NAME, one after the other.
+    """Run COMMAND for each job in the queue NAME, one at a time.
 
-    COMMAND reads the value of the job from its standard input. Its environment has TWISTED_KV_JOB_ID,
-    TWISTED_KV_ATTEMPT and TWISTED_KV_TOKEN. If it exits with 0, the job is done; otherwise the job is repeated after a
-    delay. Ctrl-C and SIGTERM are passed on to COMMAND; unless it then exits with 0, its job waits again. COMMAND is
-    ended as by "lock" if another worker could get the job.
+    COMMAND receives the job's value on standard input, and the environment variables TWISTED_KV_JOB_ID,
+    TWISTED_KV_ATTEMPT and TWISTED_KV_TOKEN. If it exits with 0, the job is done; otherwise the job is retried after a
+    delay. Ctrl-C and SIGTERM are forwarded to COMMAND, and the job is requeued unless COMMAND then exits with 0. As
+    with "lock", COMMAND is terminated before another worker can take the job.
 
     \b
     twisted-kv queue work images --attempts-max 5 -- ./resize.sh

@@ -55,13 +55,13 @@ ONLY_ONE: Final = "If the controllers were recovered before, stop these servers,
 @click.option(
     "--again",
     is_flag=True,
-    help="Replace an earlier recovery that used an older directory. Also needed for a first recovery if the "
-    "directories are a majority but are older copies, such as snapshots of machines.",
+    help="Replace an earlier recovery that used an older directory. Also required for a first recovery from a "
+    "majority of directories that are outdated copies, such as machine snapshots.",
 )
 @click.option(
     "--newer-servers-lost",
     is_flag=True,
-    help="Only with --data: let a group serve although the controllers know that its directory lacks writes.",
+    help="With --data only: let a group serve even if the controllers know that its directory is missing writes.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @pass_connection_options
@@ -70,19 +70,19 @@ def recover_command(
 ) -> int:
     """Recover a group that has lost a majority of its directories.
 
-    Use it only if those directories are lost permanently. The recovered group has one server; add others afterwards.
+    Use this only if the loss is permanent. The recovered group has one server; add more afterward.
 
-    Give all directories that are left of one group, or of the controllers, while their servers are stopped, and run it
-    as the user of the servers. The most advanced directory is used. Shows what it holds, and what may be missing,
-    before it asks; with --json, only --yes changes anything. The lost servers can never come back: make sure that they
-    stay off. If controllers are named, it is refused while a majority of the group answers.
+    Stop the servers, then run the command as their user, with all surviving directories of one group or of the
+    controllers. It picks the most up-to-date directory, shows what it contains and what may be missing, and prompts.
+    With --json, nothing changes without --yes. The lost servers must never return, so make sure that they stay off. If
+    controller endpoints are given, recovery is rejected while a majority of the group responds.
 
-    The directories are ranked by the epoch of their last log entry, which grows with each change of the voters, and
-    then by term and index; with Paxos, by applied and index. The column epoch is higher if a server has only heard of a
-    change. Do not judge by the column written, which also changes when a server is merely started.
+    Directories are ranked by the epoch of their last log entry, which increases whenever the voters change, then by
+    term and index (with Paxos, by the "applied" and "index" columns). The "epoch" column is higher if a server has only
+    been notified of a change. Do not rely on the "written" column, which also changes whenever a server starts.
 
-    On a kv-host, give --data in place of directories, while the host runs. The command then recovers each of its
-    servers whose group has no majority, and lets the group serve again.
+    On a kv-host, leave the host running and pass --data instead of directories. The command recovers each local server
+    whose group has no majority, and returns the group to service.
 
     \b
     twisted-kv recover --data /var/lib/kv

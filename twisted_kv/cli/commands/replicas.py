@@ -22,10 +22,10 @@ from twisted_kv.cluster_status.number_ranges import format_ranges
 @STATUS.command("hash")
 @pass_clients
 async def hash_command(options: ConnectionOptions, clients: CommandClients) -> int:
-    """Compare the data of the members of each group.
+    """Compare the data on each group's members.
 
-    Compares shard by shard, at the same applied index. Exits with 1 if any differ, and with 4 if some could not be
-    compared. The content is a hash of all keys and values; backup prints the same one for the same data.
+    Compares each shard at the same applied index. Exits with 1 if any differ, or 4 if some could not be compared.
+    "content" is a hash of all keys and values; 'backup' prints the same hash for the same data.
 
     \b
     twisted-kv hash
@@ -76,13 +76,13 @@ def write_comparison(found: Mapping[str, Any], as_json: bool, write_line: Callab
 @click.argument("directory", type=PathParameter(exists=True, file_okay=False, path_type=Path))
 @click.argument("table", required=False)
 @click.option("--check", is_flag=True, help="Read and verify all data.")
-@click.option("--values", is_flag=True, help="With the table entries: also show what was written.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, one line for each replica.")
+@click.option("--values", is_flag=True, help='With the "entries" table, also show the written data.')
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON per replica.")
 def inspect_command(directory: Path, table: str | None, check: bool, values: bool, as_json: bool) -> int:
-    """Show the directory of a replica, also of a running one.
+    """Inspect a replica's directory, even while it is running.
 
-    Changes nothing. With TABLE, prints the rows of a table or view as JSON lines; entries and sessions are decoded.
-    Exits with 1 if there is a problem with a file.
+    Changes nothing. With TABLE, prints the rows of a table or view as JSON Lines, decoding entries and sessions. Exits
+    with 1 if a file has a problem.
 
     \b
     twisted-kv inspect /var/lib/kv/group-1

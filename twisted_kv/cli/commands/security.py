@@ -47,11 +47,11 @@ USERS = cli.add_section("Users and certificates")
     show_default=True,
     type=PathParameter(path_type=Path),
     metavar="DIR",
-    help="Directory of the files.",
+    help="Output directory.",
 )
-@click.option("--label", default="twisted-kv", show_default=True, help="Name of the cluster; servers accept no other.")
+@click.option("--label", default="twisted-kv", show_default=True, help="Cluster name; servers reject any other.")
 @click.option(
-    "--host", "hosts", multiple=True, metavar="HOST", help="Name or address of the servers, in addition to localhost."
+    "--host", "hosts", multiple=True, metavar="HOST", help="Server name or address, in addition to localhost."
 )
 @click.option(
     "--days",
@@ -60,9 +60,9 @@ USERS = cli.add_section("Users and certificates")
     type=IntegerRange(1, 36500),
     help="Validity of new certificates, in days.",
 )
-@click.option("--renew", is_flag=True, help="Replace existing certificates; their hosts are kept.")
-@click.option("--new-authority", is_flag=True, help="Replace the authority; the old one stays trusted in DIR/ca.pem.")
-@click.option("--drop-old-authority", is_flag=True, help="Remove the old authority from DIR/ca.pem.")
+@click.option("--renew", is_flag=True, help="Replace existing certificates, keeping their hosts.")
+@click.option("--new-authority", is_flag=True, help="Replace the CA; the old one stays trusted in DIR/ca.pem.")
+@click.option("--drop-old-authority", is_flag=True, help="Remove the old CA from DIR/ca.pem.")
 def certs(
     names: tuple[str, ...],
     directory: Path,
@@ -75,8 +75,8 @@ def certs(
 ) -> int:
     """Create certificates for servers and users.
 
-    Also creates an authority if there is none. Existing certificates are kept unless --renew is given. The files are
-    DIR/KIND-NAME.pem and .key. The authority, DIR/ca.pem, is valid for ten years. Keep DIR/ca.key away from the
+    Also creates a certificate authority (CA) if there is none. Existing certificates are kept unless you pass --renew.
+    The files are DIR/KIND-NAME.pem and .key. The CA, DIR/ca.pem, is valid for ten years. Keep DIR/ca.key off the
     servers: it can certify any identity.
 
     \b
@@ -129,7 +129,7 @@ def certs(
 
 @USERS.group()
 def user() -> None:
-    """Manage users and their rights.
+    """Manage users and their permissions.
 
     \b
     twisted-kv user set bob --reads shared/ --writes bob/ --new-secret
@@ -140,21 +140,21 @@ def user() -> None:
 @user.command("set")
 @click.argument("name")
 @click.option(
-    "--reads", multiple=True, metavar="PREFIX", help='Allow reading of keys with this prefix; "" is every key.'
+    "--reads", multiple=True, metavar="PREFIX", help='Allow reading keys with this prefix; "" matches all keys.'
 )
 @click.option(
-    "--writes", multiple=True, metavar="PREFIX", help='Allow writing of keys with this prefix; "" is every key.'
+    "--writes", multiple=True, metavar="PREFIX", help='Allow writing keys with this prefix; "" matches all keys.'
 )
-@click.option("--admin", "everything", is_flag=True, help="Grant all rights.")
-@click.option("--new-secret", is_flag=True, help="Generate a password for the login, and print it once.")
+@click.option("--admin", "everything", is_flag=True, help="Grant all permissions.")
+@click.option("--new-secret", is_flag=True, help="Generate a password, and print it once.")
 @click.option("--secret-from", metavar="FILE", help="Read the password from a file; - reads standard input.")
-@click.option("--no-secret", is_flag=True, help="Allow certificates only; an existing password is deleted.")
+@click.option("--no-secret", is_flag=True, help="Allow only certificates; delete any existing password.")
 @click.option(
     "--out",
     type=PathParameter(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Write all that an application needs to connect into this file, with a new password unless --secret-from is "
-    "given. The application finds it by the variable TWISTED_KV_CREDENTIALS.",
+    help="Write a credentials file, with a new password unless you pass --secret-from. Applications find it through "
+    "TWISTED_KV_CREDENTIALS.",
 )
 @pass_connection_options
 def set_user(
@@ -168,9 +168,9 @@ def set_user(
     no_secret: bool,
     out: Path | None,
 ) -> int:
-    """Create a user, or replace the rights of one.
+    """Create a user, or replace a user's permissions.
 
-    The user has only the rights given here. An existing secret is kept unless an option replaces or deletes it.
+    The user gets only the permissions given here. An existing password is kept unless an option replaces or deletes it.
 
     \b
     twisted-kv user set shop --reads shop/ --writes shop/ --out shop.toml
@@ -275,7 +275,7 @@ async def remove_user(options: ConnectionOptions, clients: CommandClients, name:
 @user.command("list")
 @pass_clients
 async def list_users(options: ConnectionOptions, clients: CommandClients) -> int:
-    """Show all users and their rights.
+    """List all users and their permissions.
 
     \b
     twisted-kv user list --json
@@ -297,7 +297,7 @@ async def list_users(options: ConnectionOptions, clients: CommandClients) -> int
 async def audit(options: ConnectionOptions, clients: CommandClients, last: int) -> int:
     """Show the changes made by administrators.
 
-    Each record has time, user, change and result, and the hash of the one before it. Exits with 1 if a hash does not
+    Each record has the time, user, change, result, and the previous record's hash. Exits with 1 if a hash does not
     match.
 
     \b

@@ -42,16 +42,15 @@ INTERVAL = NumberRange(0.1, SECONDS_MAX)
 @click.option(
     "--check",
     is_flag=True,
-    help="Exit with 4 if some keys or the controllers are unavailable, and with 1 if something else needs an "
-    "administrator.",
+    help="Exit with 4 if any keys or the controllers are unavailable, or 1 if another problem needs an administrator.",
 )
 @pass_connection_options
 def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
-    """Show the status of every server, also without a quorum.
+    """Show the status of every server, even without a quorum.
 
-    Exits with 4 if no controller answers. With --check, also if the controllers or a group have no leader, or no
-    majority of voters that answer, if shards belong to no group, if a group is full, or if the controllers have lost a
-    configuration; and with 1 if a repair is blocked. With --watch, this applies to the last round.
+    Exits with 4 if no controller responds. With --check, also exits with 4 if a group or the controllers have no leader
+    or no responding majority of voters, shards are unassigned, a group is full, or the controllers have lost a
+    configuration. It exits with 1 if a repair is blocked. With --watch, the last update determines the exit status.
 
     \b
     twisted-kv status
@@ -103,16 +102,16 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     default=INTERVAL_SECONDS,
     show_default=True,
     metavar="SECONDS",
-    help="Time between two updates.",
+    help="Time between updates.",
 )
-@click.option("--once", is_flag=True, help="Print one frame and exit; takes one interval, to calculate rates.")
+@click.option("--once", is_flag=True, help="Print one frame and exit, after one interval to measure rates.")
 @pass_connection_options
 def top_command(options: ConnectionOptions, sort: str, interval: float, once: bool) -> int:
-    """Show groups and members live, until Ctrl-C.
+    """Show a live view of groups and members, until Ctrl-C.
 
-    Needs no quorum. Without a terminal, prints one frame per interval. "lag" is the number of committed entries that
-    are not applied yet, "stall" the longest time without an answer in the last minute, and "pending" the number of
-    shards that are moving.
+    Works without a quorum. Without a terminal, prints one frame per interval. "lag" is the number of committed entries
+    not yet applied, "stall" is the longest unresponsive period in the last minute, and "pending" is the number of
+    moving shards.
 
     \b
     twisted-kv top
@@ -153,14 +152,14 @@ def shard() -> None:
 
 @shard.command("explain")
 @click.argument("key_or_num", metavar="KEY|NUM")
-@click.option("--key", "is_key", is_flag=True, help="Take the argument for a key, even if it is a number.")
+@click.option("--key", "is_key", is_flag=True, help="Treat the argument as a key, even if it is a number.")
 @pass_clients
 async def shard_explain(options: ConnectionOptions, clients: CommandClients, key_or_num: str, is_key: bool) -> int:
-    """Show where a shard, or the shard of a key, is stored.
+    """Show where a shard, or a key's shard, is stored.
 
-    Shows its present and earlier groups, and what is still pending.
+    Lists its current and previous groups, and any pending steps.
 
-    Without a quorum of the controllers, shows what single servers report.
+    If the controllers have no quorum, shows what individual servers report.
 
     \b
     twisted-kv shard explain greeting

@@ -42,12 +42,11 @@ def debug() -> None:
 @click.argument("file", type=PathParameter(dir_okay=False, path_type=Path), metavar="FILE.tar.gz")
 @pass_clients
 async def bundle_command(options: ConnectionOptions, clients: CommandClients, file: Path) -> int:
-    """Write a new FILE for a bug report.
+    """Create a debug bundle in a new FILE, for a bug report.
 
-    The file contains the status, the hosts, the last events, configurations and versions, but no keys, values or
-    secrets.
+    The bundle contains the status, hosts, recent events, configurations and versions, but no keys, values or secrets.
 
-    Its manifest lists what it contains and what was left out. It is written even if no server answers.
+    Its manifest lists what was included and omitted. The bundle is written even if no server responds.
 
     \b
     twisted-kv debug bundle report.tar.gz

@@ -26,22 +26,20 @@ TESTS = cli.add_section("Tests")
 
 
 @TESTS.command()
-@click.option("--keep", is_flag=True, help="Leave the cluster running afterwards, until Ctrl-C.")
+@click.option("--keep", is_flag=True, help="Leave the cluster running afterward, until Ctrl-C.")
 @click.option(
     "--consensus",
     type=click.Choice(["raft", "paxos", MIXED]),
     default="raft",
     show_default=True,
-    help="Consensus algorithm; mixed: Raft for the controllers and one group, Paxos for the other groups.",
+    help="Consensus algorithm; mixed uses Raft for the controllers and one group, and Paxos for the rest.",
 )
-@click.option(
-    "--replicas", type=IntegerRange(2, 5), default=3, show_default=True, help="Servers of each group, 2 to 5."
-)
+@click.option("--replicas", type=IntegerRange(2, 5), default=3, show_default=True, help="Servers per group, 2 to 5.")
 def demo(keep: bool, consensus: str, replicas: int) -> int:
-    """Start a cluster on this machine and show what it can do.
+    """Start a local cluster and show what it can do.
 
-    Founds a cluster on one host, loads texts, and adds further hosts. Then it kills a host, which the cluster replaces
-    by itself, and reads everything back. A client writes all the time.
+    Creates a cluster on one host, loads sample texts, and adds more hosts. It then kills a host, which the cluster
+    replaces automatically, and reads everything back. A client keeps writing throughout.
 
     \b
     twisted-kv demo
@@ -69,33 +67,34 @@ def demo(keep: bool, consensus: str, replicas: int) -> int:
 @TESTS.command("simulate")
 @click.option("--seeds", type=IntegerRange(1), help="Number of runs; 20 unless --minutes is given.")
 @click.option("--from", "first", type=IntegerRange(0), metavar="SEED", help="First seed (default 1).")
-@click.option("--new-seeds", is_flag=True, help="Start with a random seed, which is printed.")
+@click.option("--new-seeds", is_flag=True, help="Start from a random seed, and print it.")
 @click.option("--seed", type=IntegerRange(0), help="Run only this seed.")
 @click.option(
     "--plan",
     metavar="NAME",
-    help="Faults to simulate; all: each plan in turn. Add /paxos or /mixed for other cores.  [default: everything]",
+    help='Faults to simulate; "all" cycles through the plans. Append /paxos or /mixed for other consensus cores.  '
+    "[default: everything]",
 )
-@click.option("--jobs", type=IntegerRange(1), help="Number of processes.  [default: one for each processor]")
-@click.option("--minutes", type=NumberRange(0), help="Start no more runs after this time.")
+@click.option("--jobs", type=IntegerRange(1), help="Number of processes.  [default: one per CPU]")
+@click.option("--minutes", type=NumberRange(0), help="Stop starting new runs after this long.")
 @click.option("--trace", is_flag=True, help="Print every event of a single run.")
-@click.option("--digests", is_flag=True, help="Print a digest of each run, which is the same on every Python.")
+@click.option("--digests", is_flag=True, help="Print each run's digest, which is the same on all Python versions.")
 @click.option(
     "--demand-rare",
     is_flag=True,
-    help="Fail if a rare event never happened; needs --plan all. Triples --seeds or --minutes if necessary.",
+    help="Fail if a rare event never occurred; requires --plan all. Triples --seeds or --minutes if necessary.",
 )
 @click.option(
     "--campaign",
     type=PathParameter(dir_okay=False, path_type=Path),
-    help="Record the runs in this file, and continue where it ends.",
+    help="Record runs in this file, and resume from its last run.",
 )
 @click.option("--report", is_flag=True, help="Show the runs recorded in the campaign.")
 def simulate_command(**options: Any) -> int:
     """Run simulated clusters with random faults, one per seed.
 
-    Violations are printed with their seed and the command that replays them. The exit status is then 1, and also if
-    the runs prove nothing.
+    Prints each violation with its seed and the command to replay it. Exits with 1 if there is a violation or the runs
+    are inconclusive.
 
     \b
     twisted-kv simulate
@@ -114,12 +113,12 @@ def simulate_command(**options: Any) -> int:
 @TESTS.command("explore")
 @click.option("--core", default="raft", show_default=True, help="Consensus core.")
 @click.option("--plan", metavar="NAME", help="Run only this plan (default: all).")
-@click.option("--budget", metavar="KIND=N,…", help="Limits for each kind of event, instead of a plan.")
+@click.option("--budget", metavar="KIND=N,…", help="Limit for each kind of event, instead of a plan.")
 @click.option("--depth", type=IntegerRange(0), help="Search breadth first, up to this many steps.")
 @click.option("--minutes", type=NumberRange(0, min_open=True), help="Time limit for each plan.")
-@click.option("--walks", type=IntegerRange(0), default=0, show_default=True, help="Number of random walks afterwards.")
-@click.option("--walk-depth", type=IntegerRange(1), default=100, show_default=True, help="Steps of each random walk.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the random walks.")
+@click.option("--walks", type=IntegerRange(0), default=0, show_default=True, help="Number of random walks afterward.")
+@click.option("--walk-depth", type=IntegerRange(1), default=100, show_default=True, help="Steps per random walk.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the random walks.")
 def explore_command(
     core: str,
     plan: str | None,
@@ -130,9 +129,9 @@ def explore_command(
     walk_depth: int,
     seed: int,
 ) -> int:
-    """Visit every state of three simulated consensus cores.
+    """Model-check every state of three simulated consensus cores.
 
-    The network may lose, repeat and delay messages. A violation is printed with the path to it; the exit status is then
+    The network may drop, duplicate and delay messages. On a violation, prints the steps that lead to it and exits with
     1.
 
     \b
@@ -168,7 +167,7 @@ def explore_command(
     type=IntegerRange(0, VALUE_BYTES_CEILING),
     default=256,
     show_default=True,
-    help="Size of a value.",
+    help="Size of each value.",
 )
 @click.option(
     "--connections",
@@ -183,8 +182,8 @@ def bench_command(
 ) -> int:
     """Measure the throughput and latency of a running cluster.
 
-    Every client sends a request, waits for the answer, and sends the next. The keys are deleted at the end, also after
-    Ctrl-C. They begin with twisted-kv-bench/. If some may be left, a warning is printed, and the exit status is 1.
+    Each client waits for a response before sending its next request. The keys start with twisted-kv-bench/ and are
+    deleted at the end, even after Ctrl-C. If some may remain, prints a warning and exits with 1.
 
     \b
     twisted-kv bench --clients 64 --seconds 10 --mix 90/10
