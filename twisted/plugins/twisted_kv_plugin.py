@@ -24,24 +24,24 @@ class _ServerCommand(ServiceMaker):
 kv_controller = _ServerCommand(
     "twisted-kv shard controller",
     "twisted_kv.server.controller",
-    "One replica of the shard controller: which group serves which shard.",
+    "A replica of the shard controller, which assigns shards to groups.",
     "kv-controller",
 )
 kv_group = _ServerCommand(
     "twisted-kv replica group",
     "twisted_kv.server.group",
-    "One replica of a group: serves the shards that the controller gives it.",
+    "A group member, which serves the shards assigned to its group.",
     "kv-group",
 )
 kv_host = _ServerCommand(
     "twisted-kv host",
     "twisted_kv.server.host",
-    "One machine of a cluster: runs the servers that the cluster places on it.",
+    "A cluster host, which runs the servers placed on this machine.",
     "kv-host",
 )
 kv_node = _ServerCommand(
     "twisted-kv node",
     "twisted_kv.server.node",
-    "A whole store in one process: a controller and a group of one replica each.",
+    "A single-process store, with one controller and one group member.",
     "kv-node",
 )

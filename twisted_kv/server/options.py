@@ -111,7 +111,7 @@ class PeerOptions(ServiceOptions):
     """Options of a service whose replicas have a fixed list of peers."""
 
     def opt_peer(self, peer: str) -> None:
-        """N=tcp:HOST:PORT: the endpoint of member N. Give it once for each member, including this one."""
+        """Endpoint of member N, as N=tcp:HOST:PORT. Repeat for each member, including this one."""
         self._add("peer", peer)
 
 
@@ -119,7 +119,7 @@ class ControllersOption(ServiceOptions):
     """Option of a service that gets its configurations from controllers."""
 
     def opt_controller(self, endpoint: str) -> None:
-        """Endpoint of a controller, such as tcp:HOST:PORT. Give it once for each controller."""
+        """Controller endpoint, such as tcp:HOST:PORT. Repeat for each controller."""
         self._add("controller", endpoint)
 
 

@@ -307,27 +307,26 @@ _HOST: Final[tuple[Kind, ...]] = ("host",)
 _WITH_CONTROLLER: Final[tuple[Kind, ...]] = ("controller", "node")
 
 _OPTIONS: Final = (
-    Option("data", read_directory, "Data directory, which no other server may use. It is created if it is missing."),
+    Option("data", read_directory, "Data directory, created if missing. Servers cannot share one."),
     Option(
         "address",
         read_address,
-        "IP address or DNS name at which other hosts and clients reach this machine (default: as at the last start, "
-        "or 127.0.0.1).",
+        "IP address or DNS name at which other hosts and clients reach this machine (default: the previous value, or "
+        "127.0.0.1).",
         _HOST,
         None,
     ),
     Option(
         "port",
         number(1, 65000),
-        f"Port of the host; its servers use the following ones (default: as at the last start, "
-        f"or {HOST_PORT_DEFAULT}).",
+        f"The host's port; its servers use the ports after it (default: the previous value, or {HOST_PORT_DEFAULT}).",
         _HOST,
         None,
     ),
     Option(
         "join",
         read_text,
-        "Token of the cluster to join, from `twisted-kv host token`. A host that has joined it ignores the token.",
+        "Join token from `twisted-kv host token`. Ignored if the host has already joined that cluster.",
         _HOST,
         None,
         attribute="join_token",
@@ -335,47 +334,47 @@ _OPTIONS: Final = (
     Option(
         "join-file",
         read_directory,
-        "File with that token, which keeps it out of the list of processes. The host waits for the file.",
+        "Read the join token from this file, to keep it out of the process list. The host waits for the file.",
         _HOST,
         None,
     ),
     Option(
         "zone",
         read_space,
-        "Failure domain, such as a rack or a data centre (default: as at the last start, or none).",
+        "Failure domain, such as a rack or data center (default: the previous value, or none).",
         _HOST,
         None,
     ),
     Option(
         "servers",
         number(0, PLACES_MAX),
-        "How many members of groups this host is to run; with 0, it runs at most a controller (default: as at the "
-        "last start, or its cores less one, but at least one).",
+        "Number of replica slots, each for one group member; with 0, the host runs at most a controller (default: "
+        "the previous value, or the number of cores minus one, at least 1).",
         _HOST,
         None,
     ),
     Option(
         "contact",
         read_contact,
-        "ADDRESS[:PORT] of a host that runs a controller. Needed only when all hosts have got new addresses.",
+        "ADDRESS[:PORT] of a host that runs a controller. Needed only if all host addresses have changed.",
         _HOST,
         None,
     ),
     Option(
         "certificate-names",
         read_names,
-        "Further names or addresses for the certificate of --web, --etcd and --redis, separated by commas. With "
-        "--address, they may have 300 characters.",
+        "Additional comma-separated names or addresses for the --web, --etcd and --redis certificate. At most 300 "
+        "characters, including --address.",
         _HOST,
         (),
     ),
     Option("listen", read_server_endpoint, "Endpoint to listen on, such as tcp:PORT:interface=ADDRESS.", _WITH_PEERS),
     Option("listen", read_server_endpoint, f"Endpoint to listen on (default {NODE_LISTEN}).", ("node",), NODE_LISTEN),
-    Option("node", number(1), "Number of this replica among its peers, from 1.", _WITH_PEERS),
+    Option("node", number(1), "This replica's number among its peers, starting at 1.", _WITH_PEERS),
     Option(
         "peer",
         read_peers,
-        "N=tcp:HOST:PORT: the endpoint of member N. Give it once for each member, including this one.",
+        "Endpoint of member N, as N=tcp:HOST:PORT. Repeat for each member, including this one.",
         _WITH_PEERS,
         {},
         repeats=True,
@@ -384,7 +383,7 @@ _OPTIONS: Final = (
     Option(
         "join",
         read_flag,
-        "Never found a group, but wait to be added to one by `twisted-kv member add`. --peer is then optional.",
+        "Wait to be added with `twisted-kv member add`, and never create a group. Makes --peer optional.",
         _WITH_PEERS,
         False,
         flag=True,
@@ -393,7 +392,7 @@ _OPTIONS: Final = (
     Option(
         "spare",
         read_flag,
-        "As --join, but once added only copy the data, until a voter has been silent for --replace-after.",
+        "Like --join, but only replicate the data until a voter has been unresponsive for --replace-after.",
         _WITH_PEERS,
         False,
         flag=True,
@@ -402,17 +401,17 @@ _OPTIONS: Final = (
     Option(
         "replace-after",
         read_seconds,
-        "Seconds of silence after which the leader gives the place of a voter to a spare; -1: never "
-        f"(default {REPLACE_SECONDS_DEFAULT}). The value of the leader counts, and a new leader starts the time again.",
+        f"Seconds before a spare replaces an unresponsive voter; -1 means never (default {REPLACE_SECONDS_DEFAULT}). "
+        "The leader's value applies, and a new leader restarts the timer.",
         _WITH_PEERS,
         REPLACE_SECONDS_DEFAULT,
         attribute="replace_seconds",
     ),
-    Option("gid", number(1), "Number of the group, from 1.", ("group",)),
+    Option("gid", number(1), "Group number, starting at 1.", ("group",)),
     Option(
         "controller",
         read_controllers,
-        "Endpoint of a controller, such as tcp:HOST:PORT. Give it once for each controller.",
+        "Controller endpoint, such as tcp:HOST:PORT. Repeat for each controller.",
         ("group",),
         repeats=True,
         attribute="controllers",
@@ -420,8 +419,8 @@ _OPTIONS: Final = (
     Option(
         "advertise",
         read_client_endpoint,
-        "Endpoint to which clients connect (default: derived from --listen). Remote clients older than 0.4 need it if "
-        "the server listens on all interfaces.",
+        "Endpoint that clients connect to (default: derived from --listen). Required for remote clients older than "
+        "0.4 if the server listens on all interfaces.",
         ("node",),
         None,
     ),
@@ -435,7 +434,7 @@ _OPTIONS: Final = (
     Option(
         "value-bytes-max",
         number(1, VALUE_BYTES_CEILING),
-        f"Largest size of a value in bytes, set when the cluster is created (default {VALUE_BYTES_DEFAULT // MIB} MiB, "
+        f"Maximum value size in bytes, fixed when the cluster is created (default {VALUE_BYTES_DEFAULT // MIB} MiB, "
         f"at most {VALUE_BYTES_CEILING // MIB} MiB).",
         _WITH_CONTROLLER,
         None,
@@ -443,115 +442,113 @@ _OPTIONS: Final = (
     Option(
         "memory-max",
         read_memory,
-        "Limit of the memory, such as 4G. A group refuses further data before it is reached, and a host divides it "
-        "among its servers (default: the memory of the machine, or a lower limit of the container or the service).",
+        "Memory limit, such as 4G. A group rejects new data before reaching it, and a host divides it among its "
+        "servers (default: the machine's memory, or the container or service limit if lower).",
         default=None,
     ),
     Option(
         "log-bytes-max",
         read_log_bytes,
-        f"Checkpoint and truncate the log beyond this many bytes; -1: never (default {LOG_BYTES_MAX_DEFAULT // MIB} "
-        "MiB, or a 32nd of the memory limit if that is less).",
+        "Checkpoint and truncate the log when it exceeds this size; -1 means never (default "
+        f"{LOG_BYTES_MAX_DEFAULT // MIB} MiB, or 1/32 of the memory limit if less).",
         default=LOG_BYTES_MAX_DEFAULT,
     ),
     Option(
         "compare-seconds",
         read_seconds,
-        "Interval at which members compare their data, and stop one that differs from a majority; -1: never "
-        f"(default {COMPARE_SECONDS_DEFAULT}).",
+        "Interval between consistency checks, which stop a member whose data differs from the majority; -1 means "
+        f"never (default {COMPARE_SECONDS_DEFAULT}).",
         ("group", "host"),
         COMPARE_SECONDS_DEFAULT,
     ),
     Option(
         "history-seconds",
         number(0),
-        f"Seconds to keep changes, for watches and for reads at a revision (default {HISTORY_SECONDS_DEFAULT}).",
+        f"Seconds of history to keep for watches and reads at a revision (default {HISTORY_SECONDS_DEFAULT}).",
         _WITH_GROUP,
         HISTORY_SECONDS_DEFAULT,
     ),
     Option(
         "history-bytes",
         number(0),
-        "Limit of the bytes of changes that are kept for watches and for reads at a revision, in addition to the "
-        f"latest 8 MiB (default {HISTORY_BYTES_DEFAULT // MIB} MiB, or a 16th of the memory limit if that is less).",
+        "Maximum bytes of history to keep for watches and reads at a revision, in addition to the latest 8 MiB "
+        f"(default {HISTORY_BYTES_DEFAULT // MIB} MiB, or 1/16 of the memory limit if less).",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
     ),
     Option(
         "connections-max",
         number(1),
-        "Limit of the connections to each of --listen, --etcd and --redis (default: as many as the limit of open "
-        "files allows).",
+        "Maximum connections to each of --listen, --etcd and --redis (default: as many as the open file limit allows).",
         default=None,
     ),
     Option(
         "round-trip-ms",
         number(1, 10_000),
-        "Longest time of a message between two peers and back, plus that of a sync of the disk; the same on all. A "
-        f"leader that fails is replaced after four to eight times as long (default {ROUND_TRIP_MS_DEFAULT}).",
+        "Maximum round-trip time between peers, plus one disk sync; use the same value on all peers. A failed leader "
+        f"is replaced after 4 to 8 times this long (default {ROUND_TRIP_MS_DEFAULT}).",
         (*_WITH_PEERS, "host"),
         ROUND_TRIP_MS_DEFAULT,
     ),
     Option(
         "consensus",
         one_of("raft", "paxos"),
-        "Consensus algorithm, raft (default) or paxos; the same on all peers, fixed when the directory is created.",
+        "Consensus algorithm: raft (default) or paxos. Must match on all peers; fixed when the directory is created.",
         _WITH_REPLICAS,
         "raft",
     ),
     Option(
         "tls-ca",
         read_file,
-        "PEM file: the certificate authority to trust. Turns on TLS and authentication.",
+        "CA certificate to trust (PEM). Enables TLS and authentication.",
         _WITH_REPLICAS,
         None,
     ),
     Option(
         "tls-cert",
         read_file,
-        "PEM file: this server's certificate, and any intermediate ones up to --tls-ca.",
+        "This server's certificate, with any intermediates up to --tls-ca (PEM).",
         _WITH_REPLICAS,
         None,
     ),
     Option(
         "tls-key",
         read_file,
-        "PEM file: the private key of --tls-cert, readable by this user only.",
+        "Private key for --tls-cert (PEM), readable only by this user.",
         _WITH_REPLICAS,
         None,
     ),
     Option(
         "requests-per-second",
         number(1),
-        "Limit of requests of each user or administrator to this server; needs TLS (default: none).",
+        "Rate limit on this server for each user or administrator; requires TLS (default: none).",
         default=None,
     ),
     Option(
         "insecure",
         read_flag,
-        "Allow listening on other addresses than loopback, without encryption and authentication.",
+        "Allow listening on non-loopback addresses without encryption or authentication.",
         default=False,
         flag=True,
     ),
     Option(
         "web",
         read_server_endpoint,
-        "Server endpoint for metrics, health and the console over HTTP (default: none).",
+        "HTTP endpoint for metrics, health checks and the console (default: none).",
         default=None,
     ),
     Option(
         "etcd",
         read_server_endpoint,
-        "Server endpoint for clients of etcd: its API by gRPC and as JSON (default: none).",
+        "Endpoint of the etcd listener, for gRPC and JSON (default: none).",
         default=None,
     ),
     Option(
         "etcd-space",
         read_space,
-        f"Name of the space that the clients of --etcd use; its keys are in one shard. Without this option, they use "
-        f"the space named {ETCD_SPACE!r}.",
+        f"Name of the space that etcd clients use; all its keys are in one shard (default {ETCD_SPACE!r}).",
         default=ETCD_SPACE,
     ),
-    Option("redis", read_server_endpoint, "Server endpoint for clients of Redis (default: none).", default=None),
-    Option("log-format", one_of("text", "json"), "text (default), or json: one object per line.", default="text"),
+    Option("redis", read_server_endpoint, "Endpoint of the Redis listener (default: none).", default=None),
+    Option("log-format", one_of("text", "json"), "text (default), or json for one object per line.", default="text"),
 )
