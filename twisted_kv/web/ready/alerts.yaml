@@ -3,7 +3,7 @@
 groups:
   - name: twisted-kv
     rules:
-      # A host is the label "instance" without its port.
+      # A host is identified by the "instance" label without its port.
       - alert: TwistedKvHostDown
         expr: >-
           count by (job, host) (label_replace(up == 0, "host", "$1", "instance", "(.*):[0-9]+")) > 1
@@ -13,7 +13,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "None of the {{ $value }} servers on host {{ $labels.host }} can be scraped"
-          description: twisted-kv status names the servers, and shows what the groups still survive.
+          description: twisted-kv status lists the servers, and how many more failures each group can survive.
 
       - alert: TwistedKvHostCritical
         expr: >-
@@ -25,8 +25,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The failure of host {{ $labels.host }} alone would stop {{ $labels.kind }} {{ $labels.gid }}"
-          description: The host has {{ $value }} of the voters, which is half of them or more. Move one to another host.
+          summary: "Losing host {{ $labels.host }} would stop {{ $labels.kind }} {{ $labels.gid }}"
+          description: The host has {{ $value }} of the voters, which is at least half. Move one to another host.
 
       - alert: TwistedKvServerDown
         expr: >-
@@ -41,7 +41,7 @@ groups:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: Start or repair it. A group serves as long as a majority of its members is up.
 
-      # The next seven rules are for a cluster of kv-host. The leader of the controllers reports on all hosts.
+      # The next seven rules are for kv-host clusters. The controller leader reports on all hosts.
       - alert: TwistedKvHostSilent
         expr: >-
           max by (job, host) (twisted_kv_host_silent_seconds) > 0
@@ -49,16 +49,16 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Host {{ $labels.host }} does not report to the controllers"
-          description: Start it again, or run twisted-kv host remove if it is gone for good.
+          summary: "Host {{ $labels.host }} is not reporting to the controllers"
+          description: Restart it, or run twisted-kv host remove if it is permanently gone.
 
       - alert: TwistedKvServerNotReady
         expr: twisted_kv_server_ready == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.server }} on {{ $labels.instance }} does not run, or is not ready"
-          description: /readyz of the host and twisted-kv host list show the reason. A large copy can take this long.
+          summary: "{{ $labels.server }} on {{ $labels.instance }} is down or not ready"
+          description: See the host's /readyz and twisted-kv host list. A large data copy can take this long.
 
       - alert: TwistedKvPlacementBlocked
         expr: max by (job) (twisted_kv_placement_blocked) > 0
@@ -66,30 +66,30 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster cannot replace or move a server without an administrator
-          description: twisted-kv host list shows the reason. Usually the cluster needs a further host.
+          description: twisted-kv host list shows the reason. Usually the cluster needs another host.
 
       - alert: TwistedKvBackupOld
         expr: max by (job) (twisted_kv_backup_age_seconds / twisted_kv_backup_interval_seconds) > 2
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: No regular backup has succeeded for more than two intervals
-          description: twisted-kv status shows the age of the last good backup, and why the last attempt has failed.
+          summary: No scheduled backup has succeeded for over two intervals
+          description: twisted-kv status shows the age of the last good backup, and why the last attempt failed.
 
       - alert: TwistedKvZoneCritical
         expr: max by (job) (twisted_kv_placement_warnings) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: The failure of one zone would stop a group
-          description: The cluster needs hosts with places in three zones. twisted-kv host list shows the zones.
+          summary: Losing one zone would stop a group
+          description: The cluster needs replica slots in three zones. twisted-kv host list shows the zones.
 
       - alert: TwistedKvLinkBroken
         expr: max by (job) (twisted_kv_broken_links) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Two running hosts do not reach each other"
+          summary: "Two running hosts cannot reach each other"
           description: twisted-kv host list names them. Check the network and the firewalls between them.
 
       - alert: TwistedKvHostCannotReport
@@ -105,8 +105,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A group of the cluster has no leader
-          description: Some keys are unavailable. twisted-kv host list shows the hosts of the group.
+          summary: A group has no leader
+          description: Some keys are unavailable. twisted-kv host list shows the group's hosts.
 
       - alert: TwistedKvNoLeader
         expr: max by (job, kind, gid) (twisted_kv_has_leader * twisted_kv_voter) == 0
@@ -115,10 +115,10 @@ groups:
         annotations:
           summary: "{{ $labels.kind }} {{ $labels.gid }} has no leader"
           description: >-
-            No voter knows a leader, so no request is answered. Most likely a majority of the members is down, or they
-            cannot reach each other; /readyz?verbose of each one shows its checks.
+            No voter has a leader, so no requests are served. Most likely, a majority of the members are down or cannot
+            reach each other. Check /readyz?verbose on each one.
 
-      # A cluster of hosts removes groups by itself; TwistedKvGroupUnserved covers it.
+      # A cluster of hosts removes groups automatically; TwistedKvGroupUnserved covers that case.
       - alert: TwistedKvGroupGone
         expr: >-
           max by (job, kind, gid) (max_over_time(twisted_kv_formed[1h]))
@@ -128,14 +128,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No member of {{ $labels.kind }} {{ $labels.gid }} can be scraped"
-          description: All of its servers are down, so start them. If the group was removed, this ends after an hour.
+          description: All of its servers are down; start them. If the group was removed, this alert clears after an hour.
 
       - alert: TwistedKvGroupOnOneServer
         expr: max by (job, gid) (twisted_kv_alone) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Group {{ $labels.gid }} is degraded: one server serves alone"
+          summary: "Group {{ $labels.gid }} is degraded: only one server is active"
           description: >-
             New writes are on one disk only, and the group stops if this server fails. Start the other one, or replace
             it. See "A group of two" in docs/controllers-and-groups/procedures.md.
@@ -145,7 +145,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} knows no leader"
+          summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} has no leader"
           description: It cannot reach a majority of the members. Check its network and its addresses.
 
       - alert: TwistedKvNotFormed
@@ -153,14 +153,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} waits until its group has formed"
-          description: A new group forms once every listed peer has answered with an empty directory.
+          summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} is waiting for its group to form"
+          description: A new group forms once every listed peer has responded with an empty directory.
 
       - alert: TwistedKvLeaderChanges
         expr: max by (job, kind, gid) (increase(twisted_kv_leader_changes_total[10m])) > 4
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.kind }} {{ $labels.gid }} changes its leader repeatedly"
+          summary: "{{ $labels.kind }} {{ $labels.gid }} keeps changing leaders"
           description: >-
             Each change interrupts writes. Look for a blocked reactor, slow disks and lost messages. If the network or
             the disks are always slow, raise --round-trip-ms.
@@ -170,10 +170,10 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires soon, or its new files do not match"
+          summary: "A certificate on {{ $labels.instance }} expires soon, or its new files do not match"
           description: >-
-            After that, new connections fail. A host renews its own certificates if it reaches a host with a controller.
-            Otherwise renew the certificate, or replace the authority if it expires first; no restart is needed.
+            After expiry, new connections fail. A host renews its own certificates if it can reach a controller's host.
+            Otherwise renew the certificate, or replace the CA if it expires first; no restart is needed.
             See "Renew certificates" and "Replace the CA" in docs/controllers-and-groups/procedures.md.
 
       - alert: TwistedKvSlowFsync
@@ -183,18 +183,18 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Log writes of {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} are slow"
-          description: One in a hundred takes more than 0.1 s, and so do writes of clients. Use a faster or idler disk.
+          summary: "Log writes on {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} are slow"
+          description: The 99th percentile exceeds 0.1 s, which delays client writes. Use a faster or less busy disk.
 
       - alert: TwistedKvStalls
         expr: twisted_kv_reactor_stall_seconds > 0.25
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The reactor of {{ $labels.instance }} {{ $labels.server }} is blocked at times"
+          summary: "The reactor on {{ $labels.instance }} {{ $labels.server }} is stalling"
           description: >-
-            Nothing was answered for {{ $value | humanizeDuration }} in the last minute; from 0.4 s on, a leader is
-            replaced. Possible causes: too few cores, a slow disk, large requests.
+            The server stalled for {{ $value | humanizeDuration }} in the last minute; a leader is replaced after
+            0.4 s. Possible causes: too few cores, a slow disk, large requests.
 
       - alert: TwistedKvReplicaLagging
         expr: >-
@@ -206,7 +206,7 @@ groups:
           summary: "A replica of {{ $labels.kind }} {{ $labels.gid }} is behind"
           description: >-
             Reported by node {{ $labels.node }}, for itself or for peer {{ $labels.peer }}. Until it has caught up, the
-            loss of another member may stop the group. Check its disk, processor and network.
+            loss of another member may stop the group. Check its disk, CPU and network.
 
       - alert: TwistedKvCopyInsteadOfVoter
         expr: twisted_kv_voter == 0 and on (instance, kind, gid) twisted_kv_formed == 1 unless twisted_kv_spare == 1
@@ -215,7 +215,7 @@ groups:
         annotations:
           summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} does not vote"
           description: >-
-            It has not caught up after it was added, was away from its group of two, or lost its directory. The group
+            It has not caught up since being added, returning to its group of two, or losing its directory. The group
             survives fewer failures than it should. See "votes when it has caught up" in docs/troubleshoot/symptoms.md.
 
       - alert: TwistedKvMigrationStuck
@@ -225,10 +225,10 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Shard migrations of group {{ $labels.gid }} make no progress"
+          summary: "Shard migrations in group {{ $labels.gid }} are stuck"
           description: >-
-            Shards are moving, but no data was received or sent for 15 minutes. The other group may be down, or have
-            other endpoints than configured: see "Correct the address of a group" in
+            Shards are moving, but no data was received or sent for 15 minutes. The other group may be down, or its
+            configured endpoints may be wrong. See "Correct the address of a group" in
             docs/controllers-and-groups/procedures.md.
 
       - alert: TwistedKvDiskFull
@@ -236,21 +236,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} is full"
-          description: Free some space. It neither leads nor votes until then, and continues by itself.
+          description: Free some space. The member cannot lead or vote until then, and resumes automatically.
 
       - alert: TwistedKvDiskFillsUp
         expr: twisted_kv_disk_free_bytes < 2 * (twisted_kv_database_bytes + twisted_kv_log_bytes)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Little disk space is left for {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }}"
-          description: "{{ $value | humanize1024 }}B are free; installing a snapshot needs as much as the present data."
+          summary: "Disk space is low on {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }}"
+          description: "{{ $value | humanize1024 }}B are free; installing a snapshot needs room for a copy of the data."
 
       - alert: TwistedKvMemoryFull
         expr: max by (job, gid) (max_over_time(twisted_kv_memory_full[2m])) == 1
         labels: {severity: critical}
         annotations:
-          summary: "Group {{ $labels.gid }} is full, and refuses further data"
+          summary: "Group {{ $labels.gid }} is full and is rejecting new data"
           description: Delete keys, add a group or a host, or give the servers more memory.
 
       - alert: TwistedKvMemoryLacking
@@ -258,7 +258,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Node {{ $labels.node }} of group {{ $labels.gid }} lacks the memory for the data that it should receive"
+          summary: "Node {{ $labels.node }} of group {{ $labels.gid }} has too little memory for incoming data"
           description: Run twisted-kv status. Give the server more memory, or delete keys.
 
       - alert: TwistedKvMemoryFillsUp
@@ -266,16 +266,16 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.node }} of group {{ $labels.gid }} has used more than 80 % of its memory for data"
-          description: At 100 % the group refuses further data. Add a group or a host, or give the servers more memory.
+          summary: "Node {{ $labels.node }} of group {{ $labels.gid }} has used more than 80% of its data capacity"
+          description: At 100%, the group rejects new data. Add a group or a host, or give the servers more memory.
 
       - alert: TwistedKvDiskStalled
         expr: twisted_kv_disk_stalled == 1 and twisted_kv_disk_full == 0
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "A log write of {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} does not finish"
-          description: The disk hangs. The replica has given up leadership.
+          summary: "A log write on {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} is stuck"
+          description: The disk is unresponsive. The replica has given up leadership.
 
       - alert: TwistedKvReplicasDiffer
         expr: sum by (job, gid, result) (increase(twisted_kv_comparisons_total{result=~"differ|undecided"}[1h])) > 0
@@ -283,16 +283,16 @@ groups:
         annotations:
           summary: "Members of group {{ $labels.gid }} have different data ({{ $labels.result }})"
           description: >-
-            The log of the leader names them. Members that differ from a majority have stopped. If no majority agrees,
-            none has stopped, and an operator must find out which data is right. See "The members have different data"
+            The leader's log lists them. Members that differ from a majority have stopped. If no majority agrees,
+            none has stopped, and an operator must decide which data is correct. See "The members have different data"
             in docs/troubleshoot/repair.md.
 
       - alert: TwistedKvOldLock
         expr: twisted_kv_oldest_lock_seconds > 10
         labels: {severity: critical}
         annotations:
-          summary: "Keys of group {{ $labels.gid }} are locked by a transaction that waits for group {{ $labels.home }}"
-          description: Nobody can write these keys until that group has a leader again.
+          summary: "Keys in group {{ $labels.gid }} are locked by a transaction waiting for group {{ $labels.home }}"
+          description: These keys cannot be written until that group has a leader again.
 
       - alert: TwistedKvControllersUnreachable
         expr: twisted_kv_controllers_reachable == 0
@@ -307,7 +307,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.gid }} refuses requests because of overload"
+          summary: "Group {{ $labels.gid }} is overloaded and rejecting requests"
           description: Add hosts or groups, or send fewer and larger batches.
 
       - alert: TwistedKvError
@@ -315,4 +315,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} failed in {{ $labels.verb }} because of a bug"
-          description: Report it, with the traceback of the event call_broke in the log.
+          description: Report it, with the traceback from the call_broke log event.
