@@ -66,7 +66,7 @@ def take_all(hosts: RealHosts, browser: Any, folder: Path) -> None:
     with subprocess.Popen([*bench, "--clients", "1"], stdout=subprocess.DEVNULL) as running:
         try:
             page.wait_for_selector('#figures div:has-text("operations/s") dd:text-matches("[1-9]")')
-            page.get_by_role("button", name="Take the controls").click()
+            page.get_by_role("button", name="Enable access").click()
             page.locator("#login-do").click()
             page.wait_for_selector(".host button")
             camera.take(page, "light", "#attention[hidden]")

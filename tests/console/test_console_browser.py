@@ -177,7 +177,7 @@ def test_the_page_reconnects_to_a_restarted_server(cluster: ServedCluster, conso
     page = ready(console(cluster.page("200-3")))
     cluster.kill("200-3")
     page.wait_for_selector('#live[data-state="lost"]')
-    page.wait_for_selector('#notice:has-text("does not answer; trying again")')
+    page.wait_for_selector('#notice:has-text("is not responding; retrying")')
     assert owners(page) == {"100": 12, "200": 12}, "the last known state is still shown"
     cluster.start("200-3")
     page.wait_for_selector(LIVE)
@@ -193,8 +193,8 @@ def test_a_move_without_a_login(cluster: ServedCluster, console: Any) -> None:
     page = ready(console(cluster.page()))
     page.locator("#s5").click()
     assert page.locator("#mover").is_hidden()
-    page.get_by_role("button", name="Take the controls").click()
-    dialog(page, "login-dialog").get_by_role("button", name="Take the controls").click()
+    page.get_by_role("button", name="Enable access").click()
+    dialog(page, "login-dialog").get_by_role("button", name="Enable access").click()
     page.wait_for_selector("#mover:visible")
     page.locator("#taker").select_option("200")
     page.get_by_role("button", name="Plan the move").click()
@@ -208,7 +208,7 @@ def test_a_move_without_a_login(cluster: ServedCluster, console: Any) -> None:
     page.wait_for_selector('#s5:text-is("100")')
     page.reload()
     page.get_by_role("button", name="Log out").click()
-    page.wait_for_selector("#enter:has-text('Take the controls')")
+    page.wait_for_selector("#enter:has-text('Enable access')")
 
 
 @pytest.mark.may_log("409")
@@ -217,8 +217,8 @@ def test_a_server_is_added_and_removed(cluster: ServedCluster, console: Any) -> 
     endpoint = cluster.start_joining(200, 4)
     page = ready(console(cluster.page()))
     assert page.get_by_role("button", name="Servers…").count() == 0
-    page.get_by_role("button", name="Take the controls").click()
-    dialog(page, "login-dialog").get_by_role("button", name="Take the controls").click()
+    page.get_by_role("button", name="Enable access").click()
+    dialog(page, "login-dialog").get_by_role("button", name="Enable access").click()
     group = page.locator("#g200")
 
     def change(**fields: str) -> None:
@@ -249,8 +249,8 @@ def test_a_server_is_added_and_removed(cluster: ServedCluster, console: Any) -> 
 @pytest.mark.may_log("403")
 def test_an_ended_session_is_reported(cluster: ServedCluster, console: Any) -> None:
     page = ready(console(cluster.page()))
-    page.get_by_role("button", name="Take the controls").click()
-    dialog(page, "login-dialog").get_by_role("button", name="Take the controls").click()
+    page.get_by_role("button", name="Enable access").click()
+    dialog(page, "login-dialog").get_by_role("button", name="Enable access").click()
     page.locator("#g200").get_by_role("button", name="Remove…").click()
     page.wait_for_selector('#plan-lines:has-text("from group 200 to group 100: 12 shards")')
     dialog(page, "plan").get_by_role("button", name="Cancel").click()
@@ -262,7 +262,7 @@ def test_an_ended_session_is_reported(cluster: ServedCluster, console: Any) -> N
 
 def show_keys(page: Any, prefix: str) -> Any:
     """Search for keys; return the locator of their rows."""
-    page.get_by_label("Beginning with").fill(prefix)
+    page.get_by_label("Key prefix").fill(prefix)
     page.get_by_role("button", name="Show keys").click()
     page.wait_for_selector('#keys-count:visible:not(:has-text("reading"))')
     return page.locator("#keys tbody tr")
@@ -274,9 +274,9 @@ def test_keys_are_shown_page_by_page(cluster: ServedCluster, console: Any) -> No
     cluster.kv("put", "expires/1", "x", "--ttl", "500")
     page = ready(console(cluster.page("200-1")))
     assert page.get_by_role("button", name="Show keys").is_hidden()
-    assert page.locator("#keys-closed").inner_text() == "Take the controls to see keys."
-    page.get_by_role("button", name="Take the controls").click()
-    dialog(page, "login-dialog").get_by_role("button", name="Take the controls").click()
+    assert page.locator("#keys-closed").inner_text() == "Enable access to see keys."
+    page.get_by_role("button", name="Enable access").click()
+    dialog(page, "login-dialog").get_by_role("button", name="Enable access").click()
     assert show_keys(page, "page/").count() == 100
     for count in (200, 205):
         page.get_by_role("button", name="Show more keys").click()
@@ -285,7 +285,7 @@ def test_keys_are_shown_page_by_page(cluster: ServedCluster, console: Any) -> No
     assert page.locator("#keys-next").is_hidden()
     assert re.search(r"[78] min", show_keys(page, "expires/").inner_text())
     assert show_keys(page, "nothing/").count() == 0
-    assert page.locator("#keys-count").inner_text() == "There are no keys with this beginning."
+    assert page.locator("#keys-count").inner_text() == "There are no keys with this prefix."
 
 
 def test_keys_and_values_are_never_markup(cluster: ServedCluster, console: Any) -> None:
@@ -294,8 +294,8 @@ def test_keys_and_values_are_never_markup(cluster: ServedCluster, console: Any) 
     cluster.kv("load", "-", feed=json.dumps({"key": key, "value": value}))
     page = ready(console(cluster.page("100-1")))
     page.on("dialog", lambda opened: pytest.fail(f"a script has run: {opened.message}"))
-    page.get_by_role("button", name="Take the controls").click()
-    dialog(page, "login-dialog").get_by_role("button", name="Take the controls").click()
+    page.get_by_role("button", name="Enable access").click()
+    dialog(page, "login-dialog").get_by_role("button", name="Enable access").click()
     row = show_keys(page, "markup/<img")
     assert row.locator(".name").inner_text() == r"markup/<img src=x onerror=alert(1)>\u{202e}&amp;\n%2F"
     row.get_by_role("button").click()
@@ -315,9 +315,9 @@ def test_queues_are_shown_with_their_counts(cluster: ServedCluster, console: Any
     for arguments in (["mail", "1"], ["mail", "2"], ["<img src=x>\n", "later", "--delay", "1h"]):
         cluster.kv("queue", "add", *arguments)
     page = ready(console(cluster.page("200-1")))
-    assert page.locator("#queues-note").inner_text() == "Take the controls to see queues."
-    page.get_by_role("button", name="Take the controls").click()
-    dialog(page, "login-dialog").get_by_role("button", name="Take the controls").click()
+    assert page.locator("#queues-note").inner_text() == "Enable access to see queues."
+    page.get_by_role("button", name="Enable access").click()
+    dialog(page, "login-dialog").get_by_role("button", name="Enable access").click()
     page.get_by_role("button", name="Show queues").click()
     page.wait_for_selector("#queues table")
     later, (*mail, age) = queue_rows(page)
@@ -350,8 +350,8 @@ def test_a_user_sees_only_keys_that_he_may_read(tls_node: TlsNode, console: Any)
     dialog(page, "login-dialog").get_by_role("button", name="Log in").click()
     page.wait_for_selector('#enter:has-text("Log out bob")')
     assert show_keys(page, "").locator(".name").all_inner_texts() == ["bob/1"]
-    assert page.locator("#keys-count").inner_text() == "1 key. You may read only keys that begin with bob/."
-    page.get_by_label("Beginning with").fill("other/")
+    assert page.locator("#keys-count").inner_text() == "1 key. You can read only keys that start with bob/."
+    page.get_by_label("Key prefix").fill("other/")
     page.get_by_role("button", name="Show keys").click()
     page.wait_for_selector('#keys-wrong:has-text("user bob may not read keys with this prefix")')
     assert page.get_by_role("button", name="Remove…").count() == 0, "he may change nothing"
@@ -377,9 +377,9 @@ def test_failed_jobs_are_shown_as_text_and_changed_by_a_user_with_the_right(tls_
     page.get_by_label("Password").fill(secret)
     dialog(page, "login-dialog").get_by_role("button", name="Log in").click()
     page.get_by_role("button", name="Show queues").click()
-    show, jobs = page.get_by_role("button", name=f"Show the failed jobs of {name}"), page.locator("#failed-jobs li")
+    show, jobs = page.get_by_role("button", name=f"Show failed jobs in {name}"), page.locator("#failed-jobs li")
     show.click()
-    page.wait_for_selector('#failed-note:has-text("You may not change this queue.")')
+    page.wait_for_selector('#failed-note:has-text("You have read-only access to this queue.")')
     assert jobs.locator("strong").all_inner_texts() == ["a" + markup, "b"] and not jobs.locator("button, img").count()
     assert jobs.first.locator("pre").all_inner_texts() == ["false has ended with status 1", markup]
     assert re.search(r"1 attempt, failed on \d.*, worker \S+:\d+", jobs.first.inner_text())

@@ -26,7 +26,7 @@ function setLogin(next) {
   const button = byId("enter");
   button.hidden = login.way_in === null && login.name === null;
   const isLoggedIn = login.name !== null;
-  setText(button, isLoggedIn ? `Log out${login.name ? ` ${login.name}` : ""}` : login.way_in === "press" ? "Take the controls" : "Log in");
+  setText(button, isLoggedIn ? `Log out${login.name ? ` ${login.name}` : ""}` : login.way_in === "press" ? "Enable access" : "Log in");
   const leave = (gid) => plan({ kind: "leave", gid }, `Remove group ${gid}`);
   groups.setActions(login.may_change ? { leave, changeServers: servers.open } : null);
   hosts.setActions(login.may_change ? plan : null);
@@ -104,12 +104,12 @@ async function toggleLogin() {
   }
   const open = login.way_in === "press";
   byId("login-fields").hidden = open;
-  for (const id of ["login-title", "login-do"]) setText(byId(id), open ? "Take the controls" : "Log in");
+  for (const id of ["login-title", "login-do"]) setText(byId(id), open ? "Enable access" : "Log in");
   setText(
     byId("login-text"),
     open
-      ? "This server has no login: everybody who can connect to it may see all keys and change the cluster. You see the plan of a change before it is made."
-      : `${login.shows_keys ? "You see the keys that this user may read. Changes need an administrator." : "Use the name and password of an administrator."} With a certificate in the browser, no login is needed.`,
+      ? "This server requires no login: anyone who can connect can see all keys and change the cluster. You can review each change before it is made."
+      : `${login.shows_keys ? "You will see the keys that this user can read. Changes require an administrator." : "Enter an administrator's name and password."} No login is needed if your browser has a client certificate.`,
   );
   setText(byId("login-error"), "");
   return byId("login-dialog").showModal();

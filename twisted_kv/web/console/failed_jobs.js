@@ -15,7 +15,7 @@ export function hide() {
 export function show(queue) {
   hide();
   byId("failed").hidden = false;
-  byId("failed-title").replaceChildren("Failed jobs of ", h("span", {}, ...visible(queue)));
+  byId("failed-title").replaceChildren("Failed jobs in ", h("span", {}, ...visible(queue)));
   setText(byId("failed-note"), "reading…");
   return refresh(queue);
 }
@@ -37,8 +37,8 @@ async function refresh(queue, change = null) {
 
 function summary({ jobs, has_more: hasMore, may_change: mayChange }) {
   if (!jobs.length) return "This queue has no failed jobs.";
-  const more = hasMore ? `These are the first ${jobs.length}. "twisted-kv queue jobs" shows all. ` : "";
-  return more + (mayChange ? "" : "You may not change this queue.");
+  const more = hasMore ? `Showing the first ${jobs.length}. "twisted-kv queue jobs" lists them all. ` : "";
+  return more + (mayChange ? "" : "You have read-only access to this queue.");
 }
 
 function makeItem(queue, job, mayChange) {
@@ -52,7 +52,7 @@ function makeItem(queue, job, mayChange) {
     made.addEventListener("click", () => (!question || confirm(question)) && refresh(queue, { change, id: encode(job.id) }));
     return made;
   };
-  const buttons = h("p", {}, button("retry", "Retry"), " ", button("cancel", "Cancel the job", "Delete this job for good?"));
+  const buttons = h("p", {}, button("retry", "Retry"), " ", button("cancel", "Cancel the job", "Permanently delete this job?"));
   return h(
     "li",
     {},

@@ -54,7 +54,7 @@ function makeCard(gid) {
   servers.addEventListener("click", () => actions?.changeServers(gid));
   const why = h("p", { class: "why" });
   const body = h("tbody");
-  const heads = [["", "node"], ["", "role"], ["num", "lag"], ["num wide", "ops/s"], ["num wide", "stall"], ["", "at"]];
+  const heads = [["", "node"], ["", "role"], ["num", "lag"], ["num wide", "ops/s"], ["num wide", "stall"], ["", "address"]];
   const row = h("tr", {}, ...heads.map(([name, text]) => h("th", { scope: "col", class: name || null }, text)));
   const table = h("table", { "aria-labelledby": `g${gid}-title` }, h("thead", {}, row), body);
   const element = h("article", { class: "group", id: `g${gid}`, "aria-labelledby": `g${gid}-title` });
@@ -66,10 +66,10 @@ function updateCard(card, group) {
   const isController = group.group === "controller";
   const words = [`${group.up} of ${group.servers ?? group.up} up`, group.is_pair ? "group of two" : null, group.term === null ? null : `term ${group.term}`];
   if (!isController) words.push(`${formatInteger(group.shards)} shards`, `${formatInteger(group.keys)} keys`, formatBytes(group.bytes), `${formatRate(group.operations_per_second)} ops/s`);
-  if (Number.isFinite(group.memory_percent)) words.push(`memory ${group.memory_percent} % full`);
+  if (Number.isFinite(group.memory_percent)) words.push(`memory ${group.memory_percent}% full`);
   words.push(group.survives);
   setText(card.facts, words.filter(Boolean).join(" · "));
-  const left = { free: "has left; holds no data, can be shut down", needed: "has left; still holds data that others need", unknown: "has left; others may still need its data" };
+  const left = { free: "has left; holds no data and can be shut down", needed: "has left; still holds data that others need", unknown: "has left; others may still need its data" };
   setText(card.why, [group.trouble ?? left[group.left], ...group.under_way].filter(Boolean).join("; "));
   card.why.hidden = !card.why.textContent;
   card.element.classList.toggle("is-wrong", Boolean(group.trouble));
@@ -101,7 +101,7 @@ function makeRow() {
 function updateRow(element, line) {
   const [node, role, lag, operations, stall, where] = element.children;
   setText(node, line.node === null ? "?" : String(line.node));
-  setText(role, line.role === "silent" ? "no answer" : line.role);
+  setText(role, line.role === "silent" ? "no response" : line.role);
   setAttribute(role, "data-role", line.role);
   setText(lag, formatInteger(line.lag));
   lag.classList.toggle("late", (line.lag ?? 0) >= LAG_LATE);

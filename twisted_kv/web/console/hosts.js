@@ -4,7 +4,7 @@
 import { byId, formatBytes, formatDuration, h, setText } from "./formats_and_elements.js";
 
 const STEP_TITLES = { wait: "waiting", blocked: "blocked", note: "note" };
-const HEADS = ["host", "zone", "state", "places", "free memory", "free disk", "servers", ""];
+const HEADS = ["host", "zone", "state", "replica slots", "free memory", "free disk", "servers", ""];
 const rows = new Map();
 let plan = null;
 
@@ -18,7 +18,7 @@ export function show(hosts, placement) {
   const isCurrent = Boolean(placement?.is_current);
   byId("hosts-title").closest("section").hidden = !placement && hosts.length < 2;
   byId("history-title").closest("section").hidden = !placement;
-  setText(byId("survives"), !placement ? "" : isCurrent ? placement.survives : "The controllers do not answer, so these hosts are derived from the addresses of the servers.");
+  setText(byId("survives"), !placement ? "" : isCurrent ? placement.survives : "The controllers are not responding, so this list is based on server addresses.");
   showList("steps", isCurrent ? placement.steps : [], makeStep);
   showList("history", placement?.history ?? [], makeEvent);
   if (isCurrent) showTable(placement.hosts);
@@ -77,11 +77,11 @@ function makeRow() {
 function updateRow(row, host) {
   const isSilent = host.silent_seconds > 0;
   const notes = [
-    isSilent && `silent for ${formatDuration(host.silent_seconds)}`,
+    isSilent && `unresponsive for ${formatDuration(host.silent_seconds)}`,
     host.maintenance_seconds && "maintenance",
     host.no_leaders && "no leaders",
     host.slow_disk && "slow disk",
-    host.far_ms && "far",
+    host.far_ms && "high latency",
     host.too_old_for.length && `version ${host.version}`,
   ];
   const state = [host.state, ...notes.filter(Boolean)].join(", ");

@@ -24,9 +24,9 @@ export function setLogin(login) {
 
 /** Return why the keys or the queues are not shown. */
 export function whyClosed(login, things) {
-  if (login.way_in === null) return `This server shows no ${things}: it has no login, and other machines can reach it.`;
-  if (!login.shows_keys) return `Controllers cannot read ${things}. Use the console of a member of a group.`;
-  return login.way_in === "press" ? `Take the controls to see ${things}.` : `Log in to see ${things}.`;
+  if (login.way_in === null) return `This server hides ${things} because it has no login and other machines can reach it.`;
+  if (!login.shows_keys) return `Controllers cannot read ${things}. Use a group member's console.`;
+  return login.way_in === "press" ? `Enable access to see ${things}.` : `Log in to see ${things}.`;
 }
 
 function clear() {
@@ -55,7 +55,7 @@ async function search(event) {
   event.preventDefault();
   clear();
   const prefix = byId("prefix").value;
-  if (new TextEncoder().encode(prefix).length > KEY_BYTES_MAX) return fail("No key is that long.");
+  if (new TextEncoder().encode(prefix).length > KEY_BYTES_MAX) return fail("The prefix is too long.");
   shown = { prefix, next: "", count: 0 };
   return showNext();
 }
@@ -92,9 +92,9 @@ function say(text) {
 }
 
 function summary(only) {
-  const limits = only.length ? ` You may read only keys that begin with ${only.join(", ")}.` : "";
-  if (!shown.count && !shown.next) return `There are no keys${shown.prefix ? " with this beginning" : ""}.${limits}`;
-  return `${formatInteger(shown.count)} ${shown.count === 1 ? "key" : "keys"}${shown.next ? ", and there are more" : ""}.${limits}`;
+  const limits = only.length ? ` You can read only keys that start with ${only.join(", ")}.` : "";
+  if (!shown.count && !shown.next) return `There are no keys${shown.prefix ? " with this prefix" : ""}.${limits}`;
+  return `${formatInteger(shown.count)} ${shown.count === 1 ? "key" : "keys"}${shown.next ? ", more available" : ""}.${limits}`;
 }
 
 function makeTable() {
@@ -132,9 +132,9 @@ async function toggleValue(row, button, key) {
 
 /** Return the nodes that show a value. */
 export function describe(value) {
-  if (value.size === null) return [h("p", { class: "empty" }, "This key does not exist any more.")];
+  if (value.size === null) return [h("p", { class: "empty" }, "This key no longer exists.")];
   const kind = value.text === undefined ? "bytes, in hexadecimal" : "text";
-  const note = `${formatBytes(value.size)} of ${kind}${value.is_cut ? "; only the beginning is shown" : ""}`;
+  const note = `${formatBytes(value.size)} of ${kind}${value.is_cut ? "; truncated" : ""}`;
   return [h("p", { class: "soft" }, note), ...(value.size ? [h("pre", { tabindex: "0", "aria-label": "Value" }, value.text ?? value.hex)] : [])];
 }
 

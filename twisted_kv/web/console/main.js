@@ -58,7 +58,7 @@ function draw(parts) {
   setText(byId("here"), `status from ${here.names.join(" and ")}, version ${here.version}`);
   byId("groups-empty").hidden = groupList.length > 0;
   byId("map-empty").hidden = cluster.shards.length > 0;
-  setText(byId("map-empty"), cluster.configuration === null ? "No controller has answered yet." : "There are no shards.");
+  setText(byId("map-empty"), cluster.configuration === null ? "No controller has responded yet." : "There are no shards.");
   document.title = `${cluster.trouble || hasProblem(groupList) ? "▲ " : ""}twisted-kv, configuration ${cluster.configuration ?? "unknown"}`;
 }
 
@@ -128,8 +128,8 @@ function setState(next) {
   const words = {
     wait: ["connecting", ""],
     live: ["live", ""],
-    stale: ["stale", (data.trouble ? `This server cannot collect the status of the cluster: ${data.trouble}.` : "Collecting the status of the cluster takes long.") + old],
-    lost: ["connection lost", `This server does not answer; trying again.${old}`],
+    stale: ["stale", (data.trouble ? `This server cannot collect the cluster status: ${data.trouble}.` : "The cluster status is taking a long time to collect.") + old],
+    lost: ["connection lost", `This server is not responding; retrying.${old}`],
   };
   setAttribute(byId("live"), "data-state", state);
   setAttribute(document.body, "data-state", state);

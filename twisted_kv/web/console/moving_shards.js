@@ -8,7 +8,7 @@ const rows = new Map();
 export function show(all, now) {
   const dropped = all.filter((move) => move.phase === "leaving").length;
   const moves = all.filter((move) => move.phase !== "leaving").sort((one, other) => (other.bytes ?? -1) - (one.bytes ?? -1));
-  setText(byId("moves-empty"), dropped ? `No shard is moving; ${dropped} old copies are being deleted.` : "No shard is moving.");
+  setText(byId("moves-empty"), dropped ? `No shards are moving; ${dropped} old copies are being deleted.` : "No shards are moving.");
   setText(byId("moves-count"), moves.length ? String(moves.length) : "");
   byId("moves-empty").hidden = moves.length > 0;
   const shown = moves.slice(0, SHOWN);

@@ -45,8 +45,8 @@ async function refresh(own) {
   setText(byId("queues-wrong"), error?.message ?? "");
   byId("queues-wrong").hidden = !error;
   if (error) await fetchLogin(); // the login may have expired
-  else if (answer.has_more) say(`These are the first ${answer.queues.length} queues. "twisted-kv queue list" shows all.`);
-  else say(answer.queues.length ? null : "There are no queues that you may read.");
+  else if (answer.has_more) say(`Showing the first ${answer.queues.length} queues. "twisted-kv queue list" lists them all.`);
+  else say(answer.queues.length ? null : "There are no queues that you can read.");
   setTimeout(refresh, REFRESH_MS, own);
 }
 
@@ -66,7 +66,7 @@ function makeTable(queues) {
 }
 
 function failedCell(queue) {
-  const label = `Show the failed jobs of ${queue.name}`;
+  const label = `Show failed jobs in ${queue.name}`;
   const button = h("button", { type: "button", title: label, "aria-label": label }, formatInteger(queue.failed));
   button.addEventListener("click", () => failedJobs.show(queue.name));
   return h("td", { class: "num wrong" }, button);

@@ -25,7 +25,7 @@ export async function open(group) {
     if (request !== requests) return; // the dialog was opened again, perhaps for another group
     removed.append(...found.servers.map(({ node, endpoint, text }) => h("option", { value: node }, `node ${node} at ${endpoint}: ${text}`)));
     byId("server-node").min = found.next_node;
-    byId("server-node").placeholder = `none, or from ${found.next_node}`;
+    byId("server-node").placeholder = `optional; ${found.next_node} or higher`;
     submit.disabled = false;
   } catch (error) {
     if (request === requests) setText(wrong, error.message);
