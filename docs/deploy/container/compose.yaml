@@ -1,5 +1,5 @@
 # A cluster of three hosts on one machine, each in its own container and volume. docs/operate/deploy.md has the commands.
-# The network has no access to the outside, and no port is published.
+# The network has no external access, and no ports are published.
 name: twisted-kv
 
 x-host: &host
@@ -50,5 +50,5 @@ volumes:
   host-1:
   host-2:
   host-3:
-  # All hosts wait until it has a token.
+  # All hosts wait until it contains a token.
   token:

@@ -1,18 +1,17 @@
-# A cluster of hosts. docs/operate/deploy.md has the commands that found it.
+# A cluster of hosts. docs/operate/deploy.md has the commands to create it.
 #
-# - To add a host: make sure that the Secret has a valid token, and raise `replicas`. Each host needs a node of its own.
+# - To add a host: make sure that the Secret has a valid token, and raise `replicas`. Each host needs its own node.
 # - To remove a host: run `host remove` for the pod with the highest number. Then lower `replicas`, and delete the
-#   volume claim of that pod.
-# - To upgrade, or change the pods in another way: apply the change, which restarts nothing. Then delete one pod at a
-#   time, each only while `kubectl get pods` shows all as ready.
-# - To replace a dead node: Kubernetes keeps the pod of a silent node. Make sure that the machine stays off, and run
+#   pod's volume claim.
+# - To upgrade, or otherwise change the pods: apply the change, which restarts nothing. Then delete one pod at a
+#   time, and only while `kubectl get pods` shows all pods as ready.
+# - To replace a dead node: Kubernetes keeps an unresponsive node's pod. Make sure that the machine stays off, and run
 #   `kubectl delete node NAME`. If the volume is lost with it, delete the volume claim and the pod too; the new pod then
 #   needs a valid token.
-# - To use more cores or memory: raise `--servers`, or the request and the limit of memory, as in
+# - To use more cores or memory: raise `--servers`, or the memory request and limit, as described in
 #   docs/operate/memory.md.
 # - To survive the loss of a zone: with three hosts, set `topologyKey` to `topology.kubernetes.io/zone` before you
-#   create the pods. More hosts each need their `--zone`, and so a StatefulSet for each zone, which these files do not
-#   have.
+#   create the pods. With more hosts, each needs `--zone`, which requires one StatefulSet per zone (not included).
 apiVersion: v1
 kind: Service
 metadata:
@@ -54,9 +53,9 @@ metadata:
 spec:
   serviceName: kv-host
   replicas: 3
-  # A new host is not ready before it has joined, and a restarted one not before a majority runs.
+  # A new host is not ready until it has joined, nor a restarted host until a majority is running.
   podManagementPolicy: Parallel
-  # With that policy, a rolling update would delete a pod while another one is down, and so stop the cluster.
+  # With that policy, a rolling update would delete a pod while another is down, stopping the cluster.
   updateStrategy:
     type: OnDelete
   selector:
@@ -81,7 +80,7 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # A node must not hold two hosts.
+          # Run at most one host per node.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -98,7 +97,7 @@ spec:
             - --servers=1
             - --join-file=/run/twisted-kv/token
             - --web=tcp:9100
-          # For the storage of backups.
+          # Environment variables for backup storage.
           envFrom: [{secretRef: {name: kv-backups, optional: true}}]
           env:
             - name: TWISTED_KV_DATA
@@ -114,7 +113,7 @@ spec:
               containerPort: 7000
             - name: web
               containerPort: 9100
-          # Alive: the host answers. Ready: all its servers have caught up, and the next host may be restarted.
+          # Live: the host responds. Ready: all its servers have caught up, and the next host may be restarted.
           startupProbe:
             httpGet: &alive {path: /livez, port: web, scheme: HTTPS}
             periodSeconds: 5
@@ -131,7 +130,7 @@ spec:
             timeoutSeconds: 5
           resources:
             requests: {cpu: "1", memory: 2Gi}
-            # The host divides the limit among its servers, and counts on all of it. So the request is as high.
+            # The host divides the limit among its servers, and relies on all of it, so the request equals the limit.
             limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false

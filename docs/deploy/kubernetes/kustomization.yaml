@@ -1,4 +1,4 @@
-# kubectl apply --kustomize docs/deploy/kubernetes, in a namespace that exists.
+# kubectl apply --kustomize docs/deploy/kubernetes, in an existing namespace.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: twisted-kv
