@@ -1,4 +1,4 @@
-"""The keys of the store as a Dask bag. See docs/programming/mapreduce.md."""
+"""Reads the store's keys as a Dask bag. See docs/programming/mapreduce.md."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def read(
     credentials: Credentials | None = None,
     timeout: float = CALL_TIMEOUT_SECONDS,
 ) -> Bag:
-    """Return a bag of the pairs (key, value) whose keys begin with ``prefix``, in no particular order.
+    """Return a bag of (key, value) pairs for the keys that start with ``prefix``, in no particular order.
 
-    This call lets Dask's current scheduler measure the data, to divide it into partitions of at most about 16 MB. Each
-    is read by a worker when the bag is computed, so the bag also has the keys that were written meanwhile.
+    This call uses Dask's current scheduler to measure the data and divide it into partitions of up to about 16 MB.
+    Workers read the partitions when the bag is computed, so the bag includes keys that were written in the meantime.
 
     Args:
-        controllers, credentials, timeout: as for a Clerk. Workers need the same endpoints and files.
+        controllers, credentials, timeout: the same as for a Clerk. Workers need access to the same endpoints and files.
     """
     store = partitions.ClerkArguments(controllers, credentials, timeout)
     with store.connect() as clerk:

@@ -1,7 +1,7 @@
-"""A broker for Dramatiq on the queues of the store. It needs the extra ``dramatiq``, and uses only public calls.
+"""A Dramatiq broker built on the store's queues. It requires the ``dramatiq`` extra and uses only the public API.
 
-Each message is a job of the queue with the same name. For a retry, the job is given back with a delay and with the new
-message. A message that Dramatiq gives up is a failed job.
+Each message is a job in the queue of the same name. To retry a message, the broker requeues its job with a delay and
+the updated message. A message that Dramatiq gives up on becomes a failed job.
 """
 
 from __future__ import annotations
@@ -70,18 +70,18 @@ _depth: Final = ContextVar("twisted_kv.dramatiq.depth", default=0)
 
 
 class Broker(dramatiq.Broker):
-    """Keeps the messages of Dramatiq in the store: ``dramatiq.set_broker(Broker())``.
+    """A Dramatiq broker that keeps its messages in the store: ``dramatiq.set_broker(Broker())``.
 
     Args:
-        clerk: a blocking Clerk, which the program closes. None: a ``Clerk()`` that belongs to this broker.
-        ttl: seconds after which another worker gets the messages of one that has died.
-        middleware: as for every broker of Dramatiq.
+        clerk: a blocking Clerk, which the program must close. By default, the broker creates and owns a ``Clerk()``.
+        ttl: the number of seconds after which a dead worker's messages are given to another worker.
+        middleware: the middleware to use, as for any Dramatiq broker.
 
     Attributes:
-        clerk: the tasks can use it, too.
+        clerk: the broker's Clerk, which tasks can use too.
 
-    A message with the option ``job_id`` is left out if one with the same id was sent to its queue, as for
-    ``JobQueue.put``. Sending raises the errors of the Clerk.
+    A message with the ``job_id`` option is skipped if one with the same ID was already sent to its queue, as with
+    ``JobQueue.put``. Sending a message can raise any of the Clerk's errors.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Broker(dramatiq.Broker):
         self._ttl = ttl
 
     def close(self) -> None:
-        """Close the Clerk, unless the program has given it."""
+        """Close the Clerk if the broker created it."""
         if self._owns_clerk:
             self.clerk.close()
 
@@ -131,10 +131,10 @@ class Broker(dramatiq.Broker):
         return message
 
     def send_in(self, tx: Tx, message: dramatiq.Message[Any], *, delay: int | timedelta | None = None) -> None:
-        """Send a message exactly if a transaction commits: ``broker.send_in(tx, ship.message(17))``.
+        """Send a message if and only if a transaction commits: ``broker.send_in(tx, ship.message(17))``.
 
-        ``delay``: in milliseconds, as everywhere in Dramatiq. The middleware sees the message in each run of the
-        transaction's function.
+        ``delay`` is in milliseconds, as elsewhere in Dramatiq. The middleware sees the message each time the
+        transaction's function runs.
         """
         self.emit_before("enqueue", message, delay)
         job = _job_of(message, delay)
@@ -142,28 +142,30 @@ class Broker(dramatiq.Broker):
         self.emit_after("enqueue", message, delay)
 
     def finish_in(self, tx: Tx) -> None:
-        """Finish the message of the running task in a transaction, whose writes therefore happen exactly once.
+        """Finish the running task's message in a transaction, so that its writes take effect exactly once.
 
-        The transaction fails with LeaseLost if another worker may have got the message. After the commit, the task is
-        not repeated, even if it raises an exception. Outside a task there is no message, and this does nothing. That is
-        also so in a thread that a task starts without copying its context. An actor that a task calls as a function
-        has no message either: the rest of that task would be lost if its worker died. The broker does not notice when a
-        task calls a GenericActor as a function, so this method then finishes the message of the calling task.
+        The transaction fails with LeaseLost if another worker may have received the message. After the commit, the task
+        is not retried, even if it raises an exception.
+
+        This method does nothing outside a task, or in a thread that a task starts without copying its context. It also
+        does nothing in an actor that a task calls as a function, because the rest of the calling task would be lost if
+        its worker died. However, the broker cannot detect a GenericActor that is called as a function, so in that case
+        this method finishes the calling task's message.
         """
         if (current := _current.get()) is not None and _depth.get() <= 1:
             tx.finish(current.job)
 
     def flush(self, queue_name: str) -> None:
-        """Remove all messages of a queue, also delayed and failed ones."""
+        """Remove all messages from a queue, including delayed and failed ones."""
         self._declared(queue_name).clear()
 
     def flush_all(self) -> None:
-        """Remove the messages of all declared queues."""
+        """Remove all messages from all declared queues."""
         for queue_name in self.get_declared_queues():
             self.flush(queue_name)
 
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
-        """Wait until each message of a queue is done or has failed. Raises QueueJoinTimeout after ``timeout`` ms."""
+        """Wait until every message in a queue has finished or failed. Raises QueueJoinTimeout after ``timeout`` ms."""
         queue, began = self._declared(queue_name), time.monotonic()
         while queue.count():
             if timeout is not None and time.monotonic() - began > timeout / 1000:

@@ -1,4 +1,4 @@
-"""The pytest fixtures with a store. pytest finds this module by itself, so it must import nothing that takes time."""
+"""pytest fixtures that provide a store. pytest loads this module automatically, so it must avoid slow imports."""
 
 from __future__ import annotations
 
@@ -74,14 +74,14 @@ def _names_a_fixture(file: Path) -> bool:
 
 @pytest.fixture
 def kv_store() -> Iterator[RealStore]:
-    """A new, empty store of twisted-kv: ``Clerk(kv_store.endpoint)``, or ``Clerk()`` without controllers."""
+    """A new, empty twisted-kv store. Connect with ``Clerk(kv_store.endpoint)``, or just ``Clerk()``."""
     with _default_store() as store:
         yield store
 
 
 @pytest.fixture(scope="session")
 def shared_kv_store() -> Iterator[RealStore]:
-    """As ``kv_store``, but one store for all tests."""
+    """Like ``kv_store``, but all tests share one store."""
     with _default_store() as store:
         yield store
 

@@ -25,17 +25,17 @@ MEMORY_BYTES_MIN: Final = 1 << 30
 
 
 class RealStore:
-    """A ``kv-node`` in a thread of this process, for the tests of any program: asyncio, threads or Twisted.
+    """A ``kv-node`` that runs in a thread of this process, for testing asyncio, threaded or Twisted programs.
 
         with RealStore() as store, Clerk(store.endpoint) as clerk:
             clerk.put("k", "v")
 
-    It is empty at first, and its data is deleted at the end. Several can run at the same time. It needs no reactor and
-    no event loop of the test, so it also works in a test that is a coroutine. With pytest, the fixture ``kv_store`` is
+    The store starts empty, and its data is deleted on exit. Several stores can run at the same time. It does not use
+    the test's reactor or event loop, so it also works in async tests. With pytest, the ``kv_store`` fixture provides
     one.
 
     Attributes:
-        endpoint: the argument for every Clerk and ControllerClerk.
+        endpoint: the endpoint to pass to a Clerk or ControllerClerk.
     """
 
     endpoint: str
@@ -58,10 +58,10 @@ class RealStore:
             failure.raiseException()
 
     def pause(self) -> None:
-        """Let the store answer nothing until ``resume``, like a process that is suspended. Connections stay open.
+        """Make the store unresponsive until ``resume``, like a suspended process. Connections stay open.
 
-        Meanwhile reads fail with Unavailable at their timeouts. Writes fail with that or with OutcomeUnknown, and
-        those take effect when the store resumes.
+        While it is paused, reads time out with Unavailable. Writes fail with Unavailable or OutcomeUnknown; the latter
+        take effect when the store resumes.
         """
         if self._resumed.is_set():
             self._resumed = resumed = threading.Event()
@@ -75,11 +75,11 @@ class RealStore:
             paused.wait()
 
     def resume(self) -> None:
-        """Let a paused store continue. Any thread may call this."""
+        """Resume a paused store. This method can be called from any thread."""
         self._resumed.set()
 
     def restart(self) -> None:
-        """Stop the store, which closes all connections, and start it again with its data, at the same endpoint."""
+        """Restart the store with the same data and endpoint. This closes all connections."""
         self._stop()
         self._start(int(self.endpoint.rpartition(":")[2]))
 

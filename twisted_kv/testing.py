@@ -1,11 +1,11 @@
-"""Stores for the tests of an application.
+"""Stores for testing an application.
 
 ============================  =============================================================================
-the application uses          its tests use
+If the application uses       Test it with
 ============================  =============================================================================
-``twisted_kv.asyncio``        ``RealStore``: a server in a thread, in real time; with pytest ``kv_store``
-``twisted_kv.blocking``       the same
-``twisted_kv``, Deferreds     ``SimulatedCluster``: faults on request, in virtual time; or ``RealStore``
+``twisted_kv.asyncio``        ``RealStore``, a real-time server in a thread (``kv_store`` in pytest)
+``twisted_kv.blocking``       ``RealStore``
+``twisted_kv`` (Deferreds)    ``SimulatedCluster``, with fault injection and virtual time, or ``RealStore``
 ============================  =============================================================================
 
     def test_greeting(kv_store):  # this fixture needs no import and no conftest.py
@@ -18,8 +18,8 @@ the application uses          its tests use
             cluster.run(my_deferred_application(clerk))
             cluster.history.check()
 
-Neither runs or imports a reactor. See docs/programming/testing.md. The names in this module are public;
-``twisted_kv.simulation`` below it may change in any version.
+Neither store runs or imports a reactor. See docs/programming/testing.md. The names in this module are public, but the
+underlying ``twisted_kv.simulation`` package may change in any version.
 """
 
 from __future__ import annotations
@@ -72,30 +72,30 @@ ASYNCIO_ERRORS: Final = re.compile("no (running|current) event loop|await wasn't
 
 
 class Stuck(AssertionError):
-    """The work did not end within its virtual time."""
+    """The work did not finish within its timeout in virtual time."""
 
 
 class StoreBroken(AssertionError):
-    """A server broke one of its own rules. This is a bug of twisted-kv: please report it with the seed."""
+    """A server violated one of its invariants. This is a bug in twisted-kv; please report it with the seed."""
 
 
 class SimulatedCluster:
-    """Controllers and groups in one process and in virtual time; the groups have joined.
+    """A cluster of controllers and joined groups that runs in one process, in virtual time.
 
-    A context manager that is used once.
+    It is a single-use context manager.
 
     Args:
-        seed: the same seed and the same test give the same run.
-        groups: number of groups; their gids are 100, 101, …
-        members: servers per group.
-        controllers: number of controllers.
-        shards: number of shards of the cluster.
-        consensus: "raft" or "paxos" for all groups and the controllers, or a dict by gid, with 0 for the controllers;
-            groups that it does not contain use Raft.
+        seed: the random seed. The same seed and the same test produce the same run.
+        groups: the number of groups. Their gids are 100, 101, and so on.
+        members: the number of servers per group.
+        controllers: the number of controllers.
+        shards: the number of shards in the cluster.
+        consensus: "raft" or "paxos" for all groups and the controllers, or a dict that maps gids to algorithms, with 0
+            for the controllers. Groups that are not in the dict use Raft.
 
     Attributes:
-        history: all calls of the Clerks of this cluster, with their results.
-        clock: virtual time (IReactorTime), for code that needs a reactor to wait.
+        history: all calls made by this cluster's Clerks, with their results.
+        clock: the virtual clock (an IReactorTime), for code that needs a reactor in order to wait.
     """
 
     def __init__(
@@ -168,10 +168,10 @@ class SimulatedCluster:
     # ── clients and time ───────────────────────────────────────────────────────────────────────────
 
     def clerk(self, name: str = "") -> SimulatedClerk:
-        """Return a new Clerk on its own simulated host; its calls are recorded in ``history``.
+        """Return a new Clerk on its own simulated host. Its calls are recorded in ``history``.
 
         Args:
-            name: of the host, for ``partition``; default "clerk-1", "clerk-2", …
+            name: the host's name, for use with ``partition``. Defaults to "clerk-1", "clerk-2", and so on.
         """
         cluster, name = self._open_cluster, self._reserve_name(name)
         host, random = self._world.host(name), self._world.random_for(f"{name}/clerk")
@@ -183,13 +183,13 @@ class SimulatedCluster:
         return self._open_cluster.controller_clerk(self._reserve_name(name))
 
     def start(self, work: Work) -> Deferred[Any]:
-        """Start work and return at once; it continues whenever virtual time passes.
+        """Start work in the background and return immediately. The work proceeds whenever virtual time advances.
 
         Args:
-            work: a coroutine, a Deferred, or a function that returns one of them or a plain result.
+            work: a coroutine, a Deferred, or a function that returns either of these or a plain result.
         Returns:
-            a Deferred of the result; pass it to ``run`` to wait for it. If the work fails and nobody handles the error,
-            the ``with`` statement raises it at its end.
+            a Deferred for the result. Pass it to ``run`` to wait for it. If the work fails and the error is not
+                handled, it is raised when the cluster's ``with`` block exits.
         """
         self._open_cluster  # noqa: B018
         outer, self._running = self._running, True
@@ -205,14 +205,14 @@ class SimulatedCluster:
         return work
 
     def run(self, work: Work, timeout: float = RUN_SECONDS) -> Any:
-        """Let virtual time pass until the work is done; return its result or raise its error.
+        """Advance virtual time until the work is done, and return its result or raise its error.
 
         Args:
-            work: as for ``start``.
-            timeout: virtual seconds.
+            work: the work to run, as for ``start``.
+            timeout: the timeout in virtual seconds.
         Raises:
-            Stuck: the work did not end in time.
-            Misused: called from code that itself runs in the simulation.
+            Stuck: the work did not finish in time.
+            Misused: the method was called from code that is itself running in the simulation.
         """
         self._refuse_inside_run("run()", "await it")
         deferred, outcome = self.start(work), list[Any]()
@@ -231,22 +231,23 @@ class SimulatedCluster:
         return result
 
     def pass_time(self, seconds: float) -> None:
-        """Let virtual time pass."""
+        """Advance virtual time by ``seconds``."""
         if not 0 <= seconds < SECONDS_MAX:
             raise Misused(f"{seconds} seconds cannot pass; use 0 or more, below {SECONDS_MAX:g}")
         self._refuse_inside_run("pass_time()", "await sleep() instead")
         self._pass_until(lambda: False, seconds)
 
     def sleep(self, seconds: float) -> Deferred[None]:
-        """Return a Deferred that fires after so much virtual time."""
+        """Return a Deferred that fires after ``seconds`` of virtual time."""
         self._open_cluster  # noqa: B018
         return deferLater(self.clock, seconds)
 
     def settle(self, timeout: float = SETTLE_SECONDS) -> None:
-        """Let virtual time pass until every group has a leader, no shard moves, and no key is locked.
+        """Advance virtual time until every group has a leader, no shard is moving, and no key is locked.
 
         Raises:
-            Stuck: this took longer than ``timeout`` virtual seconds; the text says what is missing.
+            Stuck: the cluster did not settle within ``timeout`` virtual seconds. The message says what is still
+                pending.
         """
         self._refuse_inside_run("settle()", "await sleep() instead")
         if self.dead:
@@ -256,47 +257,47 @@ class SimulatedCluster:
 
     @property
     def now(self) -> float:
-        """Virtual seconds since the cluster was created."""
+        """The number of virtual seconds since the cluster was created."""
         return self.clock.seconds()
 
     # ── servers and faults ─────────────────────────────────────────────────────────────────────────
 
     @property
     def groups(self) -> Mapping[int, Sequence[str]]:
-        """gid → names of its servers."""
+        """A mapping from each gid to the names of the group's servers."""
         return {gid: names for gid, names in self._open_cluster.groups.items() if gid != CONTROLLERS}
 
     @property
     def controllers(self) -> Sequence[str]:
-        """Names of the controllers."""
+        """The names of the controllers."""
         return self._open_cluster.groups[CONTROLLERS]
 
     @property
     def servers(self) -> Sequence[str]:
-        """Names of all servers, controllers first."""
+        """The names of all servers, controllers first."""
         return [*self.controllers, *[name for names in self.groups.values() for name in names]]
 
     @property
     def endpoints(self) -> Mapping[int, Sequence[str]]:
-        """gid → endpoints, the argument of ``ControllerClerk.join``."""
+        """A mapping from each gid to the group's endpoints, as accepted by ``ControllerClerk.join``."""
         return {gid: self._open_cluster.endpoints(gid) for gid in self.groups}
 
     @property
     def dead(self) -> Sequence[str]:
-        """Names of the servers that do not run."""
+        """The names of the servers that are not running."""
         return self._open_cluster.dead
 
     def leader(self, gid: int) -> str | None:
-        """Return the name of the server that leads this group, or None if its members know no leader."""
+        """Return the name of the group's leader, or None if its members do not know of one."""
         if gid not in self.groups:
             raise Misused(f"there is no group {gid}; there are {sorted(self.groups)}")
         return self._open_cluster.leader(gid)
 
     def kill(self, *names: str | None) -> None:
-        """Kill servers like SIGKILL: everything that is not on disk is lost.
+        """Kill servers as if by SIGKILL. Anything that is not on disk is lost.
 
-        The name of a Clerk kills its host: its calls never return, and its locks and jobs end with their leases.
-        None, from ``leader``, is Misused.
+        Passing a Clerk's name kills its host: its calls never return, and its locks and jobs are released when their
+        leases expire. Passing None, which ``leader`` can return, raises Misused.
         """
         servers = [name for name in names if name not in self._clerk_hosts]
         for host in [self._clerk_hosts.pop(name) for name in names if name in self._clerk_hosts]:
@@ -308,31 +309,31 @@ class SimulatedCluster:
             self._open_cluster.kill(name)
 
     def restart(self, *names: str) -> None:
-        """Start dead servers again from their disks."""
+        """Restart dead servers from the data on their disks."""
         for name in self._check_servers(names):
             if name not in self.dead:
                 raise Misused(f"{name} is running")
             self._open_cluster.restart(name)
 
     def pause(self, *names: str) -> None:
-        """Pause servers like SIGSTOP."""
+        """Pause servers as if by SIGSTOP."""
         for name in self._check_servers(names):
             if name in self.dead or self._open_cluster.is_paused(name):
                 raise Misused(f"{name} is not running")
             self._open_cluster.pause(name)
 
     def resume(self, *names: str) -> None:
-        """Resume paused servers like SIGCONT."""
+        """Resume paused servers as if by SIGCONT."""
         for name in self._check_servers(names):
             if name in self.dead or not self._open_cluster.is_paused(name):
                 raise Misused(f"{name} is not paused")
             self._open_cluster.resume(name)
 
     def partition(self, *sides: Iterable[str | None]) -> None:
-        """Cut all links between the sides. Servers and Clerks on no side keep all links.
+        """Cut all links between the given sides. Servers and Clerks that are not listed keep all their links.
 
         Args:
-            sides: at least two lists of names of servers and Clerks.
+            sides: two or more lists of server and Clerk names.
         """
         named: list[list[Any]] = [[side] if isinstance(side, str) else list(side) for side in sides]
         if len(named) < 2:
@@ -348,11 +349,11 @@ class SimulatedCluster:
         self._open_cluster.hub.partition(*named)
 
     def network(self, loss: float = 0.0, duplicates: float = 0.0, delay: tuple[float, float] = (0.001, 0.005)) -> None:
-        """Set the faults of every link, replacing earlier ones.
+        """Set the network faults for every link, replacing any earlier settings.
 
         Args:
-            loss, duplicates: probabilities per message, below 1.
-            delay: (least, most) seconds for each direction.
+            loss, duplicates: the probabilities that a message is lost or duplicated. Each must be less than 1.
+            delay: the (minimum, maximum) delay in each direction, in seconds.
         """
         if not (0 <= loss < 1 and 0 <= duplicates < 1 and 0 <= delay[0] <= delay[1]):
             raise Misused("loss and duplicates must be 0 or more and below 1, delay (least, most) seconds")
@@ -366,7 +367,7 @@ class SimulatedCluster:
         )
 
     def heal(self) -> None:
-        """End all faults, resume paused servers and restart dead ones. ``settle`` waits until they are ready."""
+        """Clear all faults, resume paused servers and restart dead ones. ``settle`` waits until they are ready."""
         cluster = self._open_cluster
         cluster.hub.heal()
         cluster.hub.conditions = RELIABLE

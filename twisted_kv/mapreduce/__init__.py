@@ -1,6 +1,6 @@
-"""MapReduce over the keys of the store, on Dask (docs/programming/mapreduce.md).
+"""MapReduce over the store's keys, built on Dask. See docs/programming/mapreduce.md.
 
-Begin with ``job``, which has ``run``. ``partitions`` reads the input, and ``output`` writes the results.
+The entry point is ``run``, in the ``job`` module. ``partitions`` reads the input, and ``output`` writes the results.
 """
 
 from importlib.util import find_spec

@@ -32,7 +32,7 @@ _JSON: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False)
 
 
 class JobFailed(KVError):
-    """A function of a job failed, or Dask could not run it. The keys of ``into`` are as they were."""
+    """A job's function failed, or Dask could not run it. The keys under ``into`` are unchanged."""
 
 
 class Functions:

@@ -44,33 +44,36 @@ def run(
     progress: bool = True,
     allow_empty: bool = False,
 ) -> Replaced:
-    """Run a job over the keys that begin with ``source``, and replace those that begin with ``into`` by its results.
+    """Run a job over the keys under the prefix ``source``, and replace the keys under ``into`` with its results.
 
     Args:
-        controllers, credentials, timeout: as for a Clerk. Workers need the same endpoints and files.
-        map: is called with each key and its value, and yields pairs of an intermediate key, which is text, and a value.
-        reduce: is called with each intermediate key and the list of its values. Its result is stored under ``into`` +
-            that key: text and bytes as they are, None not at all, anything else as JSON.
-        scheduler: address of a Dask scheduler; None: start workers on this machine.
-        workers: number of these; None: one for each core.
-        progress: whether to show progress bars, if standard error is a terminal.
-        allow_empty: whether a job without any result may succeed, and so delete all keys of ``into``.
+        controllers, credentials, timeout: the same as for a Clerk. Workers need access to the same endpoints and files.
+        map: a function that takes a key and its value, and yields (intermediate key, value) pairs. Intermediate keys
+            must be text.
+        reduce: a function that takes an intermediate key and the list of its values. The result is stored under
+            ``into`` followed by that key. Text and bytes are stored as is, None is skipped, and anything else is stored
+            as JSON.
+        scheduler: the address of a Dask scheduler. By default, the call starts local workers.
+        workers: the number of local workers to start. Defaults to one per core.
+        progress: whether to show progress bars when standard error is a terminal.
+        allow_empty: whether a job with no results may succeed, which deletes all keys under ``into``.
 
     Raises:
-        JobFailed: a function failed, Dask could not run it, or there is no result.
-        BadRequest: an argument is invalid, or no key begins with ``source``.
-        Unavailable: another job writes into this prefix, or the store does not answer.
-        OutcomeUnknown: ``into`` may be replaced in part. After all other errors it is as it was.
+        JobFailed: a function failed, Dask could not run it, or there are no results.
+        BadRequest: an argument is invalid, or no key starts with ``source``.
+        Unavailable: another job is writing to this prefix, or the store is not responding.
+        OutcomeUnknown: the keys under ``into`` may be partly replaced. All other errors leave them unchanged.
 
-    The values of a key are ordered by their source keys, and then as ``map`` has yielded them. Each task loads the
-    functions anew, so tasks share no variables. JSON results cannot contain NaN or infinity.
+    The values for a key are ordered by source key, and then in the order in which ``map`` yielded them. Each task
+    reloads the functions, so tasks do not share variables. JSON results cannot contain NaN or infinity.
 
-    A job fails if a group or the driver does not answer for three times ``timeout``. After a driver was killed, the
-    next job with the same ``into`` is refused for that time. After one Ctrl-C, the driver finishes its writes.
+    A job fails if a group or the driver is unresponsive for three times ``timeout``. If a driver is killed, new jobs
+    with the same ``into`` are rejected for the same length of time. After a single Ctrl-C, the driver finishes its
+    writes.
 
-    Workers that this call starts listen on loopback, accept only their driver, and end with it. Dask's settings apply,
-    such as ``distributed.scheduler.allowed-failures``. Dask does not notice a function that blocks for ever, and a job
-    waits while the scheduler has no workers.
+    Workers started by this call listen on the loopback interface, accept connections only from their driver, and exit
+    with it. Dask's settings apply, such as ``distributed.scheduler.allowed-failures``. Dask does not detect a function
+    that blocks forever, and a job waits for as long as the scheduler has no workers.
     """
     try:
         check_prefixes(source, into)

@@ -33,11 +33,11 @@ REPEAT_SECONDS: Final = 0.1
 
 
 class Replaced(NamedTuple):
-    """The result of a job.
+    """The result of a MapReduce job.
 
     Attributes:
-        written: number of keys that ``into`` has now.
-        deleted: number of its former keys that were not written again.
+        written: the number of keys now under ``into``.
+        deleted: the number of old keys under ``into`` that were deleted because the job did not write them again.
     """
 
     written: int

@@ -1,1 +1,1 @@
-"""Jobs that ``twisted-kv mapreduce`` knows by name."""
+"""Example jobs that ``twisted-kv mapreduce`` can run by name."""

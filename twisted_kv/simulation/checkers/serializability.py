@@ -22,15 +22,15 @@ from twisted_kv.errors import KVError
 
 
 class NotSerializable(AssertionError):
-    """No order of the transactions explains their results."""
+    """No serial order of the transactions explains their results."""
 
 
 class RecordedTransaction:
-    """One transaction of a history: what it tries to write, and what it has read.
+    """One transaction in a history, with its attempted writes and its reads.
 
     Attributes:
-        client: the name that it was given.
-        outcome: "unknown" also while it runs.
+        client: the client name that was passed to ``TransactionHistory.transaction``.
+        outcome: the transaction's outcome, which is "unknown" while it is still running.
     """
 
     def __init__(self, client: str, begun: int) -> None:
@@ -45,19 +45,19 @@ class RecordedTransaction:
         self._sum: int | None = None
 
     def appends(self, key: str, item: Hashable) -> None:
-        """Record an append, before it is sent. No other append to the key may have an equal item."""
+        """Record an append before sending it. The item must be unique among all appends to the key."""
         self._appends.append((key, item))
 
     def read(self, key: str, items: Iterable[Hashable]) -> None:
-        """Record the list that a key had before this transaction's own appends; an absent key has an empty one."""
+        """Record the list that a key held before this transaction's appends. A missing key is an empty list."""
         self._reads[key] = tuple(items)
 
     def adds(self, prefix: str, key: str) -> None:
-        """Record that a new key with this prefix is put, before it is sent. No key of the prefix may be deleted."""
+        """Record the creation of a key under a prefix before sending it. Keys under the prefix must not be deleted."""
         self._added.append((prefix, key))
 
     def read_range(self, prefix: str, keys: Iterable[str] | int) -> None:
-        """Record the keys that a prefix had before this transaction's own additions, or only their number."""
+        """Record the keys under a prefix, or just their count, excluding this transaction's own additions."""
         self._ranges[prefix] = keys if isinstance(keys, int) else frozenset(keys)
 
     def _count_of(self, prefix: str) -> int:
@@ -65,7 +65,7 @@ class RecordedTransaction:
         return keys if isinstance(keys, int) else len(keys)
 
     def read_balances(self, balances: Iterable[int]) -> None:
-        """Record the balances of all accounts, between which other transactions transfer amounts."""
+        """Record the balances of all the accounts that other transactions transfer amounts between."""
         self._sum = sum(balances)
 
     def __str__(self) -> str:
@@ -81,7 +81,7 @@ _Node = RecordedTransaction | int
 
 
 class TransactionHistory:
-    """The transactions of any number of clients in one process, with any kind of Clerk.
+    """A history of the transactions of any number of clients in one process. It works with any kind of Clerk.
 
     >>> history = TransactionHistory()
     >>> with history.transaction("writer") as recorded:
@@ -103,10 +103,10 @@ class TransactionHistory:
 
     @contextmanager
     def transaction(self, client: str = "client") -> Iterator[RecordedTransaction]:
-        """Record the transaction that is executed in a ``with`` block.
+        """Record the transaction that runs in a ``with`` block.
 
-        It has committed if the block ends normally, and has failed after a KVError that is definite. After any other
-        exception its outcome is unknown. Exceptions are passed on.
+        The transaction counts as committed if the block exits normally, and as failed if it raises a ``definite``
+        KVError. After any other exception, the outcome is unknown. Exceptions are propagated.
         """
         recorded = RecordedTransaction(client, next(self._events))
         self._transactions.append(recorded)
@@ -118,19 +118,19 @@ class TransactionHistory:
         recorded.outcome, recorded._ended = "committed", next(self._events)
 
     def check(self, total: int | None = None) -> None:
-        """Check that the transactions have a serial order in which each one follows all that returned before it began.
+        """Check that the transactions have a serial order in which each follows all that returned before it started.
 
         Args:
-            total: the sum of all balances; None: any, but always the same.
+            total: the expected sum of all balances. By default, any sum is accepted as long as it never changes.
 
         Raises:
-            NotSerializable: the text names the transactions that contradict each other.
+            NotSerializable: no such order exists. The message lists the transactions that contradict each other.
         """
         if found := self.anomalies(total):
             raise NotSerializable("\n".join(found[:10]))
 
     def anomalies(self, total: int | None = None) -> list[str]:
-        """Return what ``check`` would raise, as a list of texts."""
+        """Return the anomalies that ``check`` would report, as a list of strings."""
         committed = [each for each in self._transactions if each.outcome == "committed"]
         writers = {append: each for each in self._transactions for append in each._appends}
         if len(writers) < sum(len(each._appends) for each in self._transactions):

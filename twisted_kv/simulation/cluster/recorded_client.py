@@ -28,20 +28,20 @@ Value = str | bytes
 
 
 class Misused(RuntimeError):
-    """The test does something that is not possible; the text says what to do instead."""
+    """The test uses the testing API incorrectly. The message explains what to do instead."""
 
 
 class NotLinearizable(AssertionError):
-    """No order of the calls explains the results of the Clerks, or the checker gave up."""
+    """No order of the calls explains the Clerks' results, or the checker gave up."""
 
 
 class RecordedHistory:
-    """The calls of all Clerks and their results, in the order of the events.
+    """The calls made by all Clerks and their results, in chronological order.
 
     Attributes:
-        clerks: names of the hosts of all Clerks.
-        unjudged: keys that ``check`` leaves out, because put_hash was used on bytes that are not ASCII, or because they
-            expire or were changed by calls that are not recorded, such as increments and transactions.
+        clerks: the host names of all Clerks.
+        unjudged: the keys that ``check`` skips. These are keys that expire, keys on which ``put_hash`` was used with
+            non-ASCII bytes, and keys that were changed by unrecorded calls, such as increments and transactions.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -57,12 +57,12 @@ class RecordedHistory:
 
     @property
     def calls(self) -> Sequence[RecordedCall]:
-        """All calls that took effect or may have, in the order of invocation. Bytes are shown as Latin-1."""
+        """All calls that did or may have taken effect, in order of invocation. Bytes are shown as Latin-1."""
         return sorted([call for calls in self._history.by_key().values() for call in calls], key=_invoked)
 
     @property
     def open(self) -> Sequence[RecordedCall]:
-        """Calls that have not returned."""
+        """The calls that have not returned yet."""
         return self._history.open
 
     @property
@@ -74,14 +74,14 @@ class RecordedHistory:
         self._unrecorded.update(keys)
 
     def check(self, least: int = 1) -> None:
-        """Check that the history is linearizable, key by key.
+        """Check that the history of each key is linearizable.
 
         Args:
-            least: the number of calls below which the check is refused as meaningless.
+            least: the minimum number of calls for the check to be meaningful.
 
         Raises:
-            NotLinearizable: it is not, or the checker gave up.
-            Misused: there are fewer calls than ``least``.
+            NotLinearizable: the history is not linearizable, or the checker gave up.
+            Misused: the history has fewer than ``least`` calls.
         """
         if len(self) < least:
             raise Misused(
@@ -96,7 +96,7 @@ class RecordedHistory:
     def record(
         self, client: str, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]
     ) -> Deferred[T]:
-        """Record a call and its result. Returns the Deferred of ``ask``."""
+        """Record a call and its result. Returns the Deferred that ``ask`` returns."""
         if isinstance(value, bytes) and not value.isascii():
             self._binary.add(key)
         if verb == "put_hash":
@@ -139,10 +139,10 @@ def recorded(
 
 
 class SimulatedClerk(clerk.Clerk):
-    """A Clerk whose calls are recorded. Keys that other calls write are left out of the check.
+    """A Clerk that records its calls. Keys written by unrecorded calls are excluded from the check.
 
     Attributes:
-        name: the name of its host.
+        name: the name of the Clerk's simulated host.
     """
 
     def __init__(
