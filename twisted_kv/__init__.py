@@ -1,7 +1,7 @@
-"""A sharded, replicated, linearizable key/value store on Twisted.
+"""A sharded, replicated, linearizable key/value store built on Twisted.
 
-This module has the clients for Twisted programs, whose calls return Deferreds. ``twisted_kv.asyncio`` and
-``twisted_kv.blocking`` have the same clients for other programs. Examples are in docs/programming/clients.md.
+This module provides the clients for Twisted programs, whose calls return Deferreds. ``twisted_kv.asyncio`` and
+``twisted_kv.blocking`` provide the same clients for other programs. For examples, see docs/programming/clients.md.
 """
 
 from __future__ import annotations

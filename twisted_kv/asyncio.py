@@ -3,8 +3,8 @@
     async with Clerk("tcp:127.0.0.1:7000") as clerk:
         await clerk.put("k", "v")
 
-All other names are here too, for example ``from twisted_kv.asyncio import Clerk, Lock, Put, Unavailable``. The Lease,
-Lock, Once, Watch, LiveDict, JobQueue, Job and Tx here are those that this Clerk returns.
+The other public names are available here too: ``from twisted_kv.asyncio import Clerk, Lock, Put, Unavailable``. Lease,
+Lock, Once, Watch, LiveDict, JobQueue, Job and Tx are the asyncio versions that this Clerk returns.
 """
 
 if __name__ == "asyncio":

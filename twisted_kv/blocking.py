@@ -1,10 +1,10 @@
-"""Clients whose calls block, for any number of threads. See docs/programming/clients.md.
+"""Thread-safe clients whose calls block. See docs/programming/clients.md.
 
     with Clerk("tcp:127.0.0.1:7000") as clerk:
         clerk.put("k", "v")
 
-All other names are here too, for example ``from twisted_kv.blocking import Clerk, Lock, Put, Unavailable``. The Lease,
-Lock, Once, Watch, LiveDict, JobQueue, Job and Tx here are those that this Clerk returns.
+The other public names are available here too: ``from twisted_kv.blocking import Clerk, Lock, Put, Unavailable``. Lease,
+Lock, Once, Watch, LiveDict, JobQueue, Job and Tx are the blocking versions that this Clerk returns.
 """
 
 from twisted_kv.adapters import shared_names

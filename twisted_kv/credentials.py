@@ -37,20 +37,22 @@ PROVE: Final = "login_prove"  # client proof → server proof
 
 @dataclass(frozen=True)
 class Credentials:
-    """Identity of a client or server, and the certificate authorities that it trusts.
+    """The identity of a client or server, and the CAs that it trusts.
 
     Attributes:
-        authority: PEM file with the certificates of the trusted authorities.
-        certificate: PEM file with the own certificate, followed by intermediate certificates; None: no certificate.
-        key: PEM file with the private key, which other users must not be able to read; None: it is in ``certificate``.
-        user: name for a login by password, for clients without a certificate.
-        secret: password of ``user``.
-        label: name of the cluster, as in its certificates. None: the label of the own certificate; without a
-            certificate any cluster of the authority is accepted.
-        bound: whether the login is bound to its TLS connection (RFC 9266), so that no proxy can use it. Set it to False
-            if a proxy terminates TLS between client and server.
-        hashed_secret: from a credentials file; it saves computing the slow hash of ``secret``. It is ignored unless it
-            matches both ``secret`` and the server's hash parameters.
+        authority: the PEM file that contains the trusted CA certificates.
+        certificate: the PEM file that contains the client's or server's certificate, followed by any intermediate
+            certificates. None if it has no certificate.
+        key: the PEM file that contains the private key. It must not be readable by other users. None if the key is in
+            ``certificate``.
+        user: the username for password login, for clients without a certificate.
+        secret: the user's password.
+        label: the cluster's name, as it appears in its certificates. Defaults to the label in ``certificate``. With
+            neither a label nor a certificate, any cluster signed by the CA is accepted.
+        bound: whether the login is bound to its TLS connection (RFC 9266), so that a proxy cannot reuse it. Set it to
+            False if a proxy terminates TLS between the client and the server.
+        hashed_secret: a precomputed hash of ``secret`` from a credentials file, which avoids the slow hashing step. It
+            is ignored unless it matches both ``secret`` and the server's hash parameters.
     """
 
     authority: str | os.PathLike[str]

@@ -8,15 +8,15 @@ import msgspec
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """A key with its value and the numbers of its changes.
+    """A key with its value and metadata.
 
     Attributes:
-        key, value: as in every call.
-        revision: number of the last change, as counted by the shard of the key.
-        created: number of the change that created the key.
-        version: number of changes since then, 1 for a new key.
-        ttl: seconds until the key expires, at most a minute too many; None: never.
-        lease: number of the lease with which the key ends; 0: none.
+        key, value: the key and its value.
+        revision: the revision of the key's last change. Each shard counts revisions separately.
+        created: the revision at which the key was created.
+        version: the number of writes to the key since it was created, starting at 1.
+        ttl: the number of seconds until the key expires, overestimated by at most a minute. None if it never expires.
+        lease: the ID of the lease that the key is attached to, or 0 if there is none.
     """
 
     key: str

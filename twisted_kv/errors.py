@@ -1,6 +1,6 @@
-"""Errors of the public API: whether the operation happened, and whether a retry can help.
+"""The errors of the public API. Each indicates whether the operation took effect and whether a retry can help.
 
-Class names are part of the protocol: a server sends the name, and ``by_name`` returns the exception for it.
+Class names are part of the protocol: a server sends the name, and ``by_name`` returns the matching exception.
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ def reason_of(error: BaseException) -> Reason | None:
 
 
 class KVError(Exception):
-    """Base class of all errors of this store.
+    """The base class for all twisted-kv errors.
 
     Attributes:
-        definite: True if the operation did not happen and never will.
+        definite: True if the operation did not take effect and never will.
         retryable: True if the same call may succeed later.
     """
 
@@ -79,7 +79,7 @@ class KVError(Exception):
 
     @property
     def text(self) -> str:
-        """What happened, in one line, without the name of the class."""
+        """A one-line description of the error, without the class name."""
         return str(self.args[0]) if self.args else ""
 
     def described(self) -> str:
@@ -94,9 +94,9 @@ class KVError(Exception):
 
 
 class OutcomeUnknown(KVError):
-    """The write may have reached a log, but no result arrived: it took effect once or never, or will later.
+    """No response arrived for a write that may have reached a log. It may take effect, or have done so, at most once.
 
-    Repeat it only if it is safe to repeat. Never raised by a get.
+    Retry the write only if it is idempotent. ``get`` never raises this error.
     """
 
     definite = False
@@ -109,13 +109,13 @@ class Unavailable(KVError):
 
 
 class Closed(Unavailable):
-    """The client or the watch was closed, so no call of it can succeed any more; this one did not take effect."""
+    """The client or watch is closed. This call did not take effect, and no later call can succeed."""
 
     retryable = False
 
 
 class LockHeld(Unavailable):
-    """The time to wait for a lock has passed, and the store has confirmed that others hold it or wait before."""
+    """The wait for a lock timed out, and the store confirmed that other clients hold it or are ahead in line."""
 
 
 FULL_TEXT: Final = (
@@ -128,23 +128,23 @@ _FULL: Final = re.compile(r"group (\d+) is full: ")
 
 
 class GroupFull(Unavailable):
-    """The write needs more memory than the group of its key has left, so it was not executed.
+    """The write was not executed because the key's group does not have enough memory left.
 
-    Reads and deletions still work. The same call succeeds when the group has room again.
+    Reads and deletions still work. The same call will succeed once the group has enough free memory.
     """
 
     @property
     def gid(self) -> int:
-        """The number of the group."""
+        """The ID of the full group."""
         found = _FULL.match(self.text)
         return int(found[1]) if found else 0
 
 
 class Overloaded(KVError):
-    """Too many requests are waiting; this one was not executed.
+    """The request was not executed because too many requests are waiting.
 
     Attributes:
-        retry_after: seconds after which there should be room.
+        retry_after: the number of seconds to wait before retrying.
     """
 
     retryable = True
@@ -155,7 +155,7 @@ class Overloaded(KVError):
 
 
 class NotAuthorized(KVError):
-    """The client is unknown or lacks a right, which an administrator can grant."""
+    """The client is unknown or does not have a required permission. An administrator can grant it."""
 
 
 class BadRequest(KVError):
@@ -167,15 +167,15 @@ class KeyTooLong(BadRequest):
 
 
 class ValueTooLarge(BadRequest):
-    """The value, or the result of an append, exceeds the limit of this cluster."""
+    """The value, or the result of an append, exceeds the cluster's size limit."""
 
 
 class WrongType(BadRequest):
-    """A key that is not text, a value that is neither text nor bytes, or an append of one to the other."""
+    """A key is not text, a value is neither text nor bytes, or an append mixes text and bytes."""
 
 
 class NoSuchGroup(BadRequest):
-    """The group is not in the newest configuration."""
+    """The group is not in the latest configuration."""
 
 
 class NoSuchShard(BadRequest):
@@ -183,14 +183,14 @@ class NoSuchShard(BadRequest):
 
 
 class GroupExists(BadRequest):
-    """The gid is already in use, with other servers."""
+    """The gid is already in use by a group with different servers."""
 
 
 class Conflict(KVError):
-    """The condition of a write did not hold, so nothing was written.
+    """The write's condition did not hold, so nothing was written.
 
     Attributes:
-        entry: the key with its present value and revision; None if it is absent, or from a plain name.
+        entry: the key's current Entry. None if the key does not exist, or if the error was rebuilt from its name alone.
     """
 
     def __init__(self, text: str = "the condition does not hold", entry: Entry | None = None) -> None:
@@ -203,7 +203,7 @@ class LeaseLost(KVError):
 
 
 class StartRefused(KVError):
-    """A server cannot start with this directory or these options; it changed nothing. Clients never get this error."""
+    """A server cannot start with this directory or these options, and changed nothing. Clients never see this error."""
 
 
 LEAVE_OUT_ADVICE: Final = "leave it out"

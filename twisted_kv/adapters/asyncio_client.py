@@ -45,7 +45,7 @@ class AsyncioClient(ClientBase[C_co]):
         await self.close()
 
     async def close(self) -> None:
-        """End every call and close every connection. Afterwards the client has left nothing in the event loop."""
+        """End all calls and close all connections. Afterward, the client has nothing left in the event loop."""
         client = None if self._client is None or self._client.loop.is_closed() else self._check_loop(self._client)
         self._closed = True
         if client is not None:
@@ -138,7 +138,7 @@ def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callabl
 
 
 class Tx(optimistic.TransactionWrites):
-    """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
+    """The transaction object that ``Clerk.transaction`` passes to its function. Reads see its earlier writes."""
 
     get = as_tx_read(optimistic.Tx.get)
     get_many = as_tx_read(optimistic.Tx.get_many)
@@ -151,15 +151,15 @@ TxFunction = Callable[[Tx], Awaitable[T]]
 
 
 class Clerk(AsyncioClient[twisted_kv.Clerk]):
-    """Client of one cluster for asyncio; any number of calls can be in flight.
+    """An asyncio client for one cluster. It supports any number of concurrent calls.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, as for twisted_kv.Clerk.
-        options: as for twisted_kv.Clerk.
+        controllers: the controllers' Twisted client endpoint strings, as for twisted_kv.Clerk.
+        options: the keyword arguments of twisted_kv.Clerk.
 
-    It can be created anywhere, and belongs to the event loop of its first call until that loop is closed; a call from
-    another loop raises RuntimeError. It also works with uvloop. The function of ``update`` must not be a coroutine. A
-    Clerk that the program drops without closing it is closed as soon as it has no lease.
+    A Clerk can be created anywhere. It is bound to the event loop of its first call until that loop is closed, and a
+    call from another loop raises RuntimeError. uvloop is supported. The function passed to ``update`` must not be a
+    coroutine. If the program discards a Clerk without closing it, the Clerk is closed as soon as it holds no leases.
     """
 
     def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClerkOptions]) -> None:
@@ -224,11 +224,11 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
 
 
 class ControllerClerk(AsyncioClient[twisted_kv.ControllerClerk]):
-    """Administration client of one cluster for asyncio.
+    """An asyncio client for administering one cluster.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, as for twisted_kv.Clerk.
-        options: as for twisted_kv.ControllerClerk.
+        controllers: the controllers' Twisted client endpoint strings, as for twisted_kv.Clerk.
+        options: the keyword arguments of twisted_kv.ControllerClerk.
     """
 
     def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClientOptions]) -> None:

@@ -19,10 +19,10 @@ T = TypeVar("T")
 
 
 class LiveDict(live_dict.LiveMapping):
-    """The present keys with a prefix: ``async with clerk.live_dict("config/") as settings``.
+    """A live, read-only view of the keys under a prefix: ``async with clerk.live_dict("config/") as settings``.
 
-    While the servers do not answer, it stays as it was; also after ``close``. After an error that a repetition cannot
-    help, such as a lost right, each use raises it.
+    It keeps its last contents while the servers are unresponsive, and after ``close``. After a non-retryable error,
+    such as a revoked permission, every access raises that error.
     """
 
     def __init__(self, wrapped: live_dict.LiveDict, clerk: object) -> None:
@@ -33,15 +33,16 @@ class LiveDict(live_dict.LiveMapping):
         return self._wrapped.present_values()
 
     async def changed(self, *, wait: Seconds | None = None) -> bool:
-        """Return True if a key has changed since this task called this before, else after the next change.
+        """Wait for a change and return True. Returns immediately if a key has changed since this task's last call.
 
-        So a loop that reads, and then calls this, misses no change. Raises Closed if there will be none.
-        After ``wait`` seconds, returns False if the servers confirm that there is no change, else raises Unavailable.
+        A loop that reads the dictionary and then calls this method therefore never misses a change. Raises Closed if no
+        more changes can arrive. After ``wait`` seconds, returns False if the servers confirm that nothing has changed,
+        and raises Unavailable otherwise.
         """
         return await to_future(self._wrapped.changed(asyncio.current_task(), wait=wait))
 
     def close(self) -> None:
-        """Follow the keys no longer."""
+        """Stop updating the dictionary."""
         self._wrapped.close()
 
     async def __aenter__(self) -> Self:
@@ -53,43 +54,43 @@ class LiveDict(live_dict.LiveMapping):
 
 
 class Job:
-    """A job that this worker does: ``async with job``. At its end the job is done; after an error it waits again."""
+    """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error."""
 
     def __init__(self, wrapped: job_queue.Job) -> None:
         self.wrapped = wrapped
 
     @property
     def id(self) -> str:
-        """As ``put`` has returned it."""
+        """The job's ID, as returned by ``put``."""
         return self.wrapped.id
 
     @property
     def value(self) -> Any:
-        """What was put into the queue."""
+        """The value that was added to the queue."""
         return self.wrapped.value
 
     @property
     def attempt(self) -> int:
-        """1; more if the job has begun before, and its worker failed or died, perhaps after the work."""
+        """The attempt number, from 1. An earlier worker may have done the work before it failed or died."""
         return self.wrapped.attempt
 
     @property
     def token(self) -> int:
-        """Grows from worker to worker, so that a resource can refuse an earlier one."""
+        """A fencing token that increases with each worker, so that a resource can reject an earlier one."""
         return self.wrapped.token
 
     @property
     def is_lost(self) -> bool:
-        """Whether another worker may do the job, since this one could not renew its lease."""
+        """Whether another worker may run the job because this worker could not renew its lease."""
         return self.wrapped.is_lost
 
     @property
     def lost(self) -> asyncio.Future[None]:
-        """A new Future, done when another worker may do the job."""
+        """A new Future that completes when this worker loses the job, so that another worker may run it."""
         return LossFuture(self.wrapped.lost)
 
     async def finish(self) -> None:
-        """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
+        """Remove the job from the queue. Raises LeaseLost if this worker has lost the job."""
         await to_future(self.wrapped.finish())
 
     @copied_from(job_queue.Job.give_back)
@@ -119,12 +120,12 @@ def _as_queue_call(
 
 
 class JobQueue(AsyncIterator[Job]):
-    """A queue of jobs: ``await queue.put("…")``, and ``async for job in queue`` in any number of workers.
+    """A job queue. Add jobs with ``await queue.put("…")``; any number of workers can run ``async for job in queue``.
 
     Args:
-        make: returns the queue of the Deferred client; called in the event loop.
+        make: a function that returns the Deferred client's queue. It is called in the event loop.
 
-    Each job is done at least once: a worker can die after the work, and before the job is removed.
+    Each job runs at least once. It may run again if a worker dies after doing the work but before the job is removed.
     """
 
     def __init__(self, make: Callable[[], job_queue.JobQueue]) -> None:
@@ -144,9 +145,10 @@ class JobQueue(AsyncIterator[Job]):
     @overload
     async def next(self, *, wait: Seconds | None) -> Job | None: ...
     async def next(self, *, wait: Seconds | None = None) -> Job | None:
-        """Wait for a job, also while the servers do not answer. Cancelling this loses no job, and no attempt.
+        """Wait for the next job, even during an outage. Canceling the call neither loses a job nor uses an attempt.
 
-        After ``wait`` seconds, returns None if the servers confirm that no job waits, else raises Unavailable.
+        After ``wait`` seconds, returns None if the servers confirm that no job is waiting, and raises Unavailable
+        otherwise.
         """
         found: list[job_queue.Job] = []
         waiting = self._make().next(wait=wait)

@@ -82,10 +82,10 @@ def keep_in(result: T, found: list[Any]) -> T:
 
 
 class Watch(AsyncIterator[Change]):
-    """The changes of keys: ``async for change in clerk.watch("jobs/")``.
+    """An iterator over changes to keys: ``async for change in clerk.watch("jobs/")``.
 
     Args:
-        clerk: is needed as long as the watch, so it must not be dropped before.
+        clerk: the Clerk, which must be kept alive for as long as the watch is in use.
     """
 
     def __init__(self, wrapped: KeyWatch, clerk: object = None) -> None:
@@ -94,12 +94,12 @@ class Watch(AsyncIterator[Change]):
 
     @property
     def started(self) -> asyncio.Future[None]:
-        """A new Future, done when no later change can be missed. Raises the error if the watch is refused."""
+        """A new Future that completes once no later change can be missed, or fails if the watch is rejected."""
         return to_future(self._wrapped.started)
 
     @property
     def position(self) -> str:
-        """Continue with ``watch(after=position)`` after what was returned so far."""
+        """The position after the changes returned so far. To resume from it, use ``watch(after=position)``."""
         return self._wrapped.position
 
     @overload
@@ -107,9 +107,9 @@ class Watch(AsyncIterator[Change]):
     @overload
     async def next(self, *, wait: Seconds | None) -> Change | None: ...
     async def next(self, *, wait: Seconds | None = None) -> Change | None:
-        """Return the next change; None if there is none within ``wait`` seconds.
+        """Return the next change, or None if there is none within ``wait`` seconds.
 
-        Raises Unavailable if the servers do not confirm that, and Closed if the watch is closed.
+        Raises Unavailable if the servers cannot confirm that nothing has changed, and Closed if the watch is closed.
         """
         found: list[Change] = []
         try:
@@ -128,7 +128,7 @@ class Watch(AsyncIterator[Change]):
             raise
 
     def close(self) -> None:
-        """End the watch."""
+        """Close the watch."""
         self._wrapped.close()
 
     async def __aenter__(self) -> Self:
@@ -140,10 +140,10 @@ class Watch(AsyncIterator[Change]):
 
 
 class Lease:
-    """A lease, which is renewed until it is revoked, or its Clerk is closed.
+    """A lease that is renewed automatically until it is revoked or its Clerk is closed.
 
     Attributes:
-        wrapped: the lease of the Deferred client.
+        wrapped: the Deferred client's lease.
     """
 
     def __init__(self, wrapped: leases.Lease) -> None:
@@ -151,21 +151,21 @@ class Lease:
 
     @property
     def ttl(self) -> float:
-        """Seconds after which its keys are deleted if it is not renewed."""
+        """The number of seconds after which the lease's keys are deleted unless it is renewed."""
         return self.wrapped.ttl
 
     @property
     def is_lost(self) -> bool:
-        """Whether it cannot be relied on any more, although it was not revoked."""
+        """Whether the lease is lost, meaning that it was not revoked but can no longer be relied on."""
         return self.wrapped.is_lost
 
     @property
     def lost(self) -> asyncio.Future[None]:
-        """A new Future, done when the lease cannot be relied on any more."""
+        """A new Future that completes when the lease can no longer be relied on."""
         return LossFuture(self.wrapped.lost)
 
     async def revoke(self) -> None:
-        """End the lease, which deletes its keys."""
+        """Revoke the lease and delete its keys."""
         await to_future(self.wrapped.revoke())
 
     async def __aenter__(self) -> Self:
@@ -215,25 +215,25 @@ class LockProperties:
 
     @property
     def token(self) -> int:
-        """Grows from holder to holder, so that a resource can refuse an earlier one; 0: not held."""
+        """A fencing token that increases with each holder, so a resource can reject earlier ones; 0 if not held."""
         return 0 if self.wrapped is None else self.wrapped.token
 
     @property
     def seconds_left(self) -> float:
-        """For how long nobody else can hold the lock if it cannot be renewed any more; 0: it is not held."""
+        """How many more seconds the lock is guaranteed to be held if it cannot be renewed; 0 if it is not held."""
         return 0.0 if self.wrapped is None else self.wrapped.seconds_left
 
     @property
     def is_lost(self) -> bool:
-        """Whether somebody else may hold the lock, although it was not released."""
+        """Whether the lock is lost, meaning that it was not released but another client may now hold it."""
         return self.wrapped is not None and self.wrapped.is_lost
 
 
 class Lock(LockProperties, locks.NotAwaitable):
-    """Holds a name from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
+    """A named lock, held from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
 
     Args:
-        make: returns the lock of the Deferred client; called in the event loop.
+        make: a function that returns the Deferred client's lock. It is called in the event loop.
     """
 
     def __init__(self, make: Callable[[], locks.Lock]) -> None:
@@ -242,14 +242,14 @@ class Lock(LockProperties, locks.NotAwaitable):
 
     @property
     def lost(self) -> asyncio.Future[None]:
-        """A new Future, done when somebody else may hold the lock, although it was not released.
+        """A new Future that completes when the lock is lost: it was not released, but another client may hold it.
 
-        If the lock is not held yet, this is about the next time that it is.
+        If the lock is not held yet, the Future applies to the next acquisition.
         """
         return LossFuture(self._open().lost)
 
     async def acquire(self) -> None:
-        """Wait for the lock. Raises LockHeld when the time to wait is over."""
+        """Acquire the lock, waiting if necessary. Raises LockHeld if the wait times out."""
         wrapped = self._open()
         try:
             await to_future(wrapped.acquire())
@@ -259,7 +259,7 @@ class Lock(LockProperties, locks.NotAwaitable):
             raise
 
     async def release(self) -> None:
-        """Let the next client have the lock."""
+        """Release the lock so that the next client can acquire it."""
         if self.wrapped is not None:
             try:
                 await to_future(self.wrapped.release())
@@ -268,7 +268,7 @@ class Lock(LockProperties, locks.NotAwaitable):
                 raise
 
     async def holders(self) -> locks.Holders:
-        """Return the clients that hold the lock, and the number of those that wait. This does not request it."""
+        """Return the lock's holders and the number of waiting clients, without trying to acquire the lock."""
         return await to_future(self._make().holders())
 
     def _open(self) -> locks.Lock:
@@ -292,15 +292,15 @@ class Lock(LockProperties, locks.NotAwaitable):
 
 
 class Once(Lock):
-    """Lets one client do something: ``async with clerk.once("nightly", 43200, "web-1") as job``."""
+    """A job that only one client should run: ``async with clerk.once("nightly", 43200, "web-1") as job``."""
 
     @property
     def done_by(self) -> Any:
-        """The value of the client that did it; None: this client has to do it now."""
+        """The value of the client that did the work, or None if this client should do it now."""
         return None if self.wrapped is None else cast(once.Once, self.wrapped).done_by
 
     async def finish(self) -> None:
-        """Let nobody do it again within the time. Nothing happens if another client did it."""
+        """Mark the work as done for this period. Has no effect if another client did the work."""
         if self.wrapped is not None:
             await to_future(cast(once.Once, self.wrapped).finish())
 

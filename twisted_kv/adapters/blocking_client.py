@@ -58,7 +58,7 @@ class BlockingClient(ClientBase[C_co]):
         self.close()
 
     def close(self) -> None:
-        """End every call, in whatever thread it waits, and close every connection."""
+        """End all calls, in every thread, and close all connections."""
         thread = self._thread
         if thread is not None:
             thread.check_caller()
@@ -297,7 +297,7 @@ def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callabl
 
 
 class Tx(optimistic.TransactionWrites):
-    """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
+    """The transaction object that ``Clerk.transaction`` passes to its function. Reads see its earlier writes."""
 
     get = as_tx_read(optimistic.Tx.get)
     get_many = with_listed_keys(as_tx_read(optimistic.Tx.get_many))
@@ -348,20 +348,24 @@ class Futures:
 
 
 class Clerk(BlockingClient[twisted_kv.Clerk]):
-    """Blocking client of one cluster. Any number of threads can use it; calls made at the same time share requests.
+    """A thread-safe, blocking client for one cluster. Concurrent calls are batched into shared requests.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, as for twisted_kv.Clerk.
-        options: as for twisted_kv.Clerk.
+        controllers: the controllers' Twisted client endpoint strings, as for twisted_kv.Clerk.
+        options: the keyword arguments of twisted_kv.Clerk.
 
-    One background thread for all clients of the process runs from the first call until the last client is closed. It
-    does not keep the process alive. Signal handlers and the callbacks of futures may make blocking calls. Ctrl-C raises
-    KeyboardInterrupt at once, and cancels the call. After a call, a fork makes Python 3.12 and newer print a warning.
+    All clients in a process share one background thread, which runs from the first call until the last client is
+    closed. It does not keep the process alive. Signal handlers and Future callbacks may make blocking calls. Ctrl-C
+    cancels the call and raises KeyboardInterrupt immediately. Python 3.12 and later print a warning if the process
+    forks after making a call.
 
-    A Clerk can be pickled, and works in every process after a fork; its locks, leases and watches stay with the process
-    that created them. The function of ``update`` runs in the calling thread, and may use the Clerk. Those of
-    ``futures.update`` and ``futures.transaction`` run in the background thread and must not; the latter is an ``async
-    def``. ``futures`` has no watches, leases, locks or queues.
+    A Clerk can be pickled, and keeps working in every process after a fork. Its locks, leases and watches stay with the
+    process that created them.
+
+    The function passed to ``update`` runs in the calling thread and may use the Clerk. Functions passed to
+    ``futures.update`` and ``futures.transaction`` run in the background thread and must not use it.
+    ``futures.transaction`` takes an ``async def`` function. ``futures`` does not support watches, leases, locks or
+    queues.
     """
 
     def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClerkOptions]) -> None:
@@ -369,7 +373,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
 
     @property
     def futures(self) -> Futures:
-        """The same calls without waiting for results: ``clerk.futures.put("k", "v")`` returns a Future."""
+        """Non-blocking versions of the calls: ``clerk.futures.put("k", "v")`` returns a Future."""
         return Futures(self)
 
     get = as_blocking(twisted_kv.Clerk.get)
@@ -457,11 +461,11 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
 
 
 class ControllerClerk(BlockingClient[twisted_kv.ControllerClerk]):
-    """Blocking administration client of one cluster.
+    """A blocking client for administering one cluster.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, as for twisted_kv.Clerk.
-        options: as for twisted_kv.ControllerClerk.
+        controllers: the controllers' Twisted client endpoint strings, as for twisted_kv.Clerk.
+        options: the keyword arguments of twisted_kv.ControllerClerk.
     """
 
     def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClientOptions]) -> None:

@@ -26,15 +26,15 @@ T = TypeVar("T")
 
 
 class LiveDict(OfClient, live_dict.LiveMapping):
-    """The present keys with a prefix: ``with clerk.live_dict("config/") as settings``. Any thread can use it.
+    """A live, read-only, thread-safe view of the keys under a prefix: ``with clerk.live_dict("config/") as settings``.
 
     Args:
-        make: returns the dictionary of the Deferred client that it gets.
+        make: a function that takes a Deferred client and returns its dictionary.
 
-    While the servers do not answer, it stays as it was; also after ``close``. After an error that a repetition cannot
-    help, such as a lost right, each use raises it. The first use after a fork reads the keys again.
+    It keeps its last contents while the servers are unresponsive, and after ``close``. After a non-retryable error,
+    such as a revoked permission, every access raises that error. The first access after a fork reloads the keys.
 
-    A key can be deleted between two uses. ``items()`` and ``copy()`` have the keys and values of one moment.
+    A key can be deleted between two accesses. ``items()`` and ``copy()`` return a snapshot of the keys and values.
     """
 
     def __init__(self, background: Background, make: Callable[[Any], live_dict.LiveDict]) -> None:
@@ -50,17 +50,18 @@ class LiveDict(OfClient, live_dict.LiveMapping):
         return self._wrapped.present_values()
 
     def changed(self, *, wait: Seconds | None = None) -> bool:
-        """Return True if a key has changed since this thread called this before, else after the next change.
+        """Wait for a change and return True. Returns immediately if a key has changed since this thread's last call.
 
-        So a loop that reads, and then calls this, misses no change. Raises Closed if there will be none.
-        After ``wait`` seconds, returns False if the servers confirm that there is no change, else raises Unavailable.
+        A loop that reads the dictionary and then calls this method therefore never misses a change. Raises Closed if no
+        more changes can arrive. After ``wait`` seconds, returns False if the servers confirm that nothing has changed,
+        and raises Unavailable otherwise.
         """
         self.present_values()
         caller = threading.current_thread()
         return self._ask(lambda: self._wrapped.changed(caller, wait=wait))
 
     def close(self) -> None:
-        """Follow the keys no longer."""
+        """Stop updating the dictionary."""
         self._do(self._wrapped.close)
 
     def __enter__(self) -> Self:
@@ -72,14 +73,14 @@ class LiveDict(OfClient, live_dict.LiveMapping):
 
 
 class Job(OfClient):
-    """A job that this worker does: ``with job``. At the end of the block it is done; after an error it waits again.
+    """A job claimed by this worker. ``with job`` finishes it on success and requeues it on an error.
 
     Attributes:
-        id: as ``put`` has returned it.
-        value: what was put into the queue.
-        attempt: 1; more if the job has begun before, and its worker failed or died, perhaps after the work.
-        token: grows from worker to worker, so that a resource can refuse an earlier one.
-        lost: is set when another worker may do the job.
+        id: the job's ID, as returned by ``put``.
+        value: the value that was added to the queue.
+        attempt: the attempt number, from 1. An earlier worker may have done the work before it failed or died.
+        token: a fencing token that increases with each worker, so that a resource can reject an earlier one.
+        lost: an Event that is set when this worker loses the job, so that another worker may run it.
     """
 
     def __init__(self, background: Background, client: Any, wrapped: job_queue.Job) -> None:
@@ -94,11 +95,11 @@ class Job(OfClient):
 
     @property
     def is_lost(self) -> bool:
-        """Whether another worker may do the job, since this one could not renew its lease."""
+        """Whether another worker may run the job because this worker could not renew its lease."""
         return self.wrapped.is_lost
 
     def finish(self) -> None:
-        """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
+        """Remove the job from the queue. Raises LeaseLost if this worker has lost the job."""
         self._ask(self.wrapped.finish)
 
     # Errors are described in the thread of the caller, since the text of an exception can run any code.
@@ -133,12 +134,12 @@ def _as_queue_call(
 
 
 class JobQueue(Iterator[Job]):
-    """A queue of jobs: ``queue.put("…")``, and ``for job in queue`` in any number of workers.
+    """A job queue. Add jobs with ``queue.put("…")``; any number of workers can run ``for job in queue``.
 
     Args:
-        make: returns the queue of the Deferred client that it gets.
+        make: a function that takes a Deferred client and returns its queue.
 
-    Each job is done at least once: a worker can die after the work, and before the job is removed.
+    Each job runs at least once. It may run again if a worker dies after doing the work but before the job is removed.
     """
 
     def __init__(self, background: Background, make: Callable[[Any], job_queue.JobQueue]) -> None:
@@ -159,9 +160,10 @@ class JobQueue(Iterator[Job]):
     @overload
     def next(self, *, wait: Seconds | None) -> Job | None: ...
     def next(self, *, wait: Seconds | None = None) -> Job | None:
-        """Wait for a job, also while the servers do not answer.
+        """Wait for the next job, even during an outage.
 
-        After ``wait`` seconds, returns None if the servers confirm that no job waits, else raises Unavailable.
+        After ``wait`` seconds, returns None if the servers confirm that no job is waiting, and raises Unavailable
+        otherwise.
         """
         found: list[job_queue.Job] = []
         try:
@@ -171,18 +173,19 @@ class JobQueue(Iterator[Job]):
             raise
 
     def next_future(self, *, wait: Seconds | None = None) -> Future[Job | None]:
-        """Return a Future with the result of ``next``. Several share requests, and cancelling one loses no job."""
+        """Return a Future for the result of ``next``. Concurrent calls share requests; canceling one loses no job."""
         found: list[job_queue.Job] = []
         future = self._background._start(partial(self._take, wait, found))
         future.add_done_callback(lambda done: self._return_unused(found) if done.cancelled() else None)
         return future
 
     def exchange(self, done: Iterable[Job], count: int) -> tuple[list[Job], dict[Job, KVError]]:
-        """Finish some jobs, and take up to ``count`` of those that wait now, usually in one request.
+        """Finish the jobs in ``done`` and claim up to ``count`` waiting jobs, usually in one request.
 
-        Returns the new jobs, and the error of each old one that could not be finished. If the servers do not answer or
-        refuse, there are no new jobs, and ``next`` raises the reason. A finish that outlasts the timeout of the Clerk,
-        as behind the lock of a group that is down, has the error OutcomeUnknown and goes on in the background.
+        Returns the new jobs, and an error for each job that could not be finished. If the servers do not respond or
+        reject the request, no new jobs are returned, and ``next`` raises the underlying error. If finishing a job takes
+        longer than the Clerk's timeout, for example because a group that is down holds a lock, its error is
+        OutcomeUnknown and the operation continues in the background.
         """
         old, takes, found = [*done], range(count), list[job_queue.Job]()
 

@@ -80,13 +80,14 @@ class OfClient:
 
 
 class Watch(OfClient, Iterator[Change]):
-    """The changes of keys: ``for change in clerk.watch("jobs/")``. Another thread can close it.
+    """An iterator over changes to keys: ``for change in clerk.watch("jobs/")``. Another thread can close it.
 
     Args:
-        wrapped: the watch of the Deferred client.
+        wrapped: the Deferred client's watch.
 
     Attributes:
-        started: is set when no later change can be missed, or the watch was refused: then the next change raises why.
+        started: an Event that is set once no later change can be missed. It is also set if the watch is rejected, in
+            which case waiting for the next change raises the error.
     """
 
     def __init__(self, background: Background, client: Any, wrapped: KeyWatch) -> None:
@@ -97,7 +98,7 @@ class Watch(OfClient, Iterator[Change]):
 
     @property
     def position(self) -> str:
-        """Continue with ``watch(after=position)`` after what was returned so far."""
+        """The position after the changes returned so far. To resume from it, use ``watch(after=position)``."""
         return self._background._call(lambda _: succeed(self._wrapped.position))
 
     @overload
@@ -105,9 +106,9 @@ class Watch(OfClient, Iterator[Change]):
     @overload
     def next(self, *, wait: Seconds | None) -> Change | None: ...
     def next(self, *, wait: Seconds | None = None) -> Change | None:
-        """Return the next change; None if there is none within ``wait`` seconds.
+        """Return the next change, or None if there is none within ``wait`` seconds.
 
-        Raises Unavailable if the servers do not confirm that, and Closed if the watch is closed.
+        Raises Unavailable if the servers cannot confirm that nothing has changed, and Closed if the watch is closed.
         """
         found: list[Change] = []
         try:
@@ -129,7 +130,7 @@ class Watch(OfClient, Iterator[Change]):
             raise
 
     def close(self) -> None:
-        """End the watch."""
+        """Close the watch."""
         self._do(self._wrapped.close)
 
     def __enter__(self) -> Self:
@@ -141,10 +142,10 @@ class Watch(OfClient, Iterator[Change]):
 
 
 class Lease(OfClient):
-    """A lease, which is renewed until it is revoked, or its Clerk is closed.
+    """A lease that is renewed automatically until it is revoked or its Clerk is closed.
 
     Attributes:
-        lost: is set when the lease cannot be relied on any more, except after ``revoke``.
+        lost: an Event that is set when the lease can no longer be relied on, unless it was revoked.
     """
 
     def __init__(self, background: Background, client: Any, wrapped: leases.Lease) -> None:
@@ -163,16 +164,16 @@ class Lease(OfClient):
 
     @property
     def ttl(self) -> float:
-        """Seconds after which its keys are deleted if it is not renewed."""
+        """The number of seconds after which the lease's keys are deleted unless it is renewed."""
         return self._wrapped.ttl
 
     @property
     def is_lost(self) -> bool:
-        """Whether it cannot be relied on any more, although it was not revoked."""
+        """Whether the lease is lost, meaning that it was not revoked but can no longer be relied on."""
         return self._wrapped.is_lost
 
     def revoke(self) -> None:
-        """End the lease, which deletes its keys."""
+        """Revoke the lease and delete its keys."""
         self._do(self._wrapped.revoke)
 
     def __enter__(self) -> Self:
@@ -183,13 +184,14 @@ class Lease(OfClient):
 
 
 class Lock(OfClient, LockProperties):
-    """Holds a name from ``acquire`` to ``release``: ``with clerk.lock("deploy") as lock``.
+    """A named lock, held from ``acquire`` to ``release``: ``with clerk.lock("deploy") as lock``.
 
     Args:
-        make: returns the lock of the Deferred client that it gets.
+        make: a function that takes a Deferred client and returns its lock.
 
     Attributes:
-        lost: is set when somebody else may hold the lock, although it was not released, until it is acquired again.
+        lost: an Event that is set when the lock is lost: it was not released, but another client may hold it. Acquiring
+            the lock again clears the Event.
     """
 
     def __init__(self, background: Background, make: Callable[[Any], locks.Lock]) -> None:
@@ -199,7 +201,7 @@ class Lock(OfClient, LockProperties):
         self._next_loss: Deferred[None] | None = None
 
     def acquire(self) -> None:
-        """Wait for the lock. Raises LockHeld when the time to wait is over."""
+        """Acquire the lock, waiting if necessary. Raises LockHeld if the wait times out."""
         try:
             self._background._call(self._acquire)
         except KVError:
@@ -210,12 +212,12 @@ class Lock(OfClient, LockProperties):
             raise
 
     def release(self) -> None:
-        """Let the next client have the lock."""
+        """Release the lock so that the next client can acquire it."""
         if self.wrapped is not None:
             self._do(self.wrapped.release)
 
     def holders(self) -> locks.Holders:
-        """Return the clients that hold the lock, and the number of those that wait. This does not request it."""
+        """Return the lock's holders and the number of waiting clients, without trying to acquire the lock."""
         return self._background._call(lambda client: self._make(client).holders())
 
     def __enter__(self) -> Self:
@@ -239,15 +241,15 @@ class Lock(OfClient, LockProperties):
 
 
 class Once(Lock):
-    """Lets one client do something: ``with clerk.once("nightly", 43200, "web-1") as job``."""
+    """A job that only one client should run: ``with clerk.once("nightly", 43200, "web-1") as job``."""
 
     @property
     def done_by(self) -> Any:
-        """The value of the client that did it; None: this client has to do it now."""
+        """The value of the client that did the work, or None if this client should do it now."""
         return None if self.wrapped is None else cast(once.Once, self.wrapped).done_by
 
     def finish(self) -> None:
-        """Let nobody do it again within the time. Nothing happens if another client did it."""
+        """Mark the work as done for this period. Has no effect if another client did the work."""
         wrapped = self.wrapped
         if wrapped is not None:
             self._ask(lambda: cast(once.Once, wrapped).finish())

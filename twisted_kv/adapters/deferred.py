@@ -36,34 +36,34 @@ GUARANTEES_GIVEN_UP: Final = ("cluster_changed", "cluster_unconfirmed")
 
 
 class Clerk(clerk.Clerk):
-    """Client of one cluster; any number of calls can be in flight.
+    """A client for one cluster. It supports any number of concurrent calls.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, in a sequence or in one text with commas. None:
-            from the environment variable TWISTED_KV_CONTROLLERS, else a ``kv-node`` on this machine.
-        reactor: makes connections and schedules timeouts; None: the installed one.
-        credentials: for servers that require authentication. None: with ``tls:`` endpoints, from the same environment
-            variables as for ``twisted-kv``.
-        timeout: of calls for which none is given, in seconds.
-        follow_any_cluster: whether to continue with an unrelated cluster that has taken the addresses of all
-            controllers. Otherwise calls fail, unless a backup of the first cluster was restored into the other one.
+        controllers: the controllers' Twisted client endpoint strings, as a sequence or a comma-separated string.
+            Defaults to the TWISTED_KV_CONTROLLERS environment variable or, if that is not set, a local ``kv-node``.
+        reactor: the reactor to use for connections and timeouts. Defaults to the installed reactor.
+        credentials: the credentials for servers that require authentication. With ``tls:`` endpoints, the default comes
+            from the same environment variables that ``twisted-kv`` reads.
+        timeout: the default timeout for calls, in seconds.
+        follow_any_cluster: whether to keep working if an unrelated cluster takes over all the controllers' addresses.
+            By default, calls then fail, unless the new cluster was restored from a backup of the original one.
 
     Raises:
-        WrongType: ``controllers`` are not strings.
-        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials cannot be used.
-        RuntimeError: an asyncio program needs the client of ``twisted_kv.asyncio``.
+        WrongType: ``controllers`` contains something other than strings.
+        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials are unusable.
+        RuntimeError: the program uses asyncio, and should use the client in ``twisted_kv.asyncio`` instead.
 
-    The timers of a Clerk ignore steps of the wall clock, so that leases are renewed in time. The first call to a
-    ``tls:`` endpoint may install Twisted's default reactor, so install another one before. The calls that return an
-    iterator or a lock raise the error of an invalid argument; the others return it in their Deferred.
+    A Clerk's timers are unaffected by jumps in the wall clock, so leases are renewed on time. The first call to a
+    ``tls:`` endpoint may install Twisted's default reactor, so install any other reactor first. Methods that return an
+    iterator or a lock raise an exception for an invalid argument; the others return a failed Deferred.
 
-    Every call returns a Deferred. If it is cancelled, the call is not sent again, but an attempt that was already sent
-    may still take effect, once. Every call can fail with
+    Every call returns a Deferred. Canceling it stops retries, but an attempt that was already sent may still take
+    effect, at most once. Any call can fail with:
 
-    - BadRequest or a subclass: the request is invalid; nothing happened;
-    - OutcomeUnknown (never a get): the write took effect once or never, or will later;
-    - Unavailable, Overloaded: it did not and will not take effect;
-    - NotAuthorized: the user lacks the right; nothing happened.
+    - BadRequest or a subclass: the request is invalid and had no effect.
+    - OutcomeUnknown (never for ``get``): the write may have taken effect or may still do so, at most once.
+    - Unavailable or Overloaded: the call did not take effect and never will.
+    - NotAuthorized: the user does not have permission, and the call had no effect.
     """
 
     _log_system = "twisted_kv.deferred.Clerk"
@@ -90,29 +90,29 @@ class Clerk(clerk.Clerk):
         self._router.redirect(controllers)
 
     def close(self) -> Deferred[None]:
-        """End every call and close every connection. Fires when the client has left nothing in the reactor."""
+        """End all calls and close all connections. Fires when the client has nothing left in the reactor."""
         return super().close().addCallback(lambda _: self._own_network.close())
 
 
 class ControllerClerk(controller_clerk.ControllerClerk):
-    """Administration client of one cluster; calls in flight are independent changes.
+    """A client for administering one cluster. Concurrent calls are independent changes.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, in a sequence or in one text with commas. None:
-            from the environment variable TWISTED_KV_CONTROLLERS, else a ``kv-node`` on this machine.
-        reactor: makes connections and schedules timeouts; None: the installed one.
-        credentials: for servers that require authentication. None: with ``tls:`` endpoints, from the same environment
-            variables as for ``twisted-kv``.
-        timeout: of calls for which none is given, in seconds.
+        controllers: the controllers' Twisted client endpoint strings, as a sequence or a comma-separated string.
+            Defaults to the TWISTED_KV_CONTROLLERS environment variable or, if that is not set, a local ``kv-node``.
+        reactor: the reactor to use for connections and timeouts. Defaults to the installed reactor.
+        credentials: the credentials for servers that require authentication. With ``tls:`` endpoints, the default comes
+            from the same environment variables that ``twisted-kv`` reads.
+        timeout: the default timeout for calls, in seconds.
 
     Raises:
-        WrongType: ``controllers`` are not strings.
-        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials cannot be used.
-        RuntimeError: an asyncio program needs the client of ``twisted_kv.asyncio``.
+        WrongType: ``controllers`` contains something other than strings.
+        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials are unusable.
+        RuntimeError: the program uses asyncio, and should use the client in ``twisted_kv.asyncio`` instead.
 
-    Changes fire with the Configuration that they created, or with the newest one if there was nothing to change. A
-    change that had to be sent several times creates one configuration. Calls fail like those of a Clerk, and with
-    NoSuchGroup, NoSuchShard and GroupExists.
+    A call that makes a change fires with the Configuration it created, or with the latest one if there was nothing to
+    change. A change creates only one configuration, even if it is retried. Calls can fail with the same errors as a
+    Clerk's calls, and also with NoSuchGroup, NoSuchShard and GroupExists.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class ControllerClerk(controller_clerk.ControllerClerk):
             clients_without_controllers[self] = None
 
     def close(self) -> Deferred[None]:
-        """End every call and close every connection. Fires when the client has left nothing in the reactor."""
+        """End all calls and close all connections. Fires when the client has nothing left in the reactor."""
         return super().close().addCallback(lambda _: self._own_network.close())
 
 

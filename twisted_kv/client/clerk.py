@@ -125,9 +125,9 @@ class Clerk(KeyCalls):
         return self._is_closing
 
     def close(self) -> Deferred[None]:
-        """End every call, and give back all leases and locks. Fires when the client has left nothing in the reactor.
+        """End all calls and release all leases and locks. Fires when the client has nothing left in the reactor.
 
-        If the servers do not answer, that takes 2 to 4 s; then the keys of the leases end with their times to live.
+        If the servers do not respond, this takes 2 to 4 s, and the leased keys remain until their leases expire.
         """
         if not self._is_closing:
             self._is_closing = True
@@ -148,32 +148,34 @@ class Clerk(KeyCalls):
     # Transactions, and calls on many keys.
 
     def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> Deferred[T]:
-        """Run a function that reads and writes any keys, as if no other client ran meanwhile.
+        """Run a function that reads and writes any keys in one transaction, isolated from all other clients.
 
         Args:
-            function: gets a Tx, and reads and writes with it. If a key that it has read was changed meanwhile, it is
-                called again, so it should have no other effects. Other writers of its keys then wait for it.
-            timeout: for all attempts together.
+            function: a function that takes a Tx and uses it to read and write. It is called again if a key that it read
+                has changed in the meantime, so it should have no side effects. During such a retry, other writers of
+                its keys wait for it.
+            timeout: the total timeout for all attempts.
 
-        Fires with the result of the function when its writes are committed. If the function raises an exception,
-        nothing is written. Fails with Conflict if no attempt succeeded in time. The limits are those of ``transact``.
+        Fires with the function's result once its writes are committed. If the function raises an exception, nothing is
+        written. Fails with Conflict if no attempt succeeds in time. The limits of ``transact`` apply, but keys read by
+        a scan do not count toward the limit on conditions.
 
-        The function is not interrupted at the timeout, but every later call of its Tx fails with Unavailable. An
-        attempt that will be repeated can see values that never existed together; if these keep it in a loop, a read
-        raises Conflict. The keys of a scan do not count towards the limit of conditions.
+        The timeout does not interrupt the function, but all later calls on its Tx fail with Unavailable. An attempt
+        that is going to be retried may see an inconsistent set of values. If that keeps the function in a loop, a read
+        raises Conflict.
         """
         return ensureDeferred(self._transaction(function, timeout))
 
     def update(
         self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None
     ) -> Deferred[Any]:
-        """Read a value, compute a new one, and store it if nobody changed it meanwhile; repeat until that is so.
+        """Replace a value with ``function(value)`` atomically, retrying if another client changes the key first.
 
         The key keeps its time to live or lease.
 
         Args:
-            function: gets the value, None if the key is absent, and returns the new one; None deletes the key. It may
-                be called several times.
+            function: a function that takes the current value, or None if the key does not exist. It returns the new
+                value, or None to delete the key. It may be called more than once.
 
         Fires with the new value.
         """
@@ -190,10 +192,10 @@ class Clerk(KeyCalls):
     def get_many(
         self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None
     ) -> Deferred[dict[str, Any]]:
-        """Read many keys. Fires with a dict of those that exist.
+        """Read many keys. Fires with a dict of the keys that exist and their values.
 
-        Each value is linearizable. With ``atomic`` all are of one moment, within the limits of ``transact``.
-        ``timeout``: for each request, which has up to some hundred keys.
+        Each read is linearizable. With ``atomic``, all keys are read at a single point in time, and the limits of
+        ``transact`` apply. ``timeout`` applies to each request of up to a few hundred keys.
         """
         return ensureDeferred(self._get_many(keys, atomic, timeout))
 
@@ -206,12 +208,14 @@ class Clerk(KeyCalls):
         atomic: bool = False,
         timeout: float | None = None,
     ) -> Deferred[None]:
-        """Store many values: ``put_many({"a": "1", "b": "2"})``. ``ttl`` and ``lease``: as for put.
+        """Store many values: ``put_many({"a": "1", "b": "2"})``. ``ttl`` and ``lease`` work as for ``put``.
 
-        Each value is stored exactly once. If a key or a value is invalid, or the user may not write a key, none is
-        stored. After another failure some may be stored: the error is then not ``definite``, and its text has their
-        number. With ``atomic`` all or none are stored, within the limits of ``transact``. ``timeout``: for each
-        request, which has up to some hundred keys.
+        Each value is stored exactly once. Nothing is stored if any key or value is invalid, or if the user does not
+        have permission to write one of the keys. Other failures may leave some values stored. The error is then not
+        ``definite``, and its message says how many were stored.
+
+        With ``atomic``, either all values are stored or none are, and the limits of ``transact`` apply. ``timeout``
+        applies to each request of up to a few hundred keys.
         """
         given: Any = values
         if not isinstance(given, Mapping):
@@ -222,28 +226,30 @@ class Clerk(KeyCalls):
         return ensureDeferred(self._put_many(dict(values), ttl, lease, timeout))
 
     def delete_many(self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None) -> Deferred[int]:
-        """Delete many keys. Fires with the number of those that existed. ``atomic`` and errors: as for put_many."""
+        """Delete many keys. Fires with the number that existed. ``atomic`` and errors work as for ``put_many``."""
         if atomic:
             return ensureDeferred(self._change_together(keys, Delete, timeout)).addCallback(sum)
         return ensureDeferred(self._delete_many(keys, timeout))
 
     def delete_prefix(self, prefix: str, *, everything: bool = False, timeout: float | None = None) -> Deferred[int]:
-        """Delete all keys that begin with ``prefix``, without reading them. Fires with their number.
+        """Delete all keys that start with ``prefix``, without reading them. Fires with the number of keys deleted.
 
-        The keys of each shard are deleted at one moment, so the call is atomic if the prefix contains a whole tag.
-        Otherwise a failed call may have deleted the keys of some shards, and its error is then not ``definite``.
-        The call can be repeated.
+        The deletion is atomic within each shard, so the whole call is atomic if the prefix contains a complete tag.
+        Otherwise, a failed call may have deleted the keys in some shards, in which case its error is not ``definite``.
+        The call is safe to retry.
 
         Args:
-            everything: allows the empty prefix, which deletes all keys of the store, also those of locks and queues.
-            timeout: for each shard, until its leader has begun. It then limits how long the leader may be silent.
+            everything: whether to allow the empty prefix, which deletes every key in the store, including the keys of
+                locks and queues.
+            timeout: how long to wait for each shard's leader to start the deletion. After that, it limits how long the
+                leader may be unresponsive.
         """
         if prefix == "" and everything is not True:
             return fail(BadRequest("the empty prefix would delete all keys: pass everything=True if you want that"))
         return ensureDeferred(delete_prefixes(self, [prefix], timeout))
 
     def exists(self, key: str, *, timeout: float | None = None) -> Deferred[bool]:
-        """Fire with whether there is such a key, without reading its value; linearizable."""
+        """Check whether a key exists, without reading its value. The check is linearizable."""
         refused = check_key(key)
         if refused is not None:
             return fail(by_name(refused.error, refused.text))
@@ -251,9 +257,9 @@ class Clerk(KeyCalls):
         return self._router.read_steps(key, read, timeout).addCallback(lambda result: result.results[0] is not None)
 
     def touch(self, key: str, ttl: Seconds | None, *, timeout: float | None = None) -> Deferred[bool]:
-        """Let a key expire ``ttl`` seconds from now; None: never. Fires with False if there is no such key.
+        """Set a key to expire in ``ttl`` seconds, or never if it is None. Fires with False if the key does not exist.
 
-        The value is written again, so a watch returns a change. The key does not end with a lease any more.
+        The value is rewritten, so watches report a change. The key is detached from its lease.
         """
 
         async def put_again(tx: Tx) -> bool:
@@ -324,20 +330,21 @@ class Clerk(KeyCalls):
         end: str | None = None,
         after: str | None = None,
     ) -> KeyWatch:
-        """Follow the changes of keys: ``async for change in clerk.watch("jobs/")``.
+        """Watch keys for changes: ``async for change in clerk.watch("jobs/")``.
 
         Args:
-            prefix, start, end: as for items.
-            key: exactly this key, in place of those three.
-            after: the ``position`` of a change, to continue after it; "": begin with the present state; None: with what
-                changes from now on.
+            prefix, start, end: the keys to watch, as for ``items``.
+            key: a single key to watch, instead of a prefix or range.
+            after: the ``position`` of the change to resume after, or "" to start with the current state. By default,
+                the watch returns only future changes.
 
-        Each change of a key is returned once and in order, also after a change of leader or a move of its shard. If the
-        servers no longer have all changes, the present state is returned (``Change.resync``). Changes that are made
-        meanwhile follow after it, except those of a key that was both created and deleted in that time.
+        Each change to a key is returned exactly once and in order, even across leader changes and shard moves. If the
+        servers no longer have all the changes, the watch returns the current state instead (see ``Change.resync``).
+        Changes made during this resync are returned after it, except for keys that were both created and deleted during
+        it.
 
-        If the servers refuse the watch, ``started`` and the wait for the next change fail; with threads, only the
-        latter. A watch that the program drops without closing it ends within two minutes.
+        If the servers reject the watch, both ``started`` and the wait for the next change fail. In the blocking API,
+        only the wait fails. A watch that the program discards without closing it ends within two minutes.
         """
         if key is not None:
             if (refused := check_key(key)) is not None:
@@ -350,15 +357,17 @@ class Clerk(KeyCalls):
     def lock(
         self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, timeout: float | None = None
     ) -> Lock:
-        """Return a lock, which one client can hold at a time: ``async with clerk.lock("deploy") as lock``.
+        """Return a lock that only one client can hold at a time: ``async with clerk.lock("deploy") as lock``.
 
         Args:
-            name: the same for all who exclude each other.
-            ttl: seconds after which others get the lock if this client has died.
-            wait: seconds to wait for the others, then LockHeld; None: without a limit.
-            timeout: of each call to the servers, in seconds.
+            name: the lock's name. Clients that use the same name exclude each other.
+            ttl: the number of seconds after which another client can acquire the lock if this client dies.
+            wait: the number of seconds to wait for the lock before failing with LockHeld. By default, there is no
+                limit.
+            timeout: the timeout for each request to the servers, in seconds.
 
-        Clients get it in the order in which they asked. ``lock.holders()`` shows them by host and process id.
+        Clients acquire the lock in the order in which they requested it. ``lock.holders()`` identifies the holders by
+        host and process ID.
         """
         prefix = queue_prefix("lock", name)
         return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name(), timeout=timeout)
@@ -372,9 +381,9 @@ class Clerk(KeyCalls):
         wait: Seconds | None = None,
         timeout: float | None = None,
     ) -> Lock:
-        """Return a lock that ``holders_max`` clients can hold at a time.
+        """Return a lock that up to ``holders_max`` clients can hold at a time.
 
-        ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
+        ``name``, ``ttl``, ``wait`` and ``timeout`` work as for ``lock``.
         """
         if not isinstance(holders_max, int) or holders_max < 1:
             raise BadRequest("a semaphore must allow at least one holder")
@@ -390,9 +399,10 @@ class Clerk(KeyCalls):
         wait: Seconds | None = None,
         timeout: float | None = None,
     ) -> Lock:
-        """Return a lock whose holder leads: ``async with clerk.election("scheduler", "node-7") as term``.
+        """Return a lock whose holder is the leader: ``async with clerk.election("scheduler", "node-7") as term``.
 
-        ``value``: what ``leader`` tells others. ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
+        Other clients can read the leader's ``value`` with ``leader``. ``name``, ``ttl``, ``wait`` and ``timeout`` work
+        as for ``lock``.
         """
         return Lock(self, self._watch_requests, queue_prefix("election", name), ttl, wait, value, timeout=timeout)
 
@@ -406,36 +416,37 @@ class Clerk(KeyCalls):
         wait: Seconds | None = None,
         timeout: float | None = None,
     ) -> Once:
-        """Let one of many clients do something: ``async with clerk.once("nightly", 43200, "web-1") as job``.
+        """Run a job on only one of many clients: ``async with clerk.once("nightly", 43200, "web-1") as job``.
 
-        ``job.done_by`` is None for the client that has to do it; for the others, which wait until it is done, it is the
-        ``value`` of that client. If the block ends without an error, nobody does it again ``within`` so many seconds of
-        its beginning. After an error, or the death of the client, the next one does it.
+        ``job.done_by`` is None for the client that should run the job. The other clients wait until the job is done,
+        and then find that client's ``value`` in ``job.done_by``. If the block exits without an error, no client runs
+        the job again for ``within`` seconds, counted from when it started. If the block raises an exception or the
+        client dies, the next client runs the job.
 
-        ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
+        ``name``, ``ttl``, ``wait`` and ``timeout`` work as for ``lock``.
         """
         return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
 
     def queue(self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None) -> JobQueue:
-        """Return a queue of jobs, for any number of workers.
+        """Return a job queue that any number of workers can share.
 
-        ``await queue.put("…")`` adds a job. A worker does ``async for job in queue``, and for each ``async with job``,
-        with the work in the block. A job whose worker fails, or dies, is done again by the next one.
+        ``await queue.put("…")`` adds a job. A worker iterates with ``async for job in queue``, and does each job's work
+        inside ``async with job``. If the worker fails or dies, the next worker retries the job.
 
         Args:
-            name: the same for all who use this queue.
-            ttl: seconds after which another worker gets the job of one that has died.
-            attempts_max: the workers that use this object keep a job as failed when it has begun so often without
-                being finished. None: they repeat it for ever.
+            name: the queue's name. Clients that use the same name share the queue.
+            ttl: the number of seconds after which a dead worker's job is given to another worker.
+            attempts_max: the number of unsuccessful attempts after which workers that use this object mark a job as
+                failed. By default, they retry it indefinitely.
         """
         return JobQueue(self, self._watch_requests, name, ttl, attempts_max)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
-        """Return the keys that begin with ``prefix`` as a dictionary that follows every change.
+        """Return a dictionary of the keys that start with ``prefix``, which is kept up to date automatically.
 
-        ``async with clerk.live_dict("config/") as settings`` begins when it has all present keys. It fails with
-        Unavailable if no server answers within the timeout of the Clerk, and with NotAuthorized if it would be empty
-        and the user may not read the prefix.
+        ``async with clerk.live_dict("config/") as settings`` enters its block once all existing keys are loaded. It
+        fails with Unavailable if no server responds within the Clerk's timeout, and with NotAuthorized if the
+        dictionary would be empty and the user does not have permission to read the prefix.
         """
         return LiveDict(self.watch(prefix, after=""), self.timeout, partial(self._check_readable, prefix))
 
@@ -447,7 +458,7 @@ class Clerk(KeyCalls):
                 raise NotAuthorized(f"the keys that begin with {prefix!r} cannot be read: {error.text}") from None
 
     def leader(self, name: str, *, timeout: float | None = None) -> Deferred[Any]:
-        """Fire with the value of the client that leads in the election ``name``, None if there is none."""
+        """Fire with the value of the current leader of the election ``name``, or None if there is no leader."""
         try:
             prefix = queue_prefix("election", name)
         except KVError as error:

@@ -76,9 +76,10 @@ class Owner(NamedTuple):
     """The group that owns a gid.
 
     Attributes:
-        cluster: id of the cluster.
-        identity: of the servers that claimed the gid, as returned by ``ControllerClerk.probe``; "" if none did.
-        endpoints: last known endpoints of the group; empty if there is none.
+        cluster: the cluster's ID.
+        identity: the identity of the servers that claimed the gid, as returned by ``ControllerClerk.probe``, or "" if
+            none did.
+        endpoints: the group's last known endpoints. It is empty if there is no such group.
     """
 
     cluster: str
@@ -149,34 +150,35 @@ class ControllerClerk:
         identities: Mapping[int, str] | None = None,
         timeout: float | None = None,
     ) -> Deferred[Configuration]:
-        """Add groups in one new configuration, which spreads the shards evenly with as few moves as possible.
+        """Add groups in one new configuration, rebalancing the shards evenly with as few moves as possible.
 
         Args:
-            groups: gid (from 1) → Twisted client endpoint strings of its servers. A known gid with the same servers
-                changes nothing, with other servers it fails with GroupExists. If one group is invalid, none is added.
-            identities: gid → identity of the group, as returned by ``probe``. Then no other servers can serve under
-                this gid.
+            groups: a mapping from each gid (1 or greater) to the Twisted client endpoint strings of the group's
+                servers. Adding an existing gid has no effect if the servers are the same, and fails with GroupExists if
+                they differ. If any group is invalid, none is added.
+            identities: a mapping from each gid to the group's identity, as returned by ``probe``. This prevents other
+                servers from serving under that gid.
         """
         return self._change(lambda: join_command(groups, identities or {}, self._check_endpoint), timeout)
 
     def leave(self, gids: Iterable[int], *, timeout: float | None = None) -> Deferred[Configuration]:
-        """Remove groups in one new configuration; their shards go to the remaining groups.
+        """Remove groups in one new configuration, reassigning their shards to the remaining groups.
 
         Args:
-            gids: of the groups; unknown ones are ignored.
+            gids: the IDs of the groups to remove. Unknown IDs are ignored.
 
         If no group remains, the last owners keep the data until another group joins.
         """
         return self._change(lambda: leave_command(gids), timeout)
 
     def move(self, shard: int, gid: int, *, timeout: float | None = None) -> Deferred[Configuration]:
-        """Assign one shard to another group; no other shard moves.
+        """Assign one shard to another group, without moving any other shard.
 
         Args:
-            shard: number from 0, else NoSuchShard.
-            gid: of a group in the newest configuration, else NoSuchGroup.
+            shard: the shard number, from 0. The call fails with NoSuchShard if it is out of range.
+            gid: the destination group's ID. The call fails with NoSuchGroup if it is not in the latest configuration.
 
-        A later join or leave may move it again to balance the groups.
+        A later ``join`` or ``leave`` may move the shard again to balance the groups.
         """
         return self._change(lambda: move_command(shard, gid), timeout)
 
@@ -191,21 +193,21 @@ class ControllerClerk:
         known_index: int | None = None,
         timeout: float | None = None,
     ) -> Deferred[Configuration]:
-        """Change the endpoints of a group; no shard moves.
+        """Change a group's endpoints, without moving any shards.
 
         Args:
-            gid: of a group in the newest configuration, or of one that left; else NoSuchGroup.
-            endpoints: Twisted client endpoint strings of all its servers.
-            disclaimed: identity (from ``probe``) of a group of another cluster that was joined by mistake. This revokes
-                its claim to the gid, so that new servers of this cluster, with empty directories, can use it.
-            claimant: identity of the group that gets this claim, because it was recovered from the other one
-                (``former_identities`` in the answers of ``probe``).
-            known_epoch: the number in ``former_epochs`` that belongs to ``disclaimed``. The call then fails with
-                BadRequest if the controllers know later servers of the group. None: that is not checked.
-            known_index: ``recovered_index`` of the claimant. The call then fails with BadRequest if the controllers
-                know that the group had committed later entries.
+            gid: the ID of a group that is in the latest configuration or has left. Any other ID fails with NoSuchGroup.
+            endpoints: the Twisted client endpoint strings of all the group's servers.
+            disclaimed: the identity (from ``probe``) of another cluster's group that was joined by mistake. Its claim
+                to the gid is revoked, so that new servers in this cluster, with empty directories, can use the gid.
+            claimant: the identity of a group that takes over the claim because it was recovered from the disclaimed
+                group (see ``former_identities`` in the results of ``probe``).
+            known_epoch: the number in ``former_epochs`` that corresponds to ``disclaimed``. If it is given, the call
+                fails with BadRequest if the controllers know of newer servers in the group.
+            known_index: the claimant's ``recovered_index``. If it is given, the call fails with BadRequest if the
+                controllers know that the group committed later entries.
 
-        The controllers do not check that these servers belong to the group: call ``probe`` first.
+        The controllers do not check that the servers belong to the group, so call ``probe`` first.
         """
 
         def change() -> Change:
@@ -219,10 +221,11 @@ class ControllerClerk:
         return self.leader_client.endpoints
 
     def owner(self, gid: int, *, claimed_by: Collection[str] = (), timeout: float | None = None) -> Deferred[Owner]:
-        """Fires with the Owner of ``gid``: the group in the newest configuration, or the last one that left.
+        """Fire with the Owner of ``gid``: the group in the latest configuration, or else the last one to leave.
 
         Args:
-            claimed_by: identities. A group with one of these is preferred, also if others have the gid now.
+            claimed_by: group identities to prefer. A group with one of these identities is returned even if another
+                group now has the gid.
         """
         return ensureDeferred(self._owner(gid, claimed_by, timeout))
 
@@ -237,14 +240,15 @@ class ControllerClerk:
         keep_secret: bool = False,
         timeout: float | None = None,
     ) -> Deferred[Configuration]:
-        """Create or replace a user; creates no configuration.
+        """Create or replace a user. This does not create a configuration.
 
         Args:
-            name: letters, digits and . _ @ -, at most 64.
-            admin: whether the user may do everything.
-            reads, writes: prefixes of the keys that the user may read or write; "" for every key.
-            verifier: of the user's secret (from ``transport/scram.verifier_of``); None: the user needs a certificate.
-            keep_secret: keep the verifier that is stored for this user.
+            name: the username, of up to 64 letters, digits and the characters ``._@-``.
+            admin: whether the user has all permissions.
+            reads, writes: the key prefixes that the user may read and write, respectively. "" matches every key.
+            verifier: the verifier for the user's password (from ``transport/scram.verifier_of``). Without one, the user
+                needs a certificate.
+            keep_secret: whether to keep the user's existing verifier.
         """
 
         def change() -> Change:
@@ -256,40 +260,40 @@ class ControllerClerk:
         return self._change(change, timeout)
 
     def remove_user(self, name: str, *, timeout: float | None = None) -> Deferred[Configuration]:
-        """Remove the user of this ``name``, if there is one; creates no configuration."""
+        """Remove the user called ``name``, if it exists. This does not create a configuration."""
         return self._change(lambda: RemoveUser(checked_string("a name", name)), timeout)
 
     def users(self, *, timeout: float | None = None) -> Deferred[Users]:
-        """Fires with all users, without their verifiers."""
+        """Fire with all users, without their password verifiers."""
         return ensureDeferred(self._users(timeout))
 
     def audit(self, first: int = -100, count: int = 100, *, timeout: float | None = None) -> Deferred[Audited]:
-        """Read the audit log: the requests of administrators. Fires with an Audited.
+        """Read the audit log, which records administrators' requests. Fires with an Audited.
 
         Args:
-            first: number of the first record, from 1; if negative, counted from the last one.
-            count: maximum number of records.
+            first: the number of the first record to return, from 1. A negative number counts back from the end.
+            count: the maximum number of records to return.
         """
         return ensureDeferred(self._audit(first, count, timeout))
 
     def query(self, num: int = -1, *, timeout: float | None = None) -> Deferred[Configuration]:
-        """Read a configuration, confirmed by a majority of the controllers. Fires with it.
+        """Fire with a configuration, confirmed by a majority of the controllers.
 
         Args:
-            num: its number; 0 is the empty one. -1 or a number that does not exist yet returns the newest; other
-                negative numbers fail with NoSuchShard.
+            num: the configuration number. Configuration 0 is empty. With -1, or a number that does not exist yet, the
+                call returns the latest configuration. Other negative numbers fail with NoSuchShard.
         """
         return ensureDeferred(self._query(num, timeout))
 
     def probe(self, endpoints: Iterable[str], *, timeout: float = 2.0) -> Deferred[dict[str, Iam | None]]:
-        """Ask servers for their identities; works without a majority.
+        """Ask servers for their identities. This works even without a majority.
 
         Args:
-            endpoints: Twisted client endpoint strings.
-            timeout: seconds; all servers are asked at the same time.
+            endpoints: the servers' Twisted client endpoint strings.
+            timeout: the timeout in seconds. All servers are queried concurrently.
 
-        Fires with a dict of endpoint → Iam, or None for a server that did not answer. Fails with NotAuthorized if all
-        servers refuse to answer.
+        Fires with a dict that maps each endpoint to an Iam, or to None if the server did not respond. Fails with
+        NotAuthorized if all servers reject the request.
         """
         return ensureDeferred(self._probe(endpoints, timeout))
 

@@ -32,16 +32,16 @@ NO_PREVIOUS: Final = ""
 
 
 class Record(msgspec.Struct, frozen=True):
-    """One change that an administrator requested.
+    """An audit log record of one change that an administrator requested.
 
     Attributes:
-        number: consecutive, from 1.
-        at: time of the request in seconds since 1970, by the clock of the server that received it.
-        caller: the user who requested it; empty on an open server.
-        change: the request as text.
-        outcome: "done", or the reason for the refusal.
-        configuration: number of the newest configuration afterwards.
-        previous: SHA-256 of the previous record, in hexadecimal digits; empty for the first one.
+        number: the record's sequence number, from 1.
+        at: the Unix time of the request, according to the server that received it.
+        caller: the user who made the request. It is empty if the server does not require authentication.
+        change: a description of the request.
+        outcome: "done", or the reason why the request was rejected.
+        configuration: the number of the latest configuration after the request.
+        previous: the SHA-256 hash of the previous record, in hexadecimal. It is empty in the first record.
     """
 
     number: int

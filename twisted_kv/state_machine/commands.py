@@ -276,13 +276,14 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag="s"):
 
 
 class Scanned(msgspec.Struct, frozen=True, array_like=True, tag="sa"):
-    """Some keys of a shard with their values.
+    """A chunk of a shard's keys and their values.
 
     Attributes:
-        keys: in ascending order.
-        values: of these keys, in the same order; each is str or bytes.
-        last: whether there are no further keys.
-        ends: of the keys that end: the ms until they expire, and their lease, 0: none.
+        keys: the keys, in ascending order.
+        values: the corresponding values, each a str or bytes.
+        last: whether this is the shard's last chunk.
+        ends: for keys with a time to live or a lease, the milliseconds until they expire and their lease ID (0 if
+            none).
     """
 
     keys: tuple[str, ...]

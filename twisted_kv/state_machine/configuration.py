@@ -59,16 +59,17 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """A numbered assignment of shards to groups.
 
     Attributes:
-        num: number of the configuration; consecutive, 0 is the one without groups.
-        shards: gid of the owner of each shard; 0: no group.
+        num: the configuration number. Numbers are consecutive, and configuration 0 has no groups.
+        shards: the gid of each shard's owner, or 0 if it has none.
         members: the groups, in ascending order of gid.
-        holders: for each shard the group that has its data: the owner, or the last one if there is none; None if no
-            group ever owned the shard.
-        sources: for each shard the group that had the data before, from which the holder copies it; None: the shard
-            starts empty.
-        former: groups that left, in that order: those in ``holders`` or ``sources``, and the last FORMER_KEPT. A shard
-            can be assigned twice before it is copied once, and its old owner must still be found and readdressed.
-        value_bytes_max: largest size of a value in this cluster, the same in all configurations.
+        holders: for each shard, the group that holds its data. This is the owner, or the last owner if there is none
+            now. None if no group has ever owned the shard.
+        sources: for each shard, the group that previously held its data and from which the holder copies it. None if
+            the shard starts empty.
+        former: the groups that have left, in order of departure. It includes those in ``holders`` or ``sources``, and
+            the last FORMER_KEPT to leave. A shard can be reassigned twice before it is copied, so it must remain
+            possible to find and readdress its old owner.
+        value_bytes_max: the cluster's maximum value size, which is the same in all configurations.
     """
 
     num: int = 0

@@ -274,11 +274,11 @@ class QueryAudit(msgspec.Struct, frozen=True, array_like=True, tag="qr"):
 
 
 class Audited(msgspec.Struct, frozen=True, array_like=True, tag="ar"):
-    """Records of the audit log.
+    """A page of records from the audit log.
 
     Attributes:
-        records: as stored, one JSON text each, in ascending order.
-        newest: number of the last record in the log.
+        records: the records in ascending order, each as its stored JSON string.
+        newest: the number of the last record in the log.
     """
 
     records: tuple[str, ...]

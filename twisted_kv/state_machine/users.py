@@ -55,13 +55,13 @@ class Verifier(msgspec.Struct, frozen=True, array_like=True):
 
 
 class User(msgspec.Struct, frozen=True, array_like=True):
-    """A user.
+    """A user account.
 
     Attributes:
-        name: at most 64 letters, digits and . _ @ -
-        admin: whether the user may do everything.
-        reads, writes: prefixes of the keys that the user may read and write; the empty prefix allows all keys.
-        verifier: of the user's secret; None: the user logs in with a certificate only.
+        name: the username, of up to 64 letters, digits and the characters ``._@-``.
+        admin: whether the user has all permissions.
+        reads, writes: the key prefixes that the user may read and write, respectively. "" matches every key.
+        verifier: the verifier for the user's password, or None if the user can log in only with a certificate.
     """
 
     name: str
@@ -72,13 +72,14 @@ class User(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
-    """The table of users.
+    """The user table.
 
     Attributes:
-        version: number of changes so far.
-        users: in ascending order of name.
-        pepper: a secret of the servers, from which they compute the same false salts for unknown names, so that these
-            look like known ones. Set with the first user, then never changed. Empty in answers to clients.
+        version: the number of changes so far.
+        users: the users, sorted by name.
+        pepper: a secret from which all servers derive the same fake salts for unknown usernames, so that they look like
+            known ones. It is set when the first user is created, and never changes. It is empty in responses to
+            clients.
 
     >>> bob = User("bob", reads=("",), writes=("bob/",))
     >>> users = Users(1, (bob,))

@@ -63,23 +63,24 @@ class KeyCalls(ABC):
         """End every call."""
 
     def configuration(self, *, timeout: float | None = None) -> Deferred[Configuration]:
-        """Fires with the newest configuration, from the controllers. Fails with Unavailable or Overloaded."""
+        """Fetch the latest configuration from the controllers. Can fail with Unavailable or Overloaded."""
         return ensureDeferred(self._query_configuration(timeout))
 
     def get(self, key: str, default: Any = "", *, timeout: float | None = None) -> Deferred[Any]:
-        """Read a value (linearizable).
+        """Read the value of a key. The read is linearizable.
 
         Args:
-            key: 1 to 4,096 bytes of UTF-8, as in every call.
-            default: result if the key is absent.
-            timeout: seconds, as in every call; above 0 and below 1e9. None: that of the Clerk.
+            key: the key. In every call, it must be 1 to 4,096 bytes long in UTF-8.
+            default: the result if the key does not exist.
+            timeout: the timeout in seconds. In every call, it must be greater than 0 and less than 1e9, and it defaults
+                to the Clerk's timeout.
 
-        Fires with the str or bytes that was put. Never fails with OutcomeUnknown.
+        Fires with the stored str or bytes. Never fails with OutcomeUnknown.
         """
         return self._router.begin(READ, key, None, default, timeout)
 
     def entry(self, key: str, *, timeout: float | None = None) -> Deferred[Entry | None]:
-        """Read a key with its value, revision and other numbers; linearizable. Fires with None if it is absent."""
+        """Read a key's value and metadata, linearizably. Fires with an Entry, or None if the key does not exist."""
         return self._router.begin(ENTRY, key, None, None, timeout).addCallback(_to_entry, key)
 
     def put(
@@ -93,17 +94,20 @@ class KeyCalls(ABC):
         if_revision: int | None = None,
         timeout: float | None = None,
     ) -> Deferred[None]:
-        """Store a value, replacing any other.
+        """Store a value, replacing any existing one.
 
         Args:
-            value: str or bytes, within the limit of the cluster (by default 2 MiB), else ValueTooLarge.
-            ttl: seconds after which the key is deleted, usually at most a second late; None: never. The next put
-                replaces this too; other writes keep it.
-            lease: the key is deleted when this lease ends. If it has ended already, the call fails with LeaseLost.
-            keep_ttl: the key keeps the time to live or the lease that it has.
-            if_revision: only if this is the revision of the key, 0 if it must be absent; else Conflict.
+            value: a str or bytes. The call fails with ValueTooLarge if it exceeds the cluster's limit (2 MiB by
+                default).
+            ttl: the number of seconds after which the key is deleted, usually at most a second late. By default, the
+                key never expires. The next ``put`` replaces the time to live; other writes keep it.
+            lease: a lease to attach the key to. The key is deleted when the lease ends. The call fails with LeaseLost
+                if the lease has already ended.
+            keep_ttl: whether to keep the key's current time to live or lease.
+            if_revision: the revision that the key must have, or 0 if it must not exist. The call fails with Conflict if
+                this condition is not met.
 
-        Fires with None when a majority has it on disk.
+        Fires with None once a majority of the replicas have the write on disk.
         """
         if if_revision is not None:
             return self._change_if(if_revision, Put(key, value, ttl, lease, keep_ttl), timeout)
@@ -116,23 +120,23 @@ class KeyCalls(ABC):
     def append(
         self, key: str, value: Value, *, if_revision: int | None = None, timeout: float | None = None
     ) -> Deferred[None]:
-        """Append to a value; an absent key is created.
+        """Append to a value, creating the key if it does not exist.
 
         Args:
-            value: str or bytes like the stored value, else WrongType. If the result exceeds the limit of a value, the
-                call fails with ValueTooLarge and changes nothing.
-            if_revision: as for put.
+            value: a str or bytes. The call fails with WrongType if the stored value has the other type. If the result
+                would exceed the size limit, the call fails with ValueTooLarge and changes nothing.
+            if_revision: the revision that the key must have, as for ``put``.
 
-        Fires with None when a majority has it on disk.
+        Fires with None once a majority of the replicas have the write on disk.
         """
         if if_revision is None:
             return self._router.begin("a", key, value, None, timeout)
         return self._change_if(if_revision, Append(key, value), timeout)
 
     def delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> Deferred[bool]:
-        """Delete a key; ``if_revision`` as for put.
+        """Delete a key. ``if_revision`` works as for ``put``.
 
-        Fires with True if it existed, also if the call had to be sent several times.
+        Fires with True if the key existed, even if the request had to be retried.
         """
         if if_revision is None:
             return self._router.begin(DELETE, key, None, None, timeout)
@@ -141,12 +145,12 @@ class KeyCalls(ABC):
     def increment(
         self, key: str, by: int = 1, *, ttl: Seconds | None = None, timeout: float | None = None
     ) -> Deferred[int]:
-        """Add to a number, which is stored as decimal text; an absent key counts as 0. Fires with the sum.
+        """Add to a number that is stored as decimal text. A missing key counts as 0. Fires with the new value.
 
         Args:
-            by: a whole number. If the value is no such number the call fails with WrongType, and if the sum has more
-                than 64 bits with BadRequest; then it changes nothing.
-            ttl: if the key is absent, it is created with this time to live. A present key keeps the one that it has.
+            by: the integer to add. The call fails with WrongType if the stored value is not an integer, and with
+                BadRequest if the sum does not fit in 64 bits. In both cases, it changes nothing.
+            ttl: the time to live if this call creates the key. An existing key keeps its time to live.
         """
         if not isinstance(by, int) or isinstance(by, bool):
             return fail(WrongType(f"an increment must be a whole number, not {type(by).__name__}"))
@@ -166,16 +170,17 @@ class KeyCalls(ABC):
         *,
         timeout: float | None = None,
     ) -> Deferred[Transacted]:
-        """Execute steps on any keys, all or none; nobody sees a state in between.
+        """Execute steps on any keys atomically. Other clients never see an intermediate state.
 
         Args:
-            when: conditions; without any, ``then`` is executed.
-            then: steps to execute if all conditions hold: Put, Append, Delete, Increment, Get, Enqueue; at most 50,000.
-            otherwise: steps to execute if not.
+            when: the conditions to check. If there are none, ``then`` is executed.
+            then: the steps to execute if all conditions hold: up to 50,000 of Put, Append, Delete, Increment, Get and
+                Enqueue.
+            otherwise: the steps to execute if a condition does not hold.
 
-        If a step is refused, the call fails and changes nothing. The request and the results have at most 16 MiB
-        each. With keys of several shards, a Get cannot follow a write of its key. Keys with the same tag, such as
-        ``{42}/stock`` and ``{42}/cart``, are in one shard.
+        If a step is rejected, the call fails and changes nothing. The request and the results are each limited to 16
+        MiB. If the keys span several shards, a Get cannot follow a write to the same key. Keys with the same tag, such
+        as ``{42}/stock`` and ``{42}/cart``, are in the same shard.
         """
         try:
             when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
@@ -188,25 +193,25 @@ class KeyCalls(ABC):
         )
 
     def put_hash(self, key: str, value: Value, *, timeout: float | None = None) -> Deferred[Any]:
-        """Replace a value by a hash of the old value and the argument, so that a chain of calls can be checked.
+        """Replace a value with a hash of the old value and ``value``, so that a sequence of calls can be verified.
 
         Args:
-            value: str or bytes. The new value is text: the decimal 32-bit FNV-1a hash of the old value (nothing if the
-                key is absent) followed by ``value``, strings in UTF-8.
+            value: a str or bytes. The key is set to the 32-bit FNV-1a hash, as decimal text, of the old value (empty if
+                the key does not exist) followed by ``value``. Strings are hashed as UTF-8.
 
-        Fires with the old value, "" if the key was absent.
+        Fires with the old value, or "" if the key did not exist.
         """
         return self._router.begin("h", key, value, None, timeout)
 
     def scan(self, shard: int, after: str | None, bytes_max: int, *, timeout: float | None = None) -> Deferred[Scanned]:
-        """Read the keys and values of one shard in key order, one chunk per call.
+        """Read one shard's keys and values in key order, one chunk per call.
 
         Args:
-            shard: number from 0, else NoSuchShard.
-            after: last key of the previous chunk; None for the first chunk.
-            bytes_max: approximate size of the chunk; a single value may be larger.
+            shard: the shard number, from 0. The call fails with NoSuchShard if it is out of range.
+            after: the last key of the previous chunk, or None for the first chunk.
+            bytes_max: the approximate size of the chunk. A single value may exceed it.
 
-        Fires with a Scanned. Each chunk is linearizable, but writes between two calls are seen in part.
+        Fires with a Scanned. Each chunk is linearizable, but a scan may see only some of the writes made between calls.
         """
         query = Scan(shard, plain_text(after), bytes_max, self._router.caller, self._router.cluster)
         return ensureDeferred(self._scan(query, timeout))
@@ -224,14 +229,15 @@ class KeyCalls(ABC):
         """Iterate over keys and values in key order: ``async for key, value in clerk.items("user/")``.
 
         Args:
-            prefix: only keys that begin with it.
-            start, end: only keys from ``start`` on and before ``end``.
-            reverse: the last keys first.
-            limit: so many at most.
-            timeout: for each page of 1,000 to 4,000 keys.
+            prefix: the prefix that the keys must start with.
+            start, end: the range of keys, from ``start`` (inclusive) to ``end`` (exclusive).
+            reverse: whether to iterate in descending order.
+            limit: the maximum number of keys to return.
+            timeout: the timeout for each page of 1,000 to 4,000 keys.
 
-        Each page is linearizable for each shard. If the prefix contains a whole tag, such as ``{42}/``, all keys of a
-        page are from one moment. A key that exists all the time is returned once, also while shards move.
+        Each page is linearizable per shard. If the prefix contains a complete tag, such as ``{42}/``, each page is read
+        at a single point in time. A key that exists throughout the scan is returned exactly once, even while shards
+        move.
         """
         return KeyIterator(self._router.read_page, KeyScan("items", prefix, start, end, reverse, limit), timeout)
 
@@ -247,7 +253,7 @@ class KeyCalls(ABC):
     ) -> KeyIterator[str]:
         """Iterate over keys in order, without their values.
 
-        ``prefix``, ``start``, ``end``, ``reverse``, ``limit``: as for items.
+        ``prefix``, ``start``, ``end``, ``reverse`` and ``limit`` work as for ``items``.
         """
         return KeyIterator(self._router.read_page, KeyScan("keys", prefix, start, end, reverse, limit), timeout)
 
@@ -259,7 +265,10 @@ class KeyCalls(ABC):
         end: str | None = None,
         timeout: float | None = None,
     ) -> Deferred[int]:
-        """Count keys. ``prefix``, ``start``, ``end``: as for items. Each shard is counted at its own moment."""
+        """Count the keys selected by ``prefix``, ``start`` and ``end``, which work as for ``items``.
+
+        Each shard is counted at a different point in time.
+        """
         try:
             request = KeyScan("keys", prefix, start, end, False, None).request
         except KVError as error:
@@ -267,9 +276,9 @@ class KeyCalls(ABC):
         return succeed(0) if request is None else ensureDeferred(self._count(request, timeout))
 
     def lease(self, ttl: Seconds) -> NewLease:
-        """Return a lease, for ``put(lease=)``. Its keys are deleted when this client stops renewing it.
+        """Return a lease for use with ``put(lease=)``. Its keys are deleted when this client stops renewing it.
 
-        ``ttl``: seconds that they remain after the last renewal.
+        ``ttl`` is the number of seconds for which the keys remain after the last renewal.
         """
         made = NewLease()
         try:

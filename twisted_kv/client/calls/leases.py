@@ -102,13 +102,13 @@ class _Part:
 
 
 class Lease:
-    """A lease, which is renewed until it is revoked, or its Clerk is closed.
+    """A lease that is renewed automatically until it is revoked or its Clerk is closed.
 
     Attributes:
-        number: the same in all shards.
-        ttl: seconds after which its keys are deleted if it is not renewed.
-        is_lost: whether it cannot be relied on any more, although it was not revoked.
-        is_dropped: asked before each renewal; if it returns True, the lease is revoked.
+        number: the lease's ID, which is the same in all shards.
+        ttl: the number of seconds after which the lease's keys are deleted unless it is renewed.
+        is_lost: whether the lease is lost, meaning that it was not revoked but can no longer be relied on.
+        is_dropped: a function that is called before each renewal. If it returns True, the lease is revoked.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, number: int, ttl: Seconds) -> None:
@@ -136,7 +136,7 @@ class Lease:
 
     @property
     def seconds_left(self) -> float:
-        """For how long it can be relied on if it cannot be renewed any more."""
+        """How many more seconds the lease is guaranteed to last if it cannot be renewed."""
         if self.is_lost or self._is_ended:
             return 0.0
         return min(self.ttl, self._ends_at() - self._clock.seconds())
@@ -153,7 +153,7 @@ class Lease:
 
     @property
     def lost(self) -> Deferred[None]:
-        """Fires when the lease cannot be relied on any more, except after ``revoke``. Each use returns a new one."""
+        """A new Deferred that fires when the lease can no longer be relied on, unless it was revoked."""
         return succeed(None) if self.is_lost else self._loss.wait()
 
     async def __aenter__(self) -> Lease:
@@ -163,9 +163,10 @@ class Lease:
         await self.revoke()
 
     def revoke(self) -> Deferred[None]:
-        """End the lease, which deletes its keys. Cancelling this ends only the waiting; a further call waits again.
+        """Revoke the lease and delete its keys. Canceling the call only stops the wait; call it again to keep waiting.
 
-        Fires after the Clerk's timeout at the latest. The revocation then continues until the lease has expired.
+        Fires within the Clerk's timeout. If necessary, the revocation continues in the background until the lease
+        expires.
         """
         return self.end(self._router.default_timeout())
 

@@ -76,11 +76,11 @@ class TransactionWrites:
         lease: AnyLease | None = None,
         keep_ttl: bool = False,
     ) -> None:
-        """Store a value. ``ttl``, ``lease``, ``keep_ttl``: as for ``Clerk.put``."""
+        """Store a value. ``ttl``, ``lease`` and ``keep_ttl`` work as for ``Clerk.put``."""
         self._add(Put(key, value, ttl, lease, keep_ttl))
 
     def append(self, key: str, value: Value) -> None:
-        """Append to a value; an absent key is created."""
+        """Append to a value, creating the key if it does not exist."""
         self._add(Append(key, value))
 
     def delete(self, key: str) -> None:
@@ -88,29 +88,29 @@ class TransactionWrites:
         self._add(Delete(key))
 
     def increment(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> None:
-        """Add to a number. Unless the function also reads the key, this causes no conflict.
+        """Add to a number. This cannot cause a conflict unless the function also reads the key.
 
-        ``ttl``: as for ``Clerk.increment``. With it, the key counts as read.
+        ``ttl`` works as for ``Clerk.increment``. Passing it counts as reading the key.
         """
         if ttl is not None:
             self._first_values[len(self._attempt.steps)] = Put(key, "0", ttl)
         self._add(Increment(key, by))
 
     def enqueue(self, queue: str, value: Value, *, delay: Seconds = 0.0, id: str | None = None) -> None:
-        """Add a job to the queue of this name. ``delay``, ``id``: as for ``JobQueue.put``."""
+        """Add a job to the named queue. ``delay`` and ``id`` work as for ``JobQueue.put``."""
         self._add(Enqueue(queue, value, delay, id))
 
     def finish(self, job: Held) -> None:
-        """Remove a job from its queue together with the other writes, which therefore happen exactly once.
+        """Remove a job from its queue atomically with the other writes, so that they take effect exactly once.
 
-        The transaction fails with LeaseLost, and changes nothing, if this worker no longer has the job.
+        If this worker has lost the job, the transaction fails with LeaseLost and changes nothing.
         """
         self._add_fence(job, "_job_fence", "finish takes a job")
 
     def require(self, lock: Held) -> None:
-        """Commit only if this client still holds a lock, a semaphore or an election.
+        """Commit only if this client still holds the given lock, semaphore or election.
 
-        Otherwise the transaction fails with LeaseLost, and changes nothing.
+        Otherwise, the transaction fails with LeaseLost and changes nothing.
         """
         self._add_fence(lock, "_lock_fence", "require takes a lock that was acquired")
 
@@ -209,12 +209,12 @@ class TransactionWrites:
 
 
 class Tx(TransactionWrites):
-    """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
+    """The transaction object that ``Clerk.transaction`` passes to its function. Reads see its earlier writes."""
 
     # The Tx of the other Clerks borrow these methods, so they may use only TransactionWrites.
 
     def get(self, key: str, default: Any = "") -> Deferred[Any]:
-        """Read a value; ``default`` if the key is absent."""
+        """Read the value of a key, or ``default`` if the key does not exist."""
 
         async def read() -> Any:
             return (await self._attempts.read(self._attempt, listed_keys([key]))).get(key, default)
@@ -222,7 +222,7 @@ class Tx(TransactionWrites):
         return self._request(read)
 
     def get_many(self, keys: Iterable[str]) -> Deferred[dict[str, Any]]:
-        """Read many keys at once. Fires with a dict of those that exist."""
+        """Read many keys at once. Fires with a dict of the keys that exist and their values."""
 
         async def read() -> dict[str, Any]:
             given = given_keys(keys)
@@ -241,8 +241,9 @@ class Tx(TransactionWrites):
     ) -> KeyIterator[tuple[str, Any]]:
         """Iterate over keys and values in key order: ``async for key, value in tx.items("booking/{ann}/")``.
 
-        The prefix must contain a whole tag. ``start``, ``end``, ``reverse``, ``limit``: as for ``Clerk.items``. The
-        function runs again if another client adds, changes or deletes a key in the part of the range that was read.
+        The prefix must contain a complete tag. ``start``, ``end``, ``reverse`` and ``limit`` work as for
+        ``Clerk.items``. The transaction is retried if another client adds, changes or deletes a key in the part of the
+        range that was read.
         """
         return KeyIterator(self._read_page, KeyScan("items", prefix, start, end, reverse, limit), None)
 
@@ -255,13 +256,13 @@ class Tx(TransactionWrites):
         reverse: bool = False,
         limit: int | None = None,
     ) -> KeyIterator[str]:
-        """Iterate over keys in order, as ``items`` does. A changed value does not make the function run again."""
+        """Iterate over keys in order, like ``items``. A change to a value does not cause a retry."""
         return KeyIterator(self._read_page, KeyScan("keys", prefix, start, end, reverse, limit), None)
 
     def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> Deferred[int]:
-        """Count keys without reading them. The arguments are those of ``items``. Fires with their number.
+        """Count keys without reading them. The arguments work as for ``items``. Fires with the count.
 
-        The function runs again only if that number changes.
+        This read causes a retry only if the count changes.
         """
         request = KeyScan("keys", prefix, start, end, False, None).request
         return self._request(lambda: succeed(0) if request is None else self._attempts.count(self._attempt, request))

@@ -33,12 +33,12 @@ from twisted_kv.state_machine.transactions import (
 
 
 class Is(msgspec.Struct, frozen=True):
-    """A condition of a transaction: every argument that is given must be true of the key.
+    """A transaction condition. It holds if the key matches every argument that is given.
 
     Attributes:
-        revision, created, version: as in Entry; 0 if there is no such key.
-        value: str or bytes.
-        exists: whether there is such a key.
+        revision, created, version: the expected metadata, as in Entry. Each is 0 for a key that does not exist.
+        value: the expected value, as a str or bytes.
+        exists: whether the key must exist or must not exist.
     """
 
     key: str
@@ -50,10 +50,10 @@ class Is(msgspec.Struct, frozen=True):
 
 
 class Put(msgspec.Struct, frozen=True):
-    """A step of a transaction: store a value. Its result is None.
+    """A transaction step that stores a value. Its result is None.
 
-    ``ttl``, ``lease``: the key is deleted after so many seconds, or when this lease ends. ``keep_ttl``: both stay as
-    they are.
+    The key is deleted after ``ttl`` seconds, or when ``lease`` ends. With ``keep_ttl``, it keeps its current time to
+    live or lease.
     """
 
     key: str
@@ -64,36 +64,37 @@ class Put(msgspec.Struct, frozen=True):
 
 
 class Append(msgspec.Struct, frozen=True):
-    """A step of a transaction: append to a value. Its result is None."""
+    """A transaction step that appends to a value. Its result is None."""
 
     key: str
     value: Any
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """A step of a transaction: delete a key. Its result is True if it existed."""
+    """A transaction step that deletes a key. Its result is True if the key existed."""
 
     key: str
 
 
 class Increment(msgspec.Struct, frozen=True):
-    """A step of a transaction: add to a number. Its result is the sum."""
+    """A transaction step that adds to a number. Its result is the new value."""
 
     key: str
     by: int = 1
 
 
 class Get(msgspec.Struct, frozen=True):
-    """A step of a transaction: read a key. Its result is an Entry, None if there is no such key."""
+    """A transaction step that reads a key. Its result is an Entry, or None if the key does not exist."""
 
     key: str
 
 
 class Enqueue(msgspec.Struct, frozen=True):
-    """A step of a transaction: add a job to a queue. Its result is None.
+    """A transaction step that adds a job to a queue. Its result is None.
 
-    The name of the queue is the tag of its keys. It counts as two steps, and two more for each of ``delay`` and ``id``,
-    which are those of ``JobQueue.put``. If the id is in use, the other steps are executed without this one.
+    A queue's keys use its name as their tag. ``delay`` and ``id`` work as for ``JobQueue.put``. An Enqueue counts as
+    two steps, plus two for ``delay`` and two for ``id``. If the ID is already in use, this step is skipped and the
+    others are still executed.
     """
 
     queue: str
@@ -103,12 +104,12 @@ class Enqueue(msgspec.Struct, frozen=True):
 
 
 class Transacted(msgspec.Struct, frozen=True):
-    """The result of a transaction. It is true if the conditions held.
+    """The result of a transaction. It is truthy if the conditions held.
 
     Attributes:
         succeeded: whether the conditions held.
-        results: of the steps that were executed, ``then`` or ``otherwise``.
-        revision: of the shard of these keys afterwards; 0 if they are in several shards.
+        results: the results of the steps that were executed, from either ``then`` or ``otherwise``.
+        revision: the shard's revision after the transaction, or 0 if the keys span several shards.
     """
 
     succeeded: bool

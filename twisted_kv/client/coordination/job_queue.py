@@ -71,15 +71,15 @@ def reason_to_give_back(error: BaseException | str | JobError | None) -> JobErro
 
 
 class Job:
-    """A job that this worker does: ``async with job``. At its end the job is done; after an error it waits again.
+    """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error.
 
-    A job that the program drops without finishing it is given back.
+    If the program discards a job without finishing it, the job is requeued.
 
     Attributes:
-        id: as ``put`` has returned it.
-        value: what was put into the queue.
-        attempt: 1; more if the job has begun before, and its worker failed or died, perhaps after the work.
-        token: grows from worker to worker, so that a resource can refuse an earlier one.
+        id: the job's ID, as returned by ``put``.
+        value: the value that was added to the queue.
+        attempt: the attempt number, from 1. An earlier worker may have done the work before it failed or died.
+        token: a fencing token that increases with each worker, so that a resource can reject an earlier one.
     """
 
     def __init__(self, queue: JobQueue, name: str, value: Any, attempt: int, token: int, lease: Lease) -> None:
@@ -97,19 +97,19 @@ class Job:
 
     @property
     def is_lost(self) -> bool:
-        """Whether another worker may do the job, since this one could not renew its lease."""
+        """Whether another worker may run the job because this worker could not renew its lease."""
         return self.lease.is_lost
 
     @property
     def lost(self) -> Deferred[None]:
-        """Fires when another worker may do the job. Each use returns a new one."""
+        """A new Deferred that fires when this worker loses the job, so that another worker may run it."""
         return self.lease.lost
 
     def finish(self) -> Deferred[None]:
-        """Remove the job from the queue. Fails with LeaseLost if another worker may do it.
+        """Remove the job from the queue. Fails with LeaseLost if this worker has lost the job.
 
-        During an outage, this call is retried for as long as the job's lease lasts. If it is cancelled, the job is
-        given back, unless it was removed at the same moment.
+        During an outage, this call is retried for as long as the job's lease lasts. Canceling the call requeues the
+        job, unless it has just been removed.
         """
         return ensureDeferred(self._queue._finish(self))
 
@@ -120,12 +120,14 @@ class Job:
         error: BaseException | str | JobError | None = None,
         value: str | bytes | None = None,
     ) -> Deferred[None]:
-        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then.
+        """Requeue the job after ``delay`` seconds, behind the jobs that are waiting by then.
 
-        The attempt counts. If it was the last one, the job has failed, and keeps ``error``: an exception or a text, by
-        default the exception that is being handled. If the store refuses or does not answer, the job waits without a
-        delay. ``value`` becomes the job's new value. If the job is to be repeated, and the store refuses that value
-        or does not answer, this call fails.
+        The current attempt counts toward the limit. If it was the last one, the job is marked as failed with ``error``,
+        which is an exception or a string and defaults to the exception being handled. If the store rejects the request
+        or does not respond, the job is requeued without a delay.
+
+        ``value`` replaces the job's value. This call fails if the job is to be retried and the store rejects the new
+        value or does not respond.
         """
         steps: list[Put | Delete] = [] if value is None else [Put(self.key_of("value"), value)]
         try:
@@ -146,9 +148,9 @@ class Job:
         return self._give_back_with(*steps) if steps else self.lease.revoke()
 
     def fail(self, error: BaseException | str | JobError, *, value: str | bytes | None = None) -> Deferred[None]:
-        """Keep the job as failed with this exception or text, although it may have further attempts.
+        """Mark the job as failed with the given exception or message, even if it has attempts left.
 
-        ``value`` replaces that of the job. If the store does not answer, the job is given back instead.
+        ``value`` replaces the job's value. If the store does not respond, the job is requeued instead.
         """
         self._is_settled = True
         text, traceback = describe_error(error)
@@ -229,13 +231,14 @@ class _IdleLock(Lock):
 
 
 class JobQueue:
-    """A queue of jobs: ``await queue.put("…")``, and ``async for job in queue`` in any number of workers.
+    """A job queue. Add jobs with ``await queue.put("…")``; any number of workers can run ``async for job in queue``.
 
     Args:
-        ttl: seconds after which another worker gets the job of one that has died.
-        attempts_max: a job that has begun so often is not repeated, but kept as failed; None: no limit.
+        ttl: the number of seconds after which a dead worker's job is given to another worker.
+        attempts_max: the number of attempts after which a job is marked as failed instead of retried, or None for no
+            limit.
 
-    Each job is done at least once: a worker can die after the work, and before the job is removed.
+    Each job runs at least once. It may run again if a worker dies after doing the work but before the job is removed.
     """
 
     def __init__(
@@ -256,56 +259,57 @@ class JobQueue:
     def put(
         self, value: str | bytes, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None
     ) -> Deferred[str]:
-        """Add a job. Fires with its id when it is stored.
+        """Add a job. Fires with the job's ID once it is stored.
 
         Args:
-            delay: seconds before a worker can get it.
-            id: if a job with this id was added, and has not been due for 24 hours, none is added. So the call can be
-                repeated. An id of more than 256 characters serves only for this; its job gets a generated one.
+            delay: the number of seconds before a worker can claim the job.
+            id: an ID that makes the call idempotent. No other job with the same ID is added until 24 hours after the
+                first one was due. An ID longer than 256 characters is used only for deduplication, and the job gets a
+                generated ID.
         """
         return ensureDeferred(self._put(Enqueue(self._name, value, delay, id), timeout))
 
     def count(self) -> Deferred[int]:
-        """Fire with the number of jobs that wait, run or are delayed."""
+        """Fire with the total number of waiting, running and delayed jobs."""
         return self._clerk.count(self._key("value", ""))
 
     def counts(self, *, timeout: float | None = None) -> Deferred[JobCounts]:
-        """Fire with the number of jobs in each state, and the age of the oldest."""
+        """Fire with the number of jobs in each state and the age of the oldest job."""
         return ensureDeferred(self._stored(timeout).counts())
 
     def jobs(
         self, state: JobState | None = None, *, limit: int | None = None, timeout: float | None = None
     ) -> Deferred[list[StoredJob]]:
-        """Fire with a list of the jobs that are "waiting", "running", "delayed" or "failed", by default of all.
+        """Fire with a list of all jobs, or only those in one ``state``: "waiting", "running", "delayed" or "failed".
 
-        Failed jobs are sorted by their ids, and the others by about the time at which they were first due. The list is
-        not of one moment, so it can lack jobs whose state changes meanwhile.
+        Failed jobs are sorted by ID, and the others roughly by the time they were first due. The list is not a
+        consistent snapshot, so it may omit jobs that change state during the call.
 
         Args:
-            limit: so many at most.
-            timeout: for each page.
+            limit: the maximum number of jobs to return.
+            timeout: the timeout for each page.
         """
         return ensureDeferred(self._stored(timeout).jobs(state, limit))
 
     def cancel(self, id: str, *, timeout: float | None = None) -> Deferred[bool]:
-        """Remove a job that waits, is delayed or has failed. Fires with False if it runs, is done or is unknown.
+        """Remove a waiting, delayed or failed job. Fires with False if the job is running, finished or unknown.
 
-        The id of a cancelled job can be used again at once.
+        The ID of a canceled job can be reused immediately.
         """
         return ensureDeferred(self._stored(timeout).cancel(id))
 
     def retry(self, id: str, *, timeout: float | None = None) -> Deferred[bool]:
-        """Let a failed job wait again, with all its attempts. Fires with False if no failed job has this id."""
+        """Requeue a failed job and reset its attempt count. Fires with False if no failed job has this ID."""
         return ensureDeferred(self._stored(timeout).retry(id))
 
     def retry_all(self, *, timeout: float | None = None) -> Deferred[int]:
-        """Let all failed jobs wait again. Fires with their number. ``timeout``: for each request."""
+        """Requeue all failed jobs. Fires with the number requeued. ``timeout`` applies to each request."""
         return ensureDeferred(self._stored(timeout).retry_all())
 
     def clear(self, *, timeout: float | None = None) -> Deferred[int]:
-        """Remove all jobs at one moment, and forget all ids. Fires with the number of jobs.
+        """Atomically remove all jobs and forget their IDs. Fires with the number of jobs removed.
 
-        A running job is not interrupted, but its worker gets LeaseLost when it finishes the job.
+        A running job is not interrupted, but its worker gets LeaseLost when it tries to finish the job.
         """
         return ensureDeferred(self._stored(timeout).clear())
 
@@ -314,11 +318,11 @@ class JobQueue:
     @overload
     def next(self, *, wait: Seconds | None) -> Deferred[Job | None]: ...
     def next(self, *, wait: Seconds | None = None) -> Deferred[Any]:
-        """Wait for a job, also while the servers do not answer. Cancelling this loses no job, and no attempt.
+        """Wait for the next job, even during an outage. Canceling the call neither loses a job nor uses an attempt.
 
         Args:
-            wait: after so many seconds, fire with None if the servers confirm that no job waits. Fails with
-                Unavailable or Overloaded if they do not answer within the timeout of the Clerk.
+            wait: the number of seconds to wait. The call then fires with None if the servers confirm that no job is
+                waiting, or fails with Unavailable or Overloaded if they do not respond within the Clerk's timeout.
         """
         return ensureDeferred(self._next(wait))
 

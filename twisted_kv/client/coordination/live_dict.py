@@ -62,7 +62,7 @@ class LiveMapping(Mapping[str, Any]):
         return self.present_values().copy()
 
     def copy(self) -> dict[str, Any]:
-        """Return the keys and values of this moment."""
+        """Return a snapshot of the keys and values as a dict."""
         return self.read()
 
     def __getitem__(self, key: str) -> Any:
@@ -88,17 +88,18 @@ class LiveMapping(Mapping[str, Any]):
 
 
 class LiveDict(LiveMapping):
-    """The present keys with a prefix: ``async with clerk.live_dict("config/") as settings``.
+    """A live, read-only view of the keys under a prefix: ``async with clerk.live_dict("config/") as settings``.
 
     Args:
-        watch: begins with the present keys.
-        seconds: the timeout for the start of the watch, and for an unresponsive leader while the initial keys are read.
-        check_right: raises NotAuthorized if the user may not read the prefix. A watch just leaves out such keys.
+        watch: a watch that starts with the existing keys.
+        seconds: the timeout for starting the watch, and for an unresponsive leader while the initial keys are read.
+        check_right: a function that raises NotAuthorized if the user does not have permission to read the prefix. A
+            watch alone would silently omit those keys.
 
-    All changes of one revision of a shard appear together, also if they arrive in several answers.
+    All changes in one revision of a shard appear together, even if they arrive in several responses.
 
-    While the servers do not answer, it stays as it was. After an error that a repetition cannot help, such as a lost
-    right, each use raises it. After ``close`` it stays as it is.
+    The dictionary keeps its last contents while the servers are unresponsive, and after ``close``. After a
+    non-retryable error, such as a revoked permission, every access raises that error.
     """
 
     def __init__(
@@ -128,7 +129,7 @@ class LiveDict(LiveMapping):
 
     @property
     def complete(self) -> Deferred[None]:
-        """Fires when all keys are there; fails if they cannot be read. Each use returns a new one."""
+        """A new Deferred that fires once all keys are loaded, or fails if they cannot be read."""
         return ensureDeferred(self._wait_until_complete())
 
     @property
@@ -137,15 +138,15 @@ class LiveDict(LiveMapping):
         return isinstance(self._error, Closed)
 
     def changed(self, observer: object = None, *, wait: Seconds | None = None) -> Deferred[bool]:
-        """Fire with True if a key has changed since the last call, or since all keys were there, else after a change.
+        """Wait for a change and fire with True. Fires immediately if a key has changed since the last call.
 
-        So a loop that reads, and then waits for this, misses no change. Fails if there will be none, since the watch
-        has ended.
+        The first call reports changes made since the keys were loaded. A loop that reads the dictionary and then waits
+        for this method therefore never misses a change. Fails if the watch has ended and no more changes can arrive.
 
         Args:
-            observer: a task or thread for which this is true, also if others wait.
-            wait: after so many seconds, fire with False if the servers confirm that there is no change. Fails with
-                Unavailable if they do not answer within the timeout of the Clerk.
+            observer: the task or thread to track changes for, independently of other callers.
+            wait: the number of seconds to wait. The call then fires with False if the servers confirm that nothing has
+                changed, or fails with Unavailable if they do not respond within the Clerk's timeout.
         """
         if wait is not None:
             return self._watch.limit(lambda: self.changed(observer), wait).addCallback(bool)
@@ -156,7 +157,7 @@ class LiveDict(LiveMapping):
         return waiting.addCallback(self._check).addCallback(self._see_changes, observer)
 
     def close(self) -> None:
-        """Follow the keys no longer."""
+        """Stop updating the dictionary."""
         self._watch.close()
         self._end(Closed("this dictionary is closed"))
 

@@ -55,13 +55,14 @@ NUMBER_MAX: Final = 2**63 - 1
 
 
 class Holders(msgspec.Struct, frozen=True):
-    """The clients that hold a lock, and the number of those that wait for it, at one moment.
+    """A snapshot of a lock's holders and the number of waiting clients.
 
     Attributes:
-        values: of the holders, the oldest first: "HOST:PID" for a lock or a semaphore ("" from versions before 0.3),
-            and the given value for an election or ``once``. A dead client counts until its time to live is over.
-        tokens: of the same holders.
-        waiting: the number of other clients.
+        values: the holders' values, oldest first. For a lock or semaphore, each is "HOST:PID" ("" for clients older
+            than 0.3). For an election or ``once``, it is the value that the client passed. A dead client is included
+            until its time to live expires.
+        tokens: the holders' fencing tokens, in the same order.
+        waiting: the number of clients that are waiting for the lock.
     """
 
     values: tuple[Any, ...]
@@ -123,21 +124,22 @@ class NotAwaitable:
 
 
 class Lock(NotAwaitable):
-    """Holds a name from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
+    """A named lock, held from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
 
     Args:
-        ttl: seconds after which others get the lock if this client has died.
-        wait: seconds to wait for the others; None: without a limit.
-        value: what others can read of the holder.
-        holders_max: so many clients can hold the name at the same time.
-        timeout: of each call to the servers, in seconds; None: that of the Clerk.
+        ttl: the number of seconds after which another client can acquire the lock if this client dies.
+        wait: the number of seconds to wait for the lock, or None to wait indefinitely.
+        value: the value that identifies this holder to other clients.
+        holders_max: the number of clients that can hold the lock at the same time.
+        timeout: the timeout for each request to the servers, in seconds. Defaults to the Clerk's timeout.
 
     Raises:
         WrongType, BadRequest: ``ttl``, ``wait`` or ``timeout`` is invalid.
 
     Attributes:
-        token: grows from holder to holder, so that a resource can refuse an earlier one; 0: not held.
-        ttl: as given.
+        token: a fencing token that increases with each holder, so that a resource can reject an earlier one. It is 0
+            while the lock is not held.
+        ttl: the time to live that was passed in.
     """
 
     _leave_seconds: float = RELEASE_SECONDS
@@ -181,19 +183,19 @@ class Lock(NotAwaitable):
 
     @property
     def is_lost(self) -> bool:
-        """Whether somebody else may hold the lock, although it was not released."""
+        """Whether the lock is lost, meaning that it was not released but another client may now hold it."""
         return self.token != 0 and self.lease is not None and self.lease.is_lost
 
     @property
     def seconds_left(self) -> float:
-        """For how long nobody else can hold the lock if it cannot be renewed any more; 0: it is not held."""
+        """How many more seconds the lock is guaranteed to be held if it cannot be renewed; 0 if it is not held."""
         return 0.0 if not self.token or self.lease is None else self.lease.seconds_left
 
     @property
     def lost(self) -> Deferred[None]:
-        """Fires when somebody else may hold the lock, although it was not released. Each use returns a new one.
+        """A new Deferred that fires when the lock is lost: it was not released, but another client may hold it.
 
-        If the lock is not held yet, this is about the next time that it is.
+        If the lock is not held yet, the Deferred applies to the next acquisition.
         """
         return succeed(None) if self.is_lost else self._loss.wait()
 
@@ -205,20 +207,21 @@ class Lock(NotAwaitable):
         await self.release()
 
     def acquire(self) -> Deferred[None]:
-        """Wait for the lock. Fails with LockHeld when the time to wait is over, with LeaseLost after ``release``.
+        """Acquire the lock. Fails with LockHeld if the wait times out, or LeaseLost if ``release`` interrupts it.
 
-        If the store does not answer, the error is a plain Unavailable.
+        If the store does not respond, the error is a plain Unavailable.
         """
         return ensureDeferred(self._acquire())
 
     def holders(self) -> Deferred[Holders]:
-        """Fire with the clients that hold the lock, and the number of those that wait. This does not request it."""
+        """Fire with the lock's holders and the number of waiting clients, without trying to acquire the lock."""
         return ensureDeferred(read_holders(self._router, self._prefix, self._holders_max, self._timeout))
 
     def release(self) -> Deferred[None]:
-        """Let the next client have the lock. If the waiting for this was cancelled, a further call waits again.
+        """Release the lock. Canceling the call only stops the wait; call it again to keep waiting.
 
-        If no server answers within the timeout, this fires, too; the release goes on until the time to live is over.
+        Fires even if no server responds within the timeout. The release then continues in the background until the time
+        to live expires.
         """
         if self._guard is not None:
             self._guard.cancel()

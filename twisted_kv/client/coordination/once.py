@@ -27,14 +27,14 @@ DONE_SECONDS_MIN: Final = 1.0
 
 
 class Once(Lock):
-    """Lets one client do something: ``async with clerk.once("nightly", 43200, "web-1") as job``.
+    """A job that only one client should run: ``async with clerk.once("nightly", 43200, "web-1") as job``.
 
     Args:
-        within: seconds from the beginning of the work, in which nobody does it again.
-        value: what others can read of the client that did it.
+        within: the number of seconds, from the start of the work, during which no client repeats it.
+        value: the value that other clients see if this client does the work.
 
     Attributes:
-        done_by: the value of the client that did it; None: this client has to do it now.
+        done_by: the value of the client that did the work, or None if this client should do it now.
     """
 
     def __init__(
@@ -68,10 +68,10 @@ class Once(Lock):
             await self.release()
 
     def finish(self) -> Deferred[None]:
-        """Let nobody do it again within the time. Nothing happens if another client did it.
+        """Mark the work as done for this period. Has no effect if another client did the work.
 
-        Fails with LeaseLost if the next client may have begun, since this one could not renew its lock. During an
-        outage, this call is retried for as long as the lock lasts.
+        Fails with LeaseLost if this client could not renew its lock, so that the next client may have started the work.
+        During an outage, this call is retried for as long as the lock lasts.
         """
         return ensureDeferred(self._finish())
 

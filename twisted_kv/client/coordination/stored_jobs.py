@@ -53,17 +53,17 @@ _GENERATED_ID: Final = re.compile("t[0-9a-f]{23}|[0-9a-f]{16}")
 
 
 class StoredJob(msgspec.Struct, frozen=True):
-    """A job in a list.
+    """A job as listed by ``JobQueue.jobs``.
 
     Attributes:
-        id: as ``put`` has returned it.
+        id: the job's ID, as returned by ``put``.
         state: "waiting", "running", "delayed" or "failed".
-        value: what was put into the queue.
-        attempts: how often it has begun.
-        delay: of a delayed job, the seconds that are left, at most a minute too many; else None.
-        error: of a failed job, its last error; else None.
-        failed_at, worker, traceback: of a failed job, the seconds since 1970, "HOST:PID", and the end of the traceback
-            of that error. Each is None if it is not known. They do not count when jobs are compared.
+        value: the value that was added to the queue.
+        attempts: the number of times the job has been started.
+        delay: a delayed job's remaining delay in seconds, overestimated by at most a minute. None for other jobs.
+        error: a failed job's last error. None for other jobs.
+        failed_at, worker, traceback: the Unix time of a failed job's last error, the worker's "HOST:PID", and the end
+            of the traceback. Each is None if unknown. They are ignored when jobs are compared.
     """
 
     id: str

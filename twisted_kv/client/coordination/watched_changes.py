@@ -59,15 +59,15 @@ class _PresentState:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A change of a key that is watched.
+    """A change to a watched key.
 
     Attributes:
-        value: str or bytes; None: the key was deleted.
-        revision: as in Entry.
-        previous: the value before; None: there was none.
-        resync: changes may have been missed: forget what you know. First comes a change without a key, then every
-            present key as a change.
-        complete: True with the last of these changes: now all present keys are known.
+        value: the new value as a str or bytes, or None if the key was deleted.
+        revision: the revision of the change, as in Entry.
+        previous: the previous value, or None if there was none.
+        resync: whether changes may have been missed, so that any cached state must be discarded. A resync starts with a
+            change that has no key, followed by one change for each existing key.
+        complete: whether this is the last change of a resync, so that all existing keys have been returned.
     """
 
     key: str
@@ -81,9 +81,9 @@ class Change:
 
     @property
     def position(self) -> str:
-        """Continue after this change with ``watch(after=position)``, also in another process.
+        """The position of this change. To resume after it, even in another process, use ``watch(after=position)``.
 
-        "": the other watch begins with the present state, since this one has not yet returned all of it.
+        It is "" if this watch has not yet returned the whole current state. The new watch then starts with that state.
         """
         return "" if self._page is None else self._page.position_after(self._count)
 

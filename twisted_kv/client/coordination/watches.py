@@ -64,13 +64,14 @@ def checked_wait(given: Any) -> float | None:
 
 
 class KeyWatch:
-    """Returns the changes of keys: ``async for change in clerk.watch("jobs/")``.
+    """An iterator over changes to keys: ``async for change in clerk.watch("jobs/")``.
 
     Args:
-        after: a ``Change.position``; "": begin with the present state; None: with what changes from now on.
+        after: the ``Change.position`` to resume after, "" to start with the current state, or None for only future
+            changes.
 
     Attributes:
-        on_progress: called after an answer that has no change to return, but may complete a revision.
+        on_progress: a callback for responses that contain no change to return but may complete a revision.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class KeyWatch:
 
     @property
     def started(self) -> Deferred[None]:
-        """Fires when no later change can be missed; fails if the watch is refused. Each use returns a new one."""
+        """A new Deferred that fires once no later change can be missed, or fails if the watch is rejected."""
         if self._is_started:
             return succeed(None)
         if self._refusal is not None:
@@ -143,7 +144,7 @@ class KeyWatch:
 
     @property
     def position(self) -> str:
-        """Continue with ``watch(after=position)`` after what was returned so far."""
+        """The position after the changes returned so far. To resume from it, use ``watch(after=position)``."""
         if self._found:
             page, count = self._found[0]._page, self._found[0]._count
             return "" if page is None else page.position_after(count - 1)
@@ -199,11 +200,12 @@ class KeyWatch:
     @overload
     def next(self, *, wait: Seconds | None) -> Deferred[Change | None]: ...
     def next(self, *, wait: Seconds | None = None) -> Deferred[Any]:
-        """Fire with the next change. If it is cancelled, no change is lost.
+        """Fire with the next change. Canceling the call does not lose a change.
 
         Args:
-            wait: after so many seconds, fire with None if the servers confirm that there is no change. Fails with
-                Unavailable if they do not answer within the timeout of the Clerk. The watch can be used again.
+            wait: the number of seconds to wait. The call then fires with None if the servers confirm that nothing has
+                changed, or fails with Unavailable if they do not respond within the Clerk's timeout. The watch remains
+                usable.
         """
         if wait is not None:
             return self.limit(self.next, wait)
@@ -286,7 +288,7 @@ class KeyWatch:
         return page
 
     def close(self) -> None:
-        """End the watch."""
+        """Close the watch."""
         self._is_closed = True
         self._stop_waiting()
         if self._preparing is not None:

@@ -28,16 +28,16 @@ _TIME: Final = re.compile("t([0-9a-f]{11})")
 
 
 class JobCounts(msgspec.Struct, frozen=True):
-    """The number of jobs in each state, at one moment.
+    """A snapshot of the number of jobs in each state.
 
     Attributes:
-        waiting: a worker can take them, also after their delay has ended or their worker has died.
-        running: a worker has them.
-        delayed: by ``put``, by ``give_back``, or after an error.
-        failed: they have used their attempts.
-        oldest_seconds: the age of the oldest job that is neither done nor failed, from when it was first due; 0 if
-            there is none. It depends on the clock of the client that added the job. Jobs of versions before 0.3 have
-            no age.
+        waiting: the jobs that a worker can claim, including those whose delay has ended or whose worker has died.
+        running: the jobs that a worker has claimed.
+        delayed: the jobs that are delayed by ``put``, by ``give_back``, or after an error.
+        failed: the jobs that have used up their attempts.
+        oldest_seconds: the age of the oldest job that has neither finished nor failed, measured from when it was first
+            due, or 0 if there is none. It depends on the clock of the client that added the job. Jobs added by versions
+            before 0.3 have no age.
     """
 
     waiting: int
