@@ -28,6 +28,9 @@ FAILED_GROUP: Final = Backoff(1.5, 3.0)
 UNSERVED_SHARD: Final = Backoff(0.1, 0.6, step=12)
 """Before a call is retried that no group could execute, usually because its shard is moving."""
 ABORTED_TRANSACTION: Final = Backoff(0.15, 0.15)
+"""Before a cross-group transaction is retried that its coordinator has aborted."""
+CONFLICT: Final = Backoff(0.004, 0.25)
+"""Before an optimistic update is retried without a turn. Its jitter spans the whole delay."""
 
 
 def busy_leader(retry_after: float) -> Backoff:

@@ -407,6 +407,9 @@ class KeyRouter:
 
     def on_servers_unchanged(self) -> None:
         self._search.on_servers_unchanged()
+        self._keep_standby_connections()
+
+    def _keep_standby_connections(self) -> None:
         now = self.clock.seconds()
         if now >= self._standby_at:
             for group in self._groups.values() if self._standby_at != -inf else ():

@@ -18,6 +18,7 @@ from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable, ValueTooLarge, by_name
+from twisted_kv.scheduling.backoff import CONFLICT
 from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Refused
 from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX
 from twisted_kv.state_machine.key_ranges import merge_ranges, rest_after
@@ -27,9 +28,6 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import READ_STEP, STEPS_MAX, Condition, Step, Transaction
 
-PAUSE_SECONDS: Final = 0.004
-PAUSE_SECONDS_MAX: Final = 0.25
-"""Without a turn, the pause after a conflict is random, up to a limit that doubles from the first to the second."""
 TURN_SECONDS: Final = 0.2
 """A turn lasts so long, and three times as long as the function has run. That doubles whenever it was too short."""
 FURTHER_TURNS_MAX: Final = 32
@@ -260,7 +258,7 @@ class Attempts:
         is_looping = attempt.rereads >= REREADS_MAX << min(2 * self._conflicts, 8)
         if is_looping:
             attempt.rereads = 0
-            await self._router.pause_up_to(PAUSE_SECONDS / 4)  # such reads wait for nothing, so nothing else would run
+            await self._router.pause_up_to(CONFLICT.first / 4)  # such reads wait for nothing, so nothing else would run
         timeout = self.timeout()
         if not attempt.is_invalid and (is_looping or self._clock.seconds() - attempt.validated_at > timeout / 2):
             attempt.is_invalid = not await self._validate(attempt)
@@ -363,7 +361,7 @@ class Attempts:
         try:
             await self._take(attempt, turn, last.wanted())
             if turn.is_refused:
-                pause = min(PAUSE_SECONDS * 2 ** min(self._conflicts, 16), PAUSE_SECONDS_MAX)
+                pause = CONFLICT.delay(self._conflicts, None)
                 await self._router.pause_up_to(min(pause, self.timeout() - self._margin))
             attempt.fetched = await self._read_entries([*last.entries])
         except BaseException:
