@@ -97,6 +97,7 @@ IN_SENTENCES = [
 WITHOUT_CONSTANT = {
     "64 bits": "the size of an integer in MessagePack",
     "about 15 bytes per step": "an estimate of the encoding",
+    "at most 70 s": "the sum of the steps of a handshake, which tests/transport/test_listener.py checks",
     "UTF-8": "a name",
     "IPv4 address or an IPv6 /64 network": "names, and the usual size of a network",
     "status 429": "a status of HTTP",

@@ -201,3 +201,14 @@ def test_a_live_dict_may_load_for_longer_than_its_timeout(tmp_path, monkeypatch,
     setup.result(loading, 30)
     assert len(mirror) == 100
     setup.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [60_000, 400_000])
+def test_an_upload_on_a_broken_link_is_relayed_within_three_seconds(tmp_path, size):
+    setup = Setup(tmp_path, wire=True)
+    setup.result(setup.clerk.put(setup.key, ""))
+    setup.hub.cut("clerk", setup.leader)
+    setup.result(setup.clerk.put(setup.key, bytes(size), timeout=3))
+    assert setup.hub.traffic.attempts[RELAY] > 0
+    setup.close()

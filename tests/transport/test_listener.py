@@ -442,6 +442,22 @@ def test_a_handshake_that_makes_progress_is_kept():
     assert not slow.aborted
 
 
+def test_no_handshake_takes_longer_than_seventy_seconds():
+    wire = authenticating_wire()
+    slow = wrapped_connection(wire.factory)
+    advance(wire.clock, 5)
+    slow.protocol.dataReceived(HANDSHAKE[0])
+    advance(wire.clock, 20)
+    slow.protocol.wrappedProtocol.handshakeCompleted()
+    for seconds, data in zip((20, 5), HANDSHAKE[1:-1], strict=True):
+        advance(wire.clock, seconds)
+        slow.protocol.dataReceived(data)
+    advance(wire.clock, 20)
+    assert not slow.aborted
+    advance(wire.clock, 1)
+    assert slow.aborted
+
+
 @pytest.mark.parametrize(("steps", "limit_seconds"), [(1, 20), (2, 5), (3, 20)])
 def test_input_that_completes_no_new_step_does_not_prolong_a_handshake(steps, limit_seconds):
     wire = authenticating_wire()

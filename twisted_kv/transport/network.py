@@ -89,7 +89,7 @@ class PBNetwork:
 
     def handshake_due(self, endpoint: str) -> float:
         """As in ``IConnections``."""
-        link = self._connections.get((endpoint, False))
+        link = self._connections.get((self._node.resolve(endpoint), False))
         return -inf if link is None else link.handshake_due
 
     def transferred_at(self, endpoint: str) -> float:

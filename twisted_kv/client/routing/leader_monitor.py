@@ -39,7 +39,6 @@ from twisted_kv.transport.protocol import (
     ReachableLeader,
     Unsettled,
 )
-from twisted_kv.transport.transfers import WINDOW_BYTES_FIRST
 
 SUSPECT_SECONDS: Final = 0.25
 """Silence after a request until the route is checked, and after a probe until the next server is asked too."""
@@ -49,6 +48,8 @@ ROUND_TRIP_SECONDS_MAX: Final = 3.0
 """Both limits are at least two round trips of the server, which count up to this value."""
 SLOW_LINK_BYTES_PER_SECOND: Final = 32 * KIB
 """A check waits behind the requests in transit, so its timeout includes their transfer at this rate."""
+TRANSFER_SECONDS_MAX: Final = 1.15
+"""Limits that allowance, so that a dead route is detected after 2 s. Each acknowledged part restarts the timeout."""
 
 
 class KnownServer:
@@ -291,8 +292,9 @@ class LeaderMonitor:
         def due(server: KnownServer) -> float:
             return max(server.ask_at, ask_down_at if server.is_down else -inf)
 
-        unasked = [each for each in self.servers if each.probe is None]
-        if self._relay is not None or not unasked:
+        # A follower that reaches the leader will also know its successor.
+        unasked = [each for each in ([self._relay.server] if self._relay else self.servers) if each.probe is None]
+        if not unasked:
             return inf
         # A handshake that makes progress is not silence. More handshakes would only slow down a busy machine.
         steps = [self._connections.handshake_due(each.endpoint) for each in self.servers if each.probe is not None]
@@ -325,7 +327,7 @@ class LeaderMonitor:
         self._ask_next_at = (
             now + (SUSPECT_SECONDS if held_seconds else server.patience(SUSPECT_SECONDS)) + self._extra_seconds
         )
-        transfer_seconds = min(self._bytes_in_flight(server), WINDOW_BYTES_FIRST) / SLOW_LINK_BYTES_PER_SECOND
+        transfer_seconds = min(self._bytes_in_flight(server) / SLOW_LINK_BYTES_PER_SECOND, TRANSFER_SECONDS_MAX)
         timeout = held_seconds + server.patience(CHECK_SECONDS) + transfer_seconds + self._extra_seconds
         server.is_check, server.is_candidate = not held_seconds, False
         probe = self._network.call(server.endpoint, FIND_LEADER, FIND_LEADERS.encode(FindLeader(held_seconds)), timeout)
@@ -391,7 +393,8 @@ class LeaderMonitor:
             self._relay = None
             for each in self._servers_of(answer.leader):
                 self._check(each)
-            self._relay = relay if self._is_doubted() else None
+            if self._is_doubted():
+                self._relay, server.ask_at = relay, max(server.ask_at, self._clock.seconds() + CHECK_SECONDS)
 
     def _is_doubted(self) -> bool:
         route = self.route
