@@ -77,7 +77,7 @@ def test_a_wheel(clone: Path, bare_python: Path, tmp_path: Path) -> None:
     assert own_files == ["twisted/plugins/twisted_kv_plugin.py"], "the rest of twisted/ belongs to Twisted"
     assert "twisted_kv/py.typed" in names and "twisted_kv/removed_module.py" not in names
     metadata = zipfile.ZipFile(wheel).read(f"twisted_kv-{__version__}.dist-info/METADATA").decode()
-    assert "## An example" in metadata and not re.search(r"\]\((?!https:)", metadata), "an index has no other files"
+    assert "## Example" in metadata and not re.search(r"\]\((?!https:)", metadata), "an index has no other files"
     assert {"twisted_kv/web/ready/alerts.yaml", "twisted_kv/web/ready/dashboard.json"} <= {*names}
     console = {path.name for path in (ROOT / "twisted_kv" / "web" / "console").iterdir()}
     assert {"index.html"} < console
