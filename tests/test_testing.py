@@ -401,3 +401,32 @@ def test_a_program_can_have_many_leases() -> None:
         clerk = cluster.clerk()
         cluster.run(put_all(clerk), timeout=60.0)
         assert cluster.run(clerk.count("{a}/")) == 150
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("expires", ["keys", "leases"])
+def test_a_mass_expiry_raises_no_false_alarm(expires):
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as cluster:
+        clerk = cluster.clerk("program")
+        if expires == "keys":
+            cluster.run(clerk.put_many({f"{{cache}}/{number}": "v" for number in range(2100)}, ttl=5))
+        for number in range(25 if expires == "leases" else 0):
+            lease = cluster.run(clerk.lease(ttl=5))
+            steps = [Put(f"{{cache}}/{number}/{each}", "v", lease=lease) for each in range(100)]
+            cluster.run(clerk.transact((), steps))
+        cluster.kill(*cluster.servers)
+        cluster.restart(*cluster.servers)
+        cluster.partition(["program"], cluster.servers)
+        cluster.pass_time(20)
+        cluster.heal()
+        assert cluster.run(cluster.clerk().count()) == 0
+
+
+@pytest.mark.slow
+def test_a_large_move_raises_no_false_alarm():
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=1) as cluster:
+        clerk = cluster.clerk()
+        cluster.run(clerk.put_many({str(number): bytes(1_000_000) for number in range(8)}))
+        cluster.run(cluster.controller_clerk().move(0, 201 - cluster.run(clerk.configuration()).shards[0]))
+        cluster.settle()
+        assert cluster.run(clerk.count()) == 8

@@ -7,7 +7,8 @@ changed is found by comparing both.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -18,6 +19,7 @@ from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, 
 from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import LOCKED, Done, Refused, SetFull, WrongGroup
+from twisted_kv.state_machine.keys import expiry
 from twisted_kv.state_machine.keys.jobs import (
     JOB_CHANGES,
     JOB_RESULTS,
@@ -112,6 +114,7 @@ class ModelKeys:
         self.history = ModelHistory()
         self.lease_owners: dict[str, str] = {}
         self._group_time: int | None = None
+        self._postponed: set[str | int] = set()
 
     def start_history(self) -> None:
         """Record changes. That begins with a revision without changes; in a new shard this is the present one."""
@@ -139,10 +142,13 @@ class ModelKeys:
         """The shard has moved: the time until the next entry of its new group's clock does not count."""
         self._group_time = None
 
-    def advance_clock(self, group_time: int) -> None:
+    def advance_clock(self, group_time: int, kept_keys: Container[str] = (), kept_leases: Container[int] = ()) -> None:
         """Count the time since the last entry, and delete what has none left, in one revision.
 
-        New times to live begin now.
+        New times to live begin now. A group deletes only a limited number of keys in one entry, and may choose which.
+
+        Args:
+            kept_keys, kept_leases: what the group has after this entry.
         """
         passed = 0 if self._group_time is None else group_time - self._group_time
         self._group_time = group_time
@@ -153,13 +159,23 @@ class ModelKeys:
         self.leases = {
             number: lease._replace(left_ms=_left_after(lease, passed)) for number, lease in self.leases.items()
         }
+        due = [key for key, found in self.present.items() if _is_overdue(found)]
+        ended = [number for number, lease in self.leases.items() if _is_overdue(lease)]
+        sizes = Counter([found.lease for found in self.present.values()] if ended else ())
+        self._postponed = set()
+        if sum(key not in kept_keys for key in due) >= expiry.EXPIRED_AT_ONCE:
+            self._postponed.update([key for key in due if key in kept_keys and not self.must_wait([Step("d", key)])])
+        if sum(1 + sizes[number] for number in ended if number not in kept_leases) >= expiry.EXPIRED_AT_ONCE:
+            self._postponed.update([each for each in ended if each in kept_leases and not self.must_wait((), [each])])
         self._expire()
 
     def _expire(self) -> None:
-        """Delete what has no time left and is not locked."""
+        """Delete what has no time left, and is neither locked nor postponed."""
         before = self.begin()
-        ended = [number for number, lease in self.leases.items() if _is_overdue(lease)]
-        due = [key for key, found in before.items() if _is_overdue(found)]
+        ended = [
+            number for number, lease in self.leases.items() if _is_overdue(lease) and number not in self._postponed
+        ]
+        due = [key for key, found in before.items() if _is_overdue(found) and key not in self._postponed]
         self._delete([key for key in due if not self.must_wait([Step("d", key)])])
         self._end_leases([number for number in ended if not self.must_wait((), [number])])
         self.conclude(before)

@@ -249,7 +249,8 @@ class ReferenceModel:
         for shard in sorted(machine.serving.intersection(shards or machine.serving) - self._forgotten):
             keys = self._shard(shard).keys
             ending = keys.ending
-            keys.advance_clock(now)
+            stored = machine.shard_table.serving[shard].contents.keys
+            keys.advance_clock(now, stored, {*map(int, stored.leases.entries)})
             self._compare_keys(shard, ending, machine, name)
             self._compare_leases(shard, machine, name)
 
@@ -278,7 +279,10 @@ class ReferenceModel:
     def _compare_keys(self, shard: int, names: Sequence[str], machine: Any, name: str) -> None:
         """Compare some keys with those that a group has stored, and the revision of their shard."""
         keys = self._shard(shard).keys
-        for key, stored in zip(names, machine.query(Read(tuple(names), entries=True)), strict=True):
+        entries: list[Outcome] = []
+        while len(entries) < len(names):  # large values end an answer
+            entries += machine.query(Read(tuple(names[len(entries) :]), entries=True))
+        for key, stored in zip(names, entries, strict=True):
             expected = LOCKED if keys.must_wait([Step("g", key)], is_read=True) else keys.entry(key)
             if stored != (expected if expected is LOCKED else Done(expected)):
                 self._report(MATCHES_MODEL, f"{name} has {stored} for {key}, not {expected}")
