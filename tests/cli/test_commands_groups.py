@@ -12,13 +12,17 @@ from twisted.internet.defer import succeed
 from tests.cli.fake_command_line import CommandLine
 from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status import collector
-from twisted_kv.cluster_status.report import ClusterReport, from_plain
-from twisted_kv.errors import NotAuthorized, Overloaded
+from twisted_kv.cluster_status.availability import find_outages
+from twisted_kv.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus, from_plain
+from twisted_kv.errors import CommandRefused, NotAuthorized, Overloaded
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.transport.protocol import Iam
+from twisted_kv.transport.protocol import GroupLoad, Iam
 
-CONFIGURATION = Configuration(num=3, shards=(100, 100), members=(GroupEntry(100, 1, ("tcp:a:1", "tcp:b:1")),))
+CONFIGURATION = Configuration(
+    3, (100, 100), (GroupEntry(100, 1, ("tcp:a:1", "tcp:b:1")),), (ShardOwner(100, 1, 1),) * 2, (None,) * 2
+)
 
 
 def test_arguments_are_passed_to_the_controllers(command_line: CommandLine) -> None:
@@ -38,6 +42,7 @@ def test_arguments_are_passed_to_the_controllers(command_line: CommandLine) -> N
         ("join", {100: ["tcp:a:1", "tcp:b:1"], 101: [r"unix:/x\,y"]}, {"identities": {}, **at}),
         ("query", -1, at),
         ("leave", [101, 102], at),
+        ("query", -1, at),
         ("move", 3, 100, at),
         ("readdress", 100, ["tcp:c:1"], at),
         ("query", -1, at),
@@ -134,24 +139,32 @@ def owner(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("identities", "is_warned"),
-    [(("x", "x", None), False), (("x", None, None), True), (("y", "y", "y"), True), ((None, None, None), True)],
+    ("answering", "is_other", "is_warned"),
+    [(2, False, False), (1, False, True), (3, True, True), (0, False, True)],
     ids=["majority", "minority", "other disks", "none"],
 )
 def test_a_group_that_cannot_hand_over_its_shards_leaves_with_a_warning(
-    command_line: CommandLine, monkeypatch: pytest.MonkeyPatch, identities: tuple[str | None, ...], is_warned: bool
+    command_line: CommandLine, monkeypatch: pytest.MonkeyPatch, answering: int, is_other: bool, is_warned: bool
 ) -> None:
+    async def look(self: Any) -> ClusterReport:
+        facts = {"leader": 1, "voters": 3, "voter": True, "other_group_joined": is_other}
+        roles = ["leader", "follower", "follower"][:answering]
+        members = [MemberStatus(node=node, role=role, **facts) for node, role in enumerate(roles, 1)]
+        unserved = find_outages(0, [], {100: 3}, {100: members})
+        return ClusterReport(controller=[], groups={}, config=ConfigurationStatus(), unreachable=[], unserved=unserved)
+
     def probed(endpoints: tuple[str, ...], timeout: float) -> Any:
-        known = zip(endpoints, identities, strict=True)
-        return succeed({each: None if identity is None else Iam(100, 1, identity) for each, identity in known})
+        server = Iam(100, 1, "y" if is_other else "x")
+        return succeed({each: server if index < answering else None for index, each in enumerate(endpoints)})
 
     owner = Owner("ours", "x", ("tcp:a:1", "tcp:b:1", "tcp:c:1"))
     monkeypatch.setattr(command_line, "owner", lambda gid, timeout: succeed(owner), raising=False)
     monkeypatch.setattr(command_line, "probe", probed, raising=False)
+    monkeypatch.setattr(collector.StatusCollector, "collect", look)
     command_line.answer = CONFIGURATION
     status, _, errors = command_line.run("leave", "100")
     assert (status, command_line.calls[-1][0]) == (0, "leave")
-    assert ("no majority of the servers of group 100 answers" in errors) == is_warned
+    assert ("group 100 cannot serve; until it can, its shards stay unavailable" in errors) == is_warned
 
 
 @pytest.fixture
@@ -305,14 +318,35 @@ def status_report(monkeypatch: pytest.MonkeyPatch) -> None:
         member = {"role": "leader", "applied": 1, "copies": 2, "bytes": 1000, "pending": []}
         return from_plain(ClusterReport, {"controller": [], "groups": {100: [member]}, "config": {}, "unreachable": []})
 
+    async def check_join(*arguments: Any) -> dict[int, str]:
+        if 9 in arguments[4]:
+            raise CommandRefused("no server of group 9 answers; nothing was changed")
+        return {}
+
+    def load_of_leader(pool: Any, endpoints: tuple[str, ...], *arguments: Any) -> Any:
+        shards = ((0, 1, 1, 0), (1, 1, 1, 0)) if "tcp:a:1" in endpoints else ()
+        return succeed(GroupLoad(1, 3, False, shards, (300 << 20,) * len(shards), (700 if shards else 400) << 20))
+
     monkeypatch.setattr(collector.StatusCollector, "collect", look)
+    monkeypatch.setattr(group_changes, "check_join", check_join)
+    monkeypatch.setattr(LeaderPool, "__call__", load_of_leader)
+
+
+@pytest.mark.usefixtures("status_report")
+def test_a_plan_runs_the_checks_of_the_change(command_line: CommandLine) -> None:
+    members = (*CONFIGURATION.members, GroupEntry(101, 1, ("tcp:c:1",)))
+    command_line.answer = msgspec.structs.replace(CONFIGURATION, members=members)
+    assert command_line.run("plan", "move", "0", "101")[0] == 0
+    status, _, errors = command_line.run("plan", "leave", "100")
+    assert status == 1 and "group 101" in errors and "--memory-max" in errors
+    assert "there is no group 1000" in command_line.run("plan", "leave", "101", "1000")[2]
+    status, out, _ = command_line.run("plan", "join", "9=tcp:d:1")
+    assert status == 0 and b"warning: join would fail now: no server of group 9 answers\n" in out
 
 
 @pytest.mark.usefixtures("status_report")
 def test_a_plan_changes_nothing(command_line: CommandLine) -> None:
-    command_line.answer = msgspec.structs.replace(
-        CONFIGURATION, holders=(ShardOwner(100, 1, 1),) * 2, sources=(None,) * 2
-    )
+    command_line.answer = CONFIGURATION
     status, out, errors = command_line.run("plan", "join", "7=tcp:c:1", "--json")
     assert (status, errors) == (0, "")
     assert json.loads(out) == {

@@ -49,6 +49,7 @@ def test_every_problem_has_a_message() -> None:
         "moved": [{"group": 7, "node": 3, "endpoint": "tcp:j:1"}],
         "ownerless": 128,
         "gone": {7: [3]},
+        "stalled_moves": [{"waits_for": 8, "data_at": 7, "is_served": True, "can_cancel": True, "shards": [4]}],
         "joining": [
             {"group": 7, "node": 4, "endpoint": "tcp:e:1", "answers": True, "behind": None},
             {"group": "controller", "node": 5, "endpoint": "tcp:f:1", "answers": False, "behind": None},
@@ -95,6 +96,8 @@ def test_every_problem_has_a_message() -> None:
         "group 7 waits for shard 3, which its last group no longer has: if that group was started with other "
         "directories, put its own back; else correct its address, or restore a backup. If lost servers of group 7 had "
         "taken the data over, the recovered group goes on after a minute",
+        "shard 4 cannot move to group 8: group 7 continues to serve it. Repair group 8, or cancel the move with "
+        "twisted-kv move or twisted-kv leave 8",
         "WARNING: group 6 is full, and refuses further data (node 1 has 621 MiB, and can hold 620 MiB within its limit "
         "of 1,024 MiB): delete keys, add a group or a host, or give the servers more memory (--memory-max)",
         "a transaction has locked keys of group 6 (shard 3) for 12 s, and waits for an answer of group 8 (shard 5)",

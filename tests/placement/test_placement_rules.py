@@ -266,9 +266,8 @@ def test_a_group_whose_hosts_are_lost_needs_an_administrator():
     cluster = cluster_of(3, replicas=1)
     [name] = cluster.hosts_of(1)
     cluster.lose(name)
-    assert ("blocked", f"group 1 has no majority without {name}: bring that back, or else restore a backup") in texts(
-        cluster.settle()
-    )
+    advice = "bring that back, or else restore a backup. If it was new, twisted-kv leave 1 cancels the moves to it"
+    assert ("blocked", f"group 1 has no majority without {name}: {advice}") in texts(cluster.settle())
 
 
 def test_voters_move_into_a_new_zone():

@@ -1,14 +1,14 @@
 """Two clusters; one of them has joined a group of the other by mistake."""
 
 import re
-import shutil
+import time
 from pathlib import Path
 
 import pytest
 
 from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 from tests.support.real_processes import run_kv
-from twisted_kv import Unavailable
+from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.process
 
@@ -23,16 +23,10 @@ async def command(harness, *arguments):
     return ended.status, ended.output + ended.errors
 
 
-def documented_command(name):
-    """Return the arguments of a command in the documented procedure, without its endpoints."""
-    [line] = re.findall(rf"^ *twisted-kv ({name} .*)$", SECTION, re.MULTILINE)
-    return [line.replace("102", "100").partition("=")[0].split()[0], "100"]
-
-
 @pytest.mark.long
 @process_test
-async def test_a_group_of_another_cluster_is_refused_and_can_be_replaced(tmp_path):
-    """Requests change nothing in the wrong cluster, and the procedure gives the shards to a new group."""
+async def test_a_group_of_another_cluster_is_refused_and_can_be_removed(tmp_path):
+    """Requests change nothing in the wrong cluster, and all keys stay available."""
     for name in ("production", "staging"):
         (tmp_path / name).mkdir()
     async with (
@@ -52,30 +46,16 @@ async def test_a_group_of_another_cluster_is_refused_and_can_be_replaced(tmp_pat
         identity = (await staging.admin.probe(foreign))[foreign[0]].identity
         await staging.admin.join({100: foreign}, identities={100: identity}, timeout=TIMEOUT_SECONDS)
         shards = (await staging.clerk.configuration(timeout=TIMEOUT_SECONDS)).shards
-        # The old group serves the shards until a later configuration waits for their move.
         await staging.clerk.put_many(dict.fromkeys(KEYS, "staging"), timeout=TIMEOUT_SECONDS)
         await staging.admin.move(shards.index(1), 100, timeout=TIMEOUT_SECONDS)
-        refusals = []
-
-        async def error_names_another_cluster():
+        until = time.monotonic() + NEW_OWNER_TIMEOUT_SECONDS + 2
+        while time.monotonic() < until:
             for key in KEYS:
-                try:
-                    assert await staging.clerk.get(key, timeout=2.0) == "staging"
-                    await staging.clerk.put(key, "staging", timeout=2.0)
-                except Unavailable as error:
-                    refusals.append(str(error))
-            return any("belongs to cluster" in each for each in refusals)
-
-        await staging.wait_until(error_names_another_cluster)
+                assert await staging.clerk.get(key, timeout=TIMEOUT_SECONDS) == "staging"
+                await staging.clerk.put(key, "staging", timeout=TIMEOUT_SECONDS)
         assert {await production.clerk.get(key) for key in KEYS} == {"production"}
 
-        staging.cluster.start_group(100, 1)  # reserves a port
-        [own] = staging.cluster.groups[100]
-        await staging.kill(own)
-        shutil.rmtree(staging.cluster.directory / own.name, ignore_errors=True)
-        assert (await command(staging, *documented_command("leave")))[0] == 0
-        verb, gid = documented_command("readdress")
-        assert (await command(staging, verb, f"{gid}={own.endpoint}"))[0] == 0
-        staging.restart(own)
+        [line] = re.findall(r"^twisted-kv (.*)$", SECTION, re.MULTILINE)
+        assert (await command(staging, *line.replace("102", "100").split()))[0] == 0
         assert {await staging.clerk.get(key, timeout=TIMEOUT_SECONDS) for key in KEYS} == {"staging"}
         assert {await production.clerk.get(key) for key in KEYS} == {"production"}

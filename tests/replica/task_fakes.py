@@ -19,7 +19,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers
-from twisted_kv.state_machine.leader_tasks import Pull
+from twisted_kv.state_machine.leader_tasks import HandOver, Pull
 from twisted_kv.state_machine.members import Members, Recoveries
 from twisted_kv.state_machine.move_commands import Install, PullAnswer
 from twisted_kv.state_machine.rows import Cursor
@@ -75,6 +75,7 @@ class FakeMachine:
         self.recoveries = Recoveries()
         self.controllers = Controllers()
         self.applied = AppliedConfiguration()
+        self.configuration = Configuration(holders=(ShardOwner(7, 1, 5),) * 128)
         self.queries = []
         self.level = 0
         self.spanning = None
@@ -84,6 +85,9 @@ class FakeMachine:
 
     def has_shards_of(self, member):
         return False
+
+    def find_blocking(self, following, mine):
+        return [(task.shard, task.num) for task in self.tasks() if isinstance(task, Pull | HandOver)]
 
     def older_copy(self, shard, num):
         return self.older

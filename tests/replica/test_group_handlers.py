@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import WRITE, FakeReplica, Machine, decoded, put
@@ -30,7 +30,9 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
+from twisted_kv.state_machine.controller_commands import CommitMove
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.move_commands import OTHER_FORMAT, PULLS, Drop, Freeze, PullAnswer, PullRows
 from twisted_kv.state_machine.operations import LEVELS
 from twisted_kv.state_machine.rows import BEGINNING
@@ -154,6 +156,28 @@ def test_followers_serve_rows_of_a_frozen_shard(group, replica):
     replica.held = PullAnswer("rows", last=True)
     frozen = PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False))
     assert decoded(group["shard_pull"](frozen)) == PullAnswer("rows", last=True)
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_an_old_destination_gets_frozen_rows_only_if_its_move_cannot_be_a_cancelled_one(replica, is_committed):
+    taker, asked = ShardOwner(8, 1, 6), []
+
+    class Upgraded(Machine):
+        level = MOVES_LEVEL
+
+        def taker_of(self, shard, num):
+            return taker
+
+    def commit(move, identity):
+        asked.append(move)
+        return succeed(is_committed)
+
+    group = GroupHandlers(context_of(lambda: replica, Clock()), Upgraded(), {}, commit=commit).handlers
+    replica.held = rows = PullAnswer("rows", last=True)
+    assert decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False, holder=taker)))) == rows
+    answer = decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False))))
+    assert answer == (rows if is_committed else PullAnswer("wait"))
+    assert asked == [CommitMove(9, 4, taker, is_unconfirmed=True)]
 
 
 def test_no_rows_are_served_while_a_snapshot_is_loaded(group, replica):

@@ -120,6 +120,7 @@ def taker_in(num):
 def test_a_copy_that_another_group_has_received_is_deleted(answer, is_deleted):
     """The lost servers have deleted it, so nobody asks for that again."""
     env = Env([TAKEN], **{SHARD_PULL: answer, CTL_QUERY: taker_in(0)})
+    env.machine.may_be_lost = lambda num: True
     env.reconciler.poke()
     assert env.logged() == [Drop(3, 4, 7, 9, "")] * is_deleted
 
@@ -127,6 +128,7 @@ def test_a_copy_that_another_group_has_received_is_deleted(answer, is_deleted):
 def test_copies_are_kept_until_the_newest_configuration_is_applied():
     """The shard may come back, and turn out to be lost: then the older copy is all that is left."""
     env = Env([TAKEN], **{SHARD_PULL: GONE, CTL_QUERY: taker_in(1)})
+    env.machine.may_be_lost = lambda num: True
     env.reconciler.poke()
     assert env.logged() == []
     env.machine.applied = AppliedConfiguration("C", True, configuration(1))
@@ -143,5 +145,6 @@ def test_new_servers_with_the_gid_are_not_believed():
         return ConfigurationAnswer("C", Configuration(members=(GroupEntry(9, 8, ("g",)),)), claimed_by)
 
     env = Env([TAKEN], **{SHARD_PULL: PullAnswer("gone", identity="other"), CTL_QUERY: answer})
+    env.machine.may_be_lost = lambda num: True
     env.reconciler.poke()
     assert env.logged() == []

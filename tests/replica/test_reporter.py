@@ -26,7 +26,9 @@ class Leader(FakeLeader):
         super().__init__()
         self.clock, self.controllers = Clock(), FakeClient(**{CTL_CLAIM: Done("me")})
         self.answer = ConfigurationAnswer("C", configuration(), "me")
-        self.reporter = Reporter(7, self, partial(self.controllers, ()), lambda: succeed(self.answer), self.clock)
+        self.reporter = Reporter(
+            7, self, partial(self.controllers, ()), lambda: succeed(self.answer), self.clock, lambda: 3
+        )
         self.reporter.start()
 
     def status(self):

@@ -17,6 +17,8 @@ from twisted_kv.admin.backup_targets import Target
 from twisted_kv.admin.group_changes import verify_group
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.controller.moves import Moves
+from twisted_kv.state_machine.group.shard_moves import ShardMoves
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -251,9 +253,18 @@ def test_a_controller_that_was_recovered_by_mistake_stops_nobody(consensus: str)
         inner.checker.violations.clear()
 
 
+@pytest.fixture(params=[True, False], ids=["open moves", "committed moves"])
+def can_cancel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Whether a move can be cancelled; it cannot below the feature level 4."""
+    if not request.param:
+        monkeypatch.setattr(Moves, "is_open", lambda *_: False)
+        monkeypatch.setattr(ShardMoves, "_can_cancel", False)
+    return bool(request.param)
+
+
 @pytest.mark.slow
-def test_a_group_gets_its_claim_after_its_shards_were_assigned_twice() -> None:
-    """It had left while it was down. No shard of the newest configuration refers to it, but it has their only copy."""
+def test_a_group_gets_its_claim_after_its_shards_were_assigned_twice(can_cancel: bool) -> None:
+    """It had left while it was down. It has the only copy, even if the newest configuration does not refer to it."""
     with SimulatedCluster(seed=5, groups=2, shards=2) as cluster:
         inner: Any = cluster._cluster
         admin, clerk = cluster.controller_clerk(), cluster.clerk()
@@ -265,14 +276,14 @@ def test_a_group_gets_its_claim_after_its_shards_were_assigned_twice() -> None:
         for _ in range(2):
             cluster.run(admin.leave([101]))
             newest = cluster.run(admin.join({101: first.groups[101]}))
-        assert [left.gid for left in newest.named_former] == [101]
+        assert [left.gid for left in newest.named_former] == ([100, 101] if can_cancel else [101])
         recover_group(cluster, admin, 100, "g100-3", "g100-1", "g100-2")
         inner.checker.violations.clear()
         assert cluster.run(clerk.get(key, timeout=60)) == "value"
 
 
 @pytest.mark.slow
-def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid_calls_gone() -> None:
+def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid_calls_gone(can_cancel: bool) -> None:
     """Empty directories had joined, and then the former ones were put back. The only copy was deleted."""
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
         inner: Any = cluster._cluster
@@ -285,10 +296,11 @@ def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid
         shards = cluster.run(admin.join({101: inner.endpoints(101)}, identities={101: "empty directories"})).shards
         cluster.pass_time(15)
         assert inner.machine("g100-3").serving == {0, 1, 2, 3}
-        cluster.run(admin.move(shards.index(100), 101))  # a later configuration freezes them
+        cluster.run(admin.move(shards.index(100), 101))  # this freezes them if their moves are committed
         cluster.pass_time(30)
         kept = [shard for shard in range(4) if inner.machine("g100-3").older_copy(shard, 99)]
-        assert kept == [shard for shard in range(4) if shards[shard] == 101] != []
+        assert kept == ([] if can_cancel else [shard for shard in range(4) if shards[shard] == 101]) and 101 in shards
+        assert inner.machine("g100-3").serving >= {0, 1, 2, 3} - {*kept, shards.index(100)}
 
 
 @pytest.mark.slow

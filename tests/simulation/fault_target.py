@@ -68,6 +68,9 @@ class FakeCluster:
     def replica(self, name):
         return SimpleNamespace(is_leader=name[1] == "1", members=formed_members({1: "a", 2: "b"}, {}))
 
+    def machine(self, name):
+        return SimpleNamespace(shards_status=lambda: [{"phase": "handing", "taker": (101, 1, 2)}])
+
     def memory_need(self, name):
         return 1000
 

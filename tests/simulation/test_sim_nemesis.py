@@ -36,6 +36,12 @@ def test_each_fault_has_an_effect_and_ends_by_itself(fault):
         world.run_until(lambda: cluster.dead, 0.2)
         assert cluster.dead == (["a1", "a2", "a3"] if fault == "kill_at_shard_changes" else ["a1"])
         assert world.reached == {"killed at a crash point": 1}
+    if fault == "kill_destination":
+        assert cluster.is_healthy()
+        for moment in CRASH_POINTS * 4:
+            nemesis.reach_crash_point(moment, "a1")
+        world.run_until(lambda: cluster.dead, 0.2)
+        assert cluster.dead == ["b1", "b2", "b3"]
     if fault == "fill_disk_at_install":
         assert cluster.is_healthy()
         nemesis.reach_crash_point("begin install", "a2")

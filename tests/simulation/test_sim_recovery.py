@@ -116,6 +116,7 @@ def test_one_election_is_permitted_after_the_grace_time(env: RecoverySetup, elec
 
 @pytest.mark.pure
 def test_different_replicas_are_named(env: RecoverySetup):
+    env.world.run_for(1.0)  # until all controllers have applied the group's reports
     env.cluster.machine("g100-2").digest = lambda: 1
     env.recovery._compare_digests(env.cluster.groups)
     assert env.wrong[0].checker == EQUAL_DIGESTS

@@ -71,7 +71,9 @@ def test_a_plan_shows_the_effect_and_changes_nothing(clerk: Clerk) -> None:
 def test_the_plan_warns_if_a_group_without_a_majority_is_to_leave(clerk: Clerk) -> None:
     report = replace(NO_REPORT, unserved=[Outage(1, servers=3, voters=1, leader=False)])
     down, sound = (result_of(plan(clerk.names, {"kind": "leave", "gid": gid}, report))["lines"] for gid in (1, 2))
-    assert down[-1].startswith("warning: group 1 cannot serve") and "warning" not in "".join(sound)
+    assert down[-1] == "warning: group 1 cannot serve; until it can, its shards stay unavailable and cannot move"
+    assert sound[-1] == "warning: group 1 cannot serve; until it can, 5 shards (5-9) cannot move there"
+    assert "warning" not in "".join(result_of(plan(clerk.names, {"kind": "leave", "gid": 1}, NO_REPORT))["lines"])
 
 
 def test_a_plan_without_effect(clerk: Clerk) -> None:

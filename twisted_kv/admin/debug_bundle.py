@@ -51,6 +51,7 @@ SAFE_CONTAINER_FIELDS: Final = frozenset(
         "learners",
         "lagging",
         "gone",
+        "open_moves",
     )
 )
 """Fields that may contain lists, or objects whose keys are gids."""

@@ -6,10 +6,11 @@ the same checks as users.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
@@ -19,11 +20,14 @@ from twisted_kv.cluster_status.query import QUERY_SECONDS, RETRY_SECONDS
 from twisted_kv.cluster_status.removed_groups import NEEDED
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.quorum import is_quorum
-from twisted_kv.errors import CommandRefused, Overloaded
-from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.errors import BadRequest, CommandRefused, KVError, Overloaded
+from twisted_kv.interfaces import LeaderCall, LostAnswer, NotSent
+from twisted_kv.memory.group_room import OVERFLOW_ADVICE, GroupRoom, find_overflow
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, is_other_cluster
-from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, lost_configurations_text
-from twisted_kv.transport.protocol import IAM, WHO, WHO_REQUEST, Iam, Who
+from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, apply_change, lost_configurations_text
+from twisted_kv.state_machine.controller_commands import ConfigurationChange
+from twisted_kv.transport.protocol import ADM_LOAD, CUT_REQUEST, IAM, WHO, WHO_REQUEST, CutRequest, GroupLoad, Iam, Who
 
 CONFIGURED_SECONDS: Final = 5.0
 CLAIM_SECONDS: Final = 60.0
@@ -55,12 +59,8 @@ async def join(
         CommandRefused: a check has failed; nothing was changed.
         KVError: the controllers have refused the change, or did not answer.
     """
-    identities, complete = {}, {}
+    identities, complete = await check_join(admin, network, clock, controllers, groups, timeout), {}
     for gid, endpoints in groups.items():
-        owner = await admin.owner(gid, timeout=timeout)
-        identities[gid] = await verify_group(admin, clock, gid, endpoints, timeout, owner.cluster)
-        if await takes_addresses(admin, owner, endpoints, identities[gid]):
-            await refuse_if_needed(network, controllers, gid)
         complete[gid] = await complete_endpoints(admin, endpoints, identities[gid])
         if added := complete[gid][len(endpoints) :]:
             warn(f"group {gid} has more servers, which join too: {', '.join(added)}")
@@ -130,6 +130,24 @@ async def readdress(
 
 
 # ── the checks ─────────────────────────────────────────────────────────────────────────────────────
+
+
+async def check_join(
+    admin: ControllerClerk,
+    network: Any,
+    clock: IReactorTime,
+    controllers: Sequence[str],
+    groups: Mapping[int, Sequence[str]],
+    timeout: float,
+) -> dict[int, str]:
+    """Return gid → identity of groups that may join. The arguments and errors are those of ``join``."""
+    identities = {}
+    for gid, endpoints in groups.items():
+        owner = await admin.owner(gid, timeout=timeout)
+        identities[gid] = await verify_group(admin, clock, gid, endpoints, timeout, owner.cluster)
+        if await takes_addresses(admin, owner, endpoints, identities[gid]):
+            await refuse_if_needed(network, controllers, gid)
+    return identities
 
 
 async def verify_group(
@@ -380,15 +398,37 @@ async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], i
     return [*endpoints] if is_complete else [*endpoints, *missing]
 
 
-async def find_unavailable(admin: ControllerClerk, gids: Sequence[int], timeout: float) -> list[int]:
-    """Return the groups that cannot hand over their shards: no majority of the servers that joined answers."""
-    unavailable = []
-    for gid in gids:
+async def are_groups_healthy(admin: ControllerClerk, gids: Collection[int], timeout: float) -> bool:
+    """Return whether a majority of the servers that joined responds in each of these groups."""
+    for gid in sorted(gids):
         owner = await admin.owner(gid, timeout=timeout)
         known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS) if owner.endpoints else {}
-        if owner.identity and not _has_majority(known, owner.identity):
-            unavailable.append(gid)
-    return unavailable
+        if known and not _has_majority(known, owner.identity):
+            return False
+    return True
+
+
+def check_leave(newest: Configuration, gids: Collection[int]) -> None:
+    """Raise CommandRefused if some of the groups exist, and another gid never did: that is probably a typo."""
+    mistyped = sorted({*gids} - newest.groups.keys() - {group.gid for group in newest.former})
+    if mistyped and newest.groups.keys() & gids:
+        raise CommandRefused(f"there is no group {', '.join(map(str, mistyped))}; nothing was changed")
+
+
+async def check_memory(call_leader: LeaderCall, newest: Configuration, change: ConfigurationChange) -> None:
+    """Raise BadRequest, as the controllers would, if the shards of a group would not fit into its memory."""
+
+    async def ask(gid: int) -> GroupRoom:
+        with suppress(KVError):
+            load = await call_leader(newest.groups[gid], ADM_LOAD, CUT_REQUEST.encode(CutRequest(gid)), QUERY_SECONDS)
+            if isinstance(load, GroupLoad):
+                return load.room
+        return GroupRoom()
+
+    rooms = dict(zip(newest.groups, await gather([ensureDeferred(ask(gid)) for gid in newest.groups]), strict=True))
+    after = apply_change(newest, change)
+    if isinstance(after, Configuration) and (found := find_overflow(newest.shards, after.shards, rooms)):
+        raise BadRequest(f"{found}: {OVERFLOW_ADVICE}")
 
 
 async def is_foreign_group(admin: ControllerClerk, owner: Owner) -> bool:

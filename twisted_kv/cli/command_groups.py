@@ -39,7 +39,7 @@ COMMANDS: Final = {
     "queues": ("queue",),
     "jobs": ("mapreduce",),
     "hosts": ("host", "balance"),
-    "groups": ("join", "leave", "move", "query", "readdress", "plan"),
+    "groups": ("join", "leave", "move", "query", "readdress", "abandon", "plan"),
     "members": ("member",),
     "recover": ("recover",),
     "security": ("certs", "user", "audit"),

@@ -35,11 +35,12 @@ from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, Expired, Refused
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
     AUDIT_QUERIES,
     CONFIGURATION_QUERIES,
     USER_QUERIES,
+    Abandon,
     AdminCommand,
     Audited,
     Change,
@@ -434,6 +435,16 @@ def record_restored_cluster(clerk: ControllerClerk, origin: str, timeout: float)
 def exchange_shards(clerk: ControllerClerk, shards: Sequence[int], num: int, timeout: float) -> Deferred[Configuration]:
     """Give each of two shards to the group of the other one, if configuration ``num`` is still the newest."""
     return clerk._change(lambda: Exchange(shards[0], shards[1], num), timeout)
+
+
+async def claim_of(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> str:
+    """Return the identity of the group that has claimed a present or former membership; "" if none has."""
+    return (await clerk._fetch_configuration(member.joined, clerk._clock.seconds() + timeout, member.gid)).claimed_by
+
+
+def abandon_group(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> Deferred[Configuration]:
+    """Give up a group that is permanently lost (admin/lost_groups)."""
+    return clerk._change(lambda: Abandon(member.gid, member.joined), timeout)
 
 
 def redirect(clerk: ControllerClerk, controllers: Sequence[str]) -> None:

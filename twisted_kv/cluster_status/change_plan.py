@@ -17,7 +17,7 @@ from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 from twisted_kv.state_machine.controller.config_changes import apply_change
-from twisted_kv.state_machine.controller_commands import ConfigurationChange, Join, Leave
+from twisted_kv.state_machine.controller_commands import ConfigurationChange, Join
 from twisted_kv.state_machine.members import PAIR
 
 
@@ -48,17 +48,38 @@ def plan_change(newest: Configuration, change: ConfigurationChange, groups: Grou
     }
 
 
-def change_warnings(report: ClusterReport, change: ConfigurationChange) -> list[str]:
-    """Return warnings for new groups that depend on one host, and for leaving groups that cannot serve."""
+def change_warnings(
+    report: ClusterReport, change: ConfigurationChange, newest: Configuration | None = None
+) -> list[str]:
+    """Return warnings for new groups that depend on one host, and for groups that cannot serve but are needed.
+
+    Args:
+        newest: the configuration before the change; not needed for a join.
+    """
     if isinstance(change, Join):
         # Two servers are taken for a group of two, as ``init`` takes them.
         return host_warnings(report, {gid: GroupHosts.at(at, len(at) == PAIR) for gid, at in change.groups})
-    leaving = change.gids if isinstance(change, Leave) else ()
-    return [
-        f"warning: group {outage.group} cannot serve; until it can, its shards stay unavailable and cannot move"
-        for outage in report.unserved
-        if outage.group in leaving
-    ]
+    served = {shard for move in report.stalled_moves if move.can_cancel for shard in move.shards}
+    moving = [] if newest is None else moving_shards(newest, change)
+    warnings = []
+    for outage in report.unserved:
+        gid = outage.group
+        if arriving := [shard for shard, _, new in moving if new == gid]:
+            named = f"{counted(len(arriving), 'shard')} ({format_ranges(arriving)})"
+            warnings.append(f"warning: group {gid} cannot serve; until it can, {named} cannot move there")
+        if any(old == gid and shard not in served for shard, old, _ in moving):
+            warnings.append(
+                f"warning: group {gid} cannot serve; until it can, its shards stay unavailable and cannot move"
+            )
+    return warnings
+
+
+def moving_shards(newest: Configuration, change: ConfigurationChange) -> list[tuple[int, int, int]]:
+    """Return shard, old gid and new gid of each shard that a change reassigns; nothing if it would be refused."""
+    if isinstance(after := apply_change(newest, change), Refused):
+        return []
+    owners = enumerate(zip(newest.shards, after.shards, strict=True))
+    return [(shard, old, new) for shard, (old, new) in owners if old != new]
 
 
 def with_warnings(plan: dict[str, Any], warnings: list[str]) -> dict[str, Any]:

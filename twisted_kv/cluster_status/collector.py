@@ -49,6 +49,7 @@ from twisted_kv.cluster_status.report import (
     leader_of,
     with_controllers,
 )
+from twisted_kv.cluster_status.stalled_moves import find_stalled_moves
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 
 RATE_SECONDS: Final = 1.0
@@ -150,6 +151,7 @@ class StatusCollector:
             without_room=find_full_disks(members, by_group),
             ownerless=config.shards.count(NO_GROUP) if is_confirmed else 0,
             gone=find_gone_shards(by_group),
+            stalled_moves=find_stalled_moves(by_group, unserved, leader_of(members).open_moves),
             not_joined=_find_not_joined(members, groups) if is_confirmed else {},
             ahead=ahead,
             joining=[learner for learner in learners if not learner.spare],

@@ -30,6 +30,7 @@ from twisted_kv.cluster_status.report import (
     lag_of,
     leader_of,
 )
+from twisted_kv.cluster_status.stalled_moves import stalled_move_text
 from twisted_kv.state_machine.configuration import NO_GROUP
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 
@@ -69,6 +70,7 @@ class ProblemKind(Enum):
     WITHOUT_ROOM = auto()
     OWNERLESS = auto()
     GONE = auto()
+    STALLED_MOVE = auto()
     OLD_LOCK = auto()  # a transaction over several groups keeps keys locked
     MEMORY = auto()  # a group or a member lacks memory, or soon will
     LEARNER = auto()
@@ -176,6 +178,9 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         yield Problem(ProblemKind.OWNERLESS, Severity.OUTAGE, text)
     for gid, shards in report.gone.items():
         yield Problem(ProblemKind.GONE, Severity.DEGRADED, _gone_shards_text(gid, shards), gid)
+    for move in report.stalled_moves:
+        severity = Severity.DEGRADED if move.is_served else Severity.OUTAGE
+        yield Problem(ProblemKind.STALLED_MOVE, severity, stalled_move_text(move), move.waits_for)
     for gid, members in report.groups.items():
         if text := fill_warning(gid, members):
             yield Problem(ProblemKind.MEMORY, Severity.OUTAGE if is_full(members) else Severity.DANGER, text, gid)

@@ -195,6 +195,7 @@ class MemberStatus(ServerFields):
     earlier: dict[int, list[str]] = {}
     keepers: list[int] = []
     waiting: dict[int, list[str]] = {}
+    open_moves: list[int] = []  # shards whose move can still be cancelled
     placement: PlacementStatus | None = None  # only from the leader in a cluster of hosts
 
     # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
@@ -300,6 +301,16 @@ class MisplacedServer(Struct):
     gid: int
 
 
+class StalledMove(Struct):
+    """Shards whose move waits for a group that cannot serve."""
+
+    waits_for: int
+    data_at: int  # the group that has a complete copy; it may be the one that cannot serve
+    is_served: bool
+    can_cancel: bool
+    shards: list[int]
+
+
 class Redundancy(Struct):
     """How many more servers, or hosts, of a group may fail: at once, and one after another if spares take over."""
 
@@ -346,6 +357,7 @@ class ClusterReport(Struct, kw_only=True):
     without_room: list[AffectedServer] = []  # their disks are full
     ownerless: int = 0  # the number of shards without a group
     gone: dict[int, list[int]] = {}  # gid → shards that it should receive, and their old owners no longer have
+    stalled_moves: list[StalledMove] = []
     not_joined: dict[int, list[str]] = {}  # gid → endpoints of running servers whose group is in no configuration
     ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
     joining: list[LearnerStatus] = []  # learners that are no spares

@@ -7,9 +7,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
-from twisted_kv.memory.group_room import GroupRoom
 from twisted_kv.placement.balance import ShardLoad, find_imbalance
-from twisted_kv.placement.layout import KEY_BYTES
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
 
@@ -17,12 +15,6 @@ SMOOTHING_SHARE: Final = 1 / 8
 """The rates of requests are averaged over this share of the time for which the load must be uneven."""
 LASTING_SHARE: Final = 3 / 4
 """The lasting load of a shard is its lowest one during this share of that time. Before, the averages still rise."""
-
-
-def room_of(load: GroupLoad) -> GroupRoom:
-    """Return the capacity of a group, and the memory that its shards need; older servers send no estimate."""
-    needs = load.needs or [size + keys * KEY_BYTES for _, keys, size, _ in load.shards]
-    return GroupRoom(load.capacity_bytes, {each[0]: need for each, need in zip(load.shards, needs, strict=True)})
 
 
 class LoadMeter:
@@ -42,7 +34,7 @@ class LoadMeter:
             smoothing_seconds: the time after which a change of the rate shows to about two thirds; 0: at once.
         """
         for gid, report in reports.items():
-            needs = room_of(report).needs
+            needs = report.room.needs
             for shard, _, _, count in report.shards:
                 if shard >= len(owners.shards) or owners.shards[shard] != gid:
                     continue

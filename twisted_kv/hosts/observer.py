@@ -14,7 +14,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import KVError
-from twisted_kv.hosts.load_meter import LastingLoad, room_of
+from twisted_kv.hosts.load_meter import LastingLoad
 from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
 from twisted_kv.hosts.timing_probes import UNREACHED_SECONDS
 from twisted_kv.interfaces import LeaderCall
@@ -207,7 +207,7 @@ class ClusterObserver:
         # A recovered group counts only when an administrator has given it the claim.
         if claimed_by not in ("", members.identity):
             return None
-        room = room_of(load)
+        room = load.room
         return ObservedGroup(members, load.configuration, load.is_moving, sum(room.needs.values()), room), load
 
     def _count_silent_servers(self) -> None:

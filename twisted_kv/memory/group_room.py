@@ -1,16 +1,20 @@
 """Checks beforehand that a change of the configuration keeps the shards of each group within its memory.
 
-A group never receives a shard that does not fit (replica/tasks/memory_watch). But the move then waits, and no later
-configuration can take it back. So such a change must not be made in the first place.
+A group never receives a shard that does not fit (replica/tasks/memory_watch). The move would then wait until it is
+cancelled, so such a change is not made in the first place.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
+
+KEY_BYTES: Final = 250
+"""Memory that a key needs beside its name and its value, if its server sends no estimate."""
+OVERFLOW_ADVICE: Final = "first delete keys, add a group, or give its servers more memory (--memory-max)"
 
 
 class GroupRoom(NamedTuple):

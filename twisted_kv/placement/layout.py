@@ -17,8 +17,6 @@ from twisted_kv.state_machine.members import PAIR, MembersReport
 
 SERVER_BYTES: Final = 100 * MIB
 """Memory and disk space that a server needs without any keys."""
-KEY_BYTES: Final = 250
-"""Memory that a key needs beside its name and its value, if its server sends no estimate."""
 
 
 class Timing(NamedTuple):

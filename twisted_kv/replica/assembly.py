@@ -22,6 +22,7 @@ from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
+from twisted_kv.replica.handlers.move_commits import commit_move
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
@@ -91,7 +92,9 @@ def assemble_group(
         stop(StartRefused(f"{wrong}: {advice}"))
 
     call_controllers = make_leader_call(lambda: machine.cluster, on_other_cluster)
-    parts = replace(parts, ask_controllers=partial(call_controllers, KnownControllers(machine, controllers)))
+    ask_controllers = partial(call_controllers, KnownControllers(machine, controllers))
+    parts = replace(parts, ask_controllers=ask_controllers)
+    commit = partial(commit_move, parts.gid, machine, ask_controllers)
 
     def make_service(context: HandlerContext) -> Service:
         asked_at: dict[int, float] = {}
@@ -99,7 +102,7 @@ def assemble_group(
         pauses = BackupPauses(context, machine, ages)
         turns = Turns(pauses.queue, ages, context.long_polls, context.is_leader)
         reads = FollowerReads(context, parts.peers, parts.network)
-        keys = GroupHandlers(context, machine, asked_at, reads, turns, parts.memory.group_bytes)
+        keys = GroupHandlers(context, machine, asked_at, reads, turns, parts.memory.group_bytes, commit)
         transactions = TransactionHandlers(context, machine, keys, pauses.queue, ages, turns)
         hashes = HashHandlers(context, machine)
         watches = WatchHandlers(context, machine, history_limits)

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.state_machine.controller_commands import (
+    Abandon,
     Change,
     Exchange,
     Join,
@@ -112,6 +113,8 @@ def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:
             return "join " + _join(f"{gid}={','.join(endpoints)}" for gid, endpoints in groups)
         case Leave(gids=gids):
             return "leave " + _join(map(str, gids))
+        case Abandon(gid=gid):
+            return f"abandon group {gid}"
         case Move(shard=shard, gid=gid):
             return f"move shard {shard} to group {gid}"
         case Exchange(first=first, second=second):

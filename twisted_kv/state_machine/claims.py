@@ -26,6 +26,8 @@ VOTERS_SPACE: Final = "voters"  # identity → GroupVoters
 COMMITTED_SPACE: Final = "committed"  # identity → term.index
 DECISION_SPACE: Final = "decision"  # identity → Membership
 SPACES: Final = (CLAIM_SPACE, COMMITTED_SPACE, DECISION_SPACE, VOTERS_SPACE)
+LOST: Final = "lost"
+"""The identity that has the claim of an abandoned group. Its own servers stop when they see that they have lost it."""
 _ACCEPT_LOSS: Final = "If all of them are lost for good, repeat readdress with --newer-servers-lost"
 
 

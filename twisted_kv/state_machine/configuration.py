@@ -126,6 +126,12 @@ def empty_configuration(shards: int = SHARDS_DEFAULT, value_bytes_max: int = VAL
     return Configuration(0, (NO_GROUP,) * shards, (), nothing, nothing, (), value_bytes_max)
 
 
+def newest_member(configuration: Configuration, gid: int) -> GroupEntry | None:
+    """Return the last group with this gid; it may have left."""
+    known = configuration.members + configuration.former[::-1]
+    return next((member for member in known if member.gid == gid), None)
+
+
 def plain_configuration(configuration: Configuration) -> dict[str, Any]:
     """Return a configuration as plain values: num, shards (a list of gids), groups (gid → list of endpoints)."""
     return {
@@ -156,11 +162,20 @@ def next_configuration(previous: Configuration, members: Sequence[GroupEntry], s
         if holder is None or (holder.gid, holder.joined) != (owner.gid, owner.joined):
             sources[shard] = holder
             holders[shard] = ShardOwner(owner.gid, owner.joined, num)
-    staying = {(member.gid, member.joined) for member in members}
+    following = msgspec.structs.replace(previous, num=num, shards=tuple(shards), members=tuple(members))
+    return with_holders(previous, following, holders, sources)
+
+
+def with_holders(
+    previous: Configuration,
+    following: Configuration,
+    holders: Sequence[ShardOwner | None],
+    sources: Sequence[ShardOwner | None],
+) -> Configuration:
+    """Return ``following`` with these holders and sources, and with the former groups that they need."""
+    staying = {(member.gid, member.joined) for member in following.members}
     left = previous.former + tuple([each for each in previous.members if (each.gid, each.joined) not in staying])
-    following = Configuration(
-        num, tuple(shards), tuple(members), tuple(holders), tuple(sources), left, previous.value_bytes_max
-    )
+    following = msgspec.structs.replace(following, holders=tuple(holders), sources=tuple(sources), former=left)
     kept = {*following.named_former, *left[-FORMER_KEPT:]}
     return msgspec.structs.replace(following, former=tuple([member for member in left if member in kept]))
 

@@ -10,7 +10,7 @@ from twisted_kv.codec import Codec
 from twisted_kv.constants import COMMAND_BYTES_MAX
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import RaiseLevel, SetMembers
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.hosts import HostEvent, HostsChange
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.state_machine.users import User, Users
@@ -92,8 +92,18 @@ class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
     origin: str
 
 
+class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
+    """Give up the group that joined as ``gid`` in configuration ``joined``. Needs the feature level MOVES_LEVEL.
+
+    It leaves and loses its claim. The next owners of its shards copy them from the groups that had them before.
+    """
+
+    gid: int
+    joined: int
+
+
 ConfigurationChange = Join | Leave | Move | Exchange | Readdress
-Change = ConfigurationChange | SetUser | RemoveUser | RecordRestore
+Change = ConfigurationChange | SetUser | RemoveUser | RecordRestore | Abandon
 
 
 class OpenAdminSession(msgspec.Struct, frozen=True, array_like=True, tag="E"):
@@ -139,6 +149,18 @@ class Configured(msgspec.Struct, frozen=True, array_like=True, tag="cf"):
     configuration: Configuration
 
 
+class CommitMove(msgspec.Struct, frozen=True, array_like=True):
+    """The move of copy (shard, source_num) to ``taker`` (state_machine/controller/moves).
+
+    ``is_unconfirmed``: the destination is too old to say for which of its copies it asks.
+    """
+
+    shard: int
+    source_num: int
+    taker: ShardOwner
+    is_unconfirmed: bool = False
+
+
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """Claim for a replica group that it is the one that joined as ``gid`` in configuration ``joined``.
 
@@ -147,6 +169,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     Attributes:
         voters: of the group, if they have changed; stored if it has the claim.
         committed: (term, index) of an entry that the group has committed; stored if it has the claim.
+        asks_after: a configuration that the group had applied when it had the feature level MOVES_LEVEL.
+        move: to be committed; the result is Refused if it was cancelled. Both fields are ignored below that level.
     """
 
     gid: int
@@ -155,6 +179,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     cluster: str = ""
     voters: GroupVoters | None = None
     committed: tuple[int, int] = (0, 0)
+    asks_after: int | None = None
+    move: CommitMove | None = None
 
 
 class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
@@ -212,6 +238,7 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
             controllers lack its voters of this epoch.
         capacity_bytes, needs: only from servers: the memory of their group (memory/group_room), as pairs of a shard and
             its size in KiB.
+        level: only from servers: the feature level of their group.
     """
 
     num: int
@@ -223,6 +250,7 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
     epoch: int = 0
     capacity_bytes: int = 0
     needs: tuple[tuple[int, int], ...] = ()
+    level: int = 0
 
 
 class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"):
@@ -239,6 +267,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         recoveries: of the controllers so far.
         is_successor: whether a backup of the cluster in the query was restored into this one.
         node_endpoint: from a kv-node, the endpoint that it advertises (transport/forwarded_node).
+        lacks_level: whether the group that asks has a claim, and should report ``asks_after`` as soon as it can.
     """
 
     cluster: str
@@ -252,6 +281,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     recoveries: int = 0
     is_successor: bool = False
     node_endpoint: str = ""
+    lacks_level: bool = False
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

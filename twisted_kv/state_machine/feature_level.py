@@ -7,12 +7,13 @@ version refuses to open a directory whose level it does not understand.
 
 What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
 commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is that of commit
-ca0f87fe and of version 0.3.0, so the next new command begins level 4.
+ca0f87fe and of version 0.3.0. No release has level 4 yet.
 
 Level 1 has transactions over several shards, or with more than 128 steps. Level 2 has those with scans, more than 1,000
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
 of Redis' collections, and consumer groups; and the memory limit. Level 3 divides long work, evicts sessions, keeps
-older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders.
+older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders. Level 4 can
+cancel moves, and abandon lost groups.
 
 Apart from small cases that stay with their subject, the code for older versions is in these modules. Each line says
 when its module is used. Two of them also run between present versions. The module older_listeners does so because a
@@ -43,7 +44,7 @@ import msgspec
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 
-FEATURE_LEVEL: Final = 3
+FEATURE_LEVEL: Final = 4
 """The highest level that this version understands."""
 RESTORES_LEVEL: Final = 1
 """The controllers store from which clusters backups were restored."""
@@ -71,6 +72,8 @@ PIECES_LEVEL: Final = 3
 """Large commands are logged in fragments, and long transactions and mass expiry are executed in pieces."""
 BULK_LEVEL: Final = 3
 """One operation puts or deletes many keys of a shard."""
+MOVES_LEVEL: Final = 4
+"""A move can be cancelled until its freeze, and a lost group can be abandoned."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

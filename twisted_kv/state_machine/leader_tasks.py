@@ -23,7 +23,7 @@ class NextConfiguration(msgspec.Struct, frozen=True):
 
 
 class FollowUsers(msgspec.Struct, frozen=True):
-    """Fetch only a table of users newer than version ``users``, since a moving shard blocks the next configuration."""
+    """Fetch only a table of users newer than version ``users``, since a move may block the next configuration."""
 
     users: int
 
@@ -35,6 +35,7 @@ class Pull(msgspec.Struct, frozen=True):
         shard, num: the copy in this group; in the source group it is (shard, source.num).
         source, endpoints, chunk, cursor: as in ``Pulling``.
         freeze: request the freeze of the shard.
+        is_rescue: as in ``Pulling``.
     """
 
     shard: int
@@ -44,10 +45,11 @@ class Pull(msgspec.Struct, frozen=True):
     chunk: int
     cursor: Cursor
     freeze: bool
+    is_rescue: bool = False
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """Log Freeze for a copy that is HANDING when its destination ``taker`` requests it, or is silent for too long."""
+    """Log Freeze for a copy that is HANDING if it blocks a configuration, and ``taker`` is silent for too long."""
 
     shard: int
     num: int

@@ -7,7 +7,7 @@ from typing import Final, Literal
 import msgspec
 
 from twisted_kv.codec import Codec
-from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.configuration import NO_GROUP, ShardOwner
 from twisted_kv.state_machine.rows import BEGINNING, Cursor
 from twisted_kv.state_machine.runs import Run
 
@@ -16,13 +16,21 @@ PULL_FORMAT: Final = 6
 OTHER_FORMAT: Final = "group {} runs an older version of twisted-kv: shards move when both groups run the new one"
 
 
-class Install(msgspec.Struct, frozen=True, array_like=True, tag="i"):
+class Rescue(msgspec.Struct, frozen=True, array_like=True):
+    """The group from which a shard is copied in place of an abandoned one."""
+
+    source: ShardOwner
+    endpoints: tuple[str, ...]
+
+
+class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaults=True):
     """Store a chunk of a shard that this group is pulling. Ignored unless it is the next chunk.
 
     Attributes:
         shard, num: the copy in this group.
         chunk: number of the chunk, from 0.
         runs, cursor, level, last, total_bytes: as in PullAnswer.
+        rescue: discard all earlier chunks, and continue with this source. Needs the feature level MOVES_LEVEL.
     """
 
     shard: int
@@ -33,6 +41,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i"):
     level: bool
     last: bool
     total_bytes: int
+    rescue: Rescue | None = None
 
 
 class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_defaults=True):
@@ -40,11 +49,14 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_default
 
     ``spares_transactions``: the command is ignored while the copy has a lock or is the home of a transaction. A
     destination of a lower level cannot take those rows, and nothing could delete them from a frozen copy.
+
+    ``taker``: from the feature level MOVES_LEVEL on, the destination of the move that the controllers have committed.
     """
 
     shard: int
     num: int
     spares_transactions: bool = False
+    taker: ShardOwner | None = None
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag="d"):
@@ -84,6 +96,8 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
             a copy that it never had. 0: not checked.
         taker: the destination group; 0: not given, which servers with authentication refuse.
         level: the feature level of the destination. Its members would stop at rows of a higher one.
+        holder: the copy in the destination group; None from an older server.
+        is_rescue: the destination replaces an abandoned group, for which the copy is frozen.
     """
 
     shard: int
@@ -96,6 +110,8 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     cluster: str = ""
     format: int = PULL_FORMAT
     level: int = 0
+    holder: ShardOwner | None = None
+    is_rescue: bool = False
 
 
 class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
@@ -105,7 +121,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
         state: "rows": rows of a frozen copy; "ahead": rows of a copy that is still served, valid only from the leader;
             "wait": this group has not applied the configuration yet, ask again later; "gone": the copy was deleted, so
             the destination has stored it. Two states are used inside the server only: "sorting": ask again in the
-            next reactor turn; "handing": log Freeze, then ask again.
+            next reactor turn; "handing": commit the move, log Freeze, then ask again.
         runs: encoded rows of the copy in the source group. A chunk contains each row at most once.
         cursor: for the next request.
         level: whether there are no more rows at the moment.

@@ -282,7 +282,7 @@ class Sessions:
         for sequence_number, result in head.results:
             self._add_result(session, sequence_number, result)
 
-    def set_listener(self, listener: Callable[[str], None]) -> None:
+    def set_listener(self, listener: Callable[[str], None] | None) -> None:
         """Call ``listener`` with the name of each row that changes from now on."""
         self._listener = listener
 

@@ -85,6 +85,7 @@ import msgspec
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, LOCK_HELD_SECONDS, WATCH_HELD_SECONDS, WIRE_BODY_BYTES_MAX
+from twisted_kv.memory.group_room import KEY_BYTES, GroupRoom
 from twisted_kv.state_machine.commands import (
     ChangesPage,
     Done,
@@ -586,6 +587,12 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
     shards: tuple[tuple[int, int, int, int], ...]
     needs: tuple[int, ...] = ()
     capacity_bytes: int = 0
+
+    @property
+    def room(self) -> GroupRoom:
+        """The capacity of the group, and the memory that its shards need."""
+        needs = self.needs or [size + keys * KEY_BYTES for _, keys, size, _ in self.shards]
+        return GroupRoom(self.capacity_bytes, {each[0]: need for each, need in zip(self.shards, needs, strict=True)})
 
 
 class EventsRequest(msgspec.Struct, frozen=True, array_like=True):

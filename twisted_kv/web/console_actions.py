@@ -54,7 +54,7 @@ async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: Cl
         effect = with_warnings(plan_servers(servers, change), server_warnings(report, servers, change))
         return {"configuration": servers.num, "changes": effect["changes"], "lines": server_plan_lines(effect)}
     newest: Configuration = await names["query"](-1, timeout=CHANGE_TIMEOUT_SECONDS)
-    found = with_warnings(plan_change(newest, change, report.groups), change_warnings(report, change))
+    found = with_warnings(plan_change(newest, change, report.groups), change_warnings(report, change, newest))
     lines = plan_lines(found)
     return {"configuration": newest.num, "changes": found["changes"], "lines": lines[:-1] or lines}
 

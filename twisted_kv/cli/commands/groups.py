@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from random import Random
 
 import click
 
-from twisted_kv.admin import group_changes
+from twisted_kv.admin import group_changes, lost_groups
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
 from twisted_kv.cli.options import ConnectionOptions, parse_group, parse_groups, pass_connection_options
 from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
+from twisted_kv.client.controller_clerk import abandon_group
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status import change_plan, collector
-from twisted_kv.errors import CommandRefused
-from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.controller_commands import ConfigurationChange
+from twisted_kv.cluster_status.query import QUERY_SECONDS
+from twisted_kv.errors import CommandRefused, KVError
+from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
+from twisted_kv.state_machine.controller_commands import ConfigurationChange, Join, Leave
 
 GROUPS = cli.add_section("Groups")
 
@@ -33,9 +38,6 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
 
     All the groups join in one configuration change. Nothing changes unless a majority of each group's servers respond,
     and all that respond belong to that group and cluster. Unlisted servers are discovered automatically.
-
-    If you joined a nonexistent group with --unchecked, 'leave' alone does not recover its shards. You must also start a
-    new group with that gid and readdress it. Stop it when 'status' shows that it holds no data.
 
     \b
     twisted-kv join 100=tcp:127.0.0.1:7101,tcp:127.0.0.1:7102,tcp:127.0.0.1:7103
@@ -67,25 +69,19 @@ async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple
     """Remove groups, and move their shards to the others.
 
     Do not shut down a group's servers until 'status' shows that it holds no data. Groups that have already left are
-    skipped. Removing the last group makes all keys unavailable, so on a terminal the command prompts first.
+    skipped. Unfinished moves to the groups are cancelled. Removing the last group makes all keys unavailable, so on a
+    terminal the command prompts first.
 
     \b
     twisted-kv leave 100
     """
     newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
-    mistyped = sorted({*gids} - newest.groups.keys() - {group.gid for group in newest.former})
-    if mistyped and newest.groups.keys() & gids:
-        raise CommandRefused(f"there is no group {', '.join(map(str, mistyped))}; nothing was changed")
+    group_changes.check_leave(newest, gids)
     if newest.groups and newest.groups.keys() <= set(gids):
         write_error("warning: no group remains, so no key can be read or written until one joins")
         if sys.stdin.isatty() and not (yes or options.as_json or ask_for("leave", "to remove the last group")):
             raise CommandRefused("nothing was changed")
-    leaving = [gid for gid in dict.fromkeys(gids) if gid in newest.groups]
-    for gid in await group_changes.find_unavailable(clients.admin, leaving, options.timeout_seconds):
-        write_error(
-            f"warning: no majority of the servers of group {gid} answers; until one does, the shards of this group "
-            "stay unavailable"
-        )
+    await _warn_of_outages(clients, newest, leave_command(gids))
     after = await clients.admin.leave(list(gids), timeout=options.timeout_seconds)
     unknown = [str(gid) for gid in dict.fromkeys(gids) if gid not in newest.groups]
     if unknown:
@@ -100,10 +96,24 @@ async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple
 async def move(options: ConnectionOptions, clients: CommandClients, shard: int, gid: int) -> int:
     """Move SHARD to group GID.
 
+    If the shard is still being copied to another group, that move is cancelled.
+
     \b
     twisted-kv move 3 100
     """
+    newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
+    await _warn_of_outages(clients, newest, move_command(shard, gid))
     return _show_configuration(options, await clients.admin.move(shard, gid, timeout=options.timeout_seconds))
+
+
+async def _warn_of_outages(clients: CommandClients, newest: Configuration, change: ConfigurationChange) -> None:
+    """The status is collected only if it is needed, because it waits for every server that is down."""
+    gids = {gid for _, *owners in change_plan.moving_shards(newest, change) for gid in owners} - {NO_GROUP}
+    with suppress(KVError, CommandRefused):
+        if not await group_changes.are_groups_healthy(clients.admin, gids, QUERY_SECONDS):
+            report = await collector.StatusCollector(clients.network, clients.endpoints).collect()
+            for line in change_plan.change_warnings(report, change, newest):
+                write_error(line)
 
 
 @GROUPS.command(context_settings={"ignore_unknown_options": True})
@@ -180,6 +190,39 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
     return run_with_clients(options, work)
 
 
+@GROUPS.command()
+@click.argument("gid", type=int)
+@click.option("--yes", is_flag=True, help="Accept the loss without a prompt.")
+@pass_clients
+async def abandon(options: ConnectionOptions, clients: CommandClients, gid: int, yes: bool) -> int:
+    """Give up a group whose servers and disks are all permanently lost.
+
+    The group is removed, and its servers stop if they ever return. A shard that was frozen for it is served again from
+    the source's copy, without any writes that the lost group acknowledged. Its other shards start empty.
+
+    The command lists these shards and prompts first. With --json, it changes nothing unless you pass --yes. Try 'leave'
+    for a group that had received nothing yet, and 'recover' if any of its directories is left.
+
+    \b
+    twisted-kv abandon 101
+    """
+    timeout = options.timeout_seconds
+    loss = await lost_groups.find_loss(clients.admin, clients.network, clients.endpoints, gid, timeout)
+    if not options.as_json:
+        for line in loss.lines():
+            render.write_line(line)
+    is_confirmed = yes or (not options.as_json and ask_for(str(gid), "to abandon this group"))
+    if is_confirmed:
+        await abandon_group(clients.admin, loss.group, options.timeout or group_changes.CLAIM_SECONDS)
+    if options.as_json:
+        render.write_json(loss.to_plain() | {"abandoned": is_confirmed})
+    elif is_confirmed:
+        render.write_line(f"group {gid} was abandoned; twisted-kv status shows when its shards are available again")
+    else:
+        raise CommandRefused("nothing was changed")
+    return ExitStatus.DONE
+
+
 @GROUPS.group()
 def plan() -> None:
     """Preview a change to groups or servers.
@@ -187,8 +230,8 @@ def plan() -> None:
     Shows which shards would move, or how many failures a group would survive. Warns if a single host failure could then
     stop a group.
 
-    Changes nothing. Exits with 1 if the controllers would reject the change. Unlike 'join', does not check the groups'
-    servers.
+    Changes nothing. Exits with 1 if the change would be rejected. Servers that could not join yet cause only a warning,
+    so that you can plan before you start them.
 
     \b
     twisted-kv plan join 101=tcp:10.0.0.4:7101,tcp:10.0.0.5:7101,tcp:10.0.0.6:7101
@@ -240,8 +283,10 @@ def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChan
     async def work(clients: CommandClients) -> int:
         newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
         report = await collector.StatusCollector(clients.network, clients.endpoints).collect()
-        found = change_plan.plan_change(newest, change(), report.groups)
-        found = change_plan.with_warnings(found, change_plan.change_warnings(report, change()))
+        planned = change()
+        found = change_plan.plan_change(newest, planned, report.groups)
+        warnings = change_plan.change_warnings(report, planned, newest) + await _check(clients, newest, planned)
+        found = change_plan.with_warnings(found, warnings)
         if options.as_json:
             render.write_json(found)
         else:
@@ -250,6 +295,22 @@ def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChan
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
+
+
+async def _check(clients: CommandClients, newest: Configuration, change: ConfigurationChange) -> list[str]:
+    """Run the checks of the real change. Those of the servers of new groups only return warnings."""
+    if isinstance(change, Leave):
+        group_changes.check_leave(newest, change.gids)
+    await group_changes.check_memory(LeaderPool(clients.reactor, Random(), clients.network), newest, change)
+    warnings = []
+    for gid, endpoints in change.groups if isinstance(change, Join) else ():
+        try:
+            await group_changes.check_join(
+                clients.admin, clients.network, clients.reactor, clients.endpoints, {gid: endpoints}, QUERY_SECONDS
+            )
+        except CommandRefused as refused:
+            warnings.append(f"warning: join would fail now: {str(refused).partition('; nothing was changed')[0]}")
+    return warnings
 
 
 def _show_configuration(options: ConnectionOptions, configuration: Configuration) -> int:

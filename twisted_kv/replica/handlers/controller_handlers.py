@@ -19,7 +19,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, NO_CLUSTER
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
-from twisted_kv.memory.group_room import find_overflow
+from twisted_kv.memory.group_room import OVERFLOW_ADVICE, find_overflow
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
     HandlerContext,
@@ -41,6 +41,7 @@ from twisted_kv.state_machine.controller_commands import (
     END_EPOCHS,
     OPEN_ADMIN_SESSIONS,
     USER_QUERIES,
+    Abandon,
     AdminCommand,
     Claim,
     ConfigurationAnswer,
@@ -56,7 +57,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryUsers,
     RecordRestore,
 )
-from twisted_kv.state_machine.feature_level import HOSTS_LEVEL, RESTORES_LEVEL
+from twisted_kv.state_machine.feature_level import HOSTS_LEVEL, MOVES_LEVEL, RESTORES_LEVEL
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -81,9 +82,10 @@ MAJORITY_RUNS: Final = (
     "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
     f"may lack. {NOT_LOST_ADVICE}"
 )
+NOT_LOST: Final = "the group is not lost: its servers still ask for configurations. Remove it with twisted-kv leave"
 FORWARDED: Final = "peer_"
 """Prefix of verbs for forwarded requests, which are not forwarded again."""
-_LEVELS: Final[Mapping[type, int]] = {RecordRestore: RESTORES_LEVEL, Exchange: HOSTS_LEVEL}
+_LEVELS: Final[Mapping[type, int]] = {RecordRestore: RESTORES_LEVEL, Exchange: HOSTS_LEVEL, Abandon: MOVES_LEVEL}
 
 
 class ControllerHandlers(Handlers):
@@ -191,6 +193,10 @@ class ControllerHandlers(Handlers):
         if command.claimant:
             runs = reports.is_running(command.disclaimed)
             return not_yet if runs is None else Rejected(self._node, "BadRequest", MAJORITY_RUNS) if runs else None
+        if isinstance(command.change, Abandon):
+            abandoned = replica.query(QueryConfiguration(max(0, command.change.joined), command.change.gid))
+            runs = bool(abandoned.claimed_by) and reports.is_running(abandoned.claimed_by)
+            return not_yet if runs is None else Rejected(self._node, "BadRequest", NOT_LOST) if runs else None
         newest = QueryConfiguration(-1)
         known: Configuration = replica.query(newest).configuration
         if not isinstance(command.change, Join | Leave | Move | Exchange) or not known.num:
@@ -210,8 +216,7 @@ class ControllerHandlers(Handlers):
         """Return the refusal of a change after which the shards of a group would not fit into its memory."""
         after = apply_change(newest, change)
         found = "" if isinstance(after, Refused) else find_overflow(newest.shards, after.shards, self._reports.rooms())
-        advice = "first delete keys, add a group, or give its servers more memory (--memory-max)"
-        return Rejected(self._node, "BadRequest", f"{found}: {advice}") if found else None
+        return Rejected(self._node, "BadRequest", f"{found}: {OVERFLOW_ADVICE}") if found else None
 
     def claim(self, command: Claim) -> Deferred[Any]:
         """Handle CTL_CLAIM."""
@@ -234,7 +239,7 @@ class ControllerHandlers(Handlers):
     def _when_changed(self, ask: Handler, body: bytes) -> Deferred[bytes]:
         """Handle CTL_NEXT: as CTL_QUERY, but the answer waits for that configuration, newer users or other controllers.
 
-        It also comes if the controllers lack the voters of the group.
+        It also comes if the controllers lack the voters or the feature level of the group.
 
         It waits at most CONFIGURATION_HELD_SECONDS, and not at all on a controller that knows no leader: another one
         may have the answer.
@@ -251,7 +256,8 @@ class ControllerHandlers(Handlers):
             newest: ConfigurationAnswer = replica.query(msgspec.structs.replace(query, num=-1))
             has_changed = query.controllers is not None and replica.members.told_num > query.controllers
             is_newer = newest.configuration.num >= query.num or newest.users is not None
-            return is_newer or has_changed or newest.lacks_voters or is_other_cluster(newest.cluster, query.cluster)
+            needs_report = newest.lacks_voters or (newest.lacks_level and query.level >= MOVES_LEVEL)
+            return is_newer or has_changed or needs_report or is_other_cluster(newest.cluster, query.cluster)
 
         nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
         waited = self._long_polls.wait_until(is_ready, CONFIGURATION_HELD_SECONDS)

@@ -22,6 +22,7 @@ from twisted_kv.replica.handlers.base import (
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_writes import CHECKED_AT_ONCE_BYTES, GroupWrites, IGroupMachine, with_locked
 from twisted_kv.replica.handlers.long_work import NeedsPermit, Patience
+from twisted_kv.replica.handlers.move_commits import Commit
 from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS, FairQueue
@@ -46,8 +47,9 @@ from twisted_kv.state_machine.commands import (
     Refused,
     Scan,
 )
-from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.feature_level import lacks_transaction_rules
+from twisted_kv.state_machine.configuration import NO_GROUP, ShardOwner, shard_of
+from twisted_kv.state_machine.controller_commands import CommitMove
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL, lacks_transaction_rules
 from twisted_kv.state_machine.group.extents import count_many_steps, extent_of, is_long
 from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.key_shards import shards_of
@@ -57,6 +59,7 @@ from twisted_kv.state_machine.move_commands import (
     PULL_FORMAT,
     PULLS,
     RECEIVED_PULLS,
+    Drop,
     Freeze,
     PullAnswer,
     PullRows,
@@ -100,6 +103,7 @@ class GroupHandlers(GroupWrites):
         follower_reads: answers pages of scans while this member follows; None: only the leader does.
         turns: delay the writes of others; None: there are none.
         capacity: returns the size of the data that the group can hold; 0: any.
+        commit: commits a move at the controllers; None: there are none.
     """
 
     def __init__(
@@ -110,10 +114,12 @@ class GroupHandlers(GroupWrites):
         follower_reads: FollowerReads | None = None,
         turns: Turns | None = None,
         capacity: Callable[[], int] = lambda: 0,
+        commit: Commit | None = None,
     ) -> None:
         super().__init__(context, machine, turns)
         self._follower_reads = follower_reads
         self._capacity = capacity
+        self._commit = commit
         self._asked_at = asked_at
         self._reads = FairQueue(self._clock, READ_WINDOW_BYTES)
         self._older_groups = OlderGroups()
@@ -321,12 +327,32 @@ class GroupHandlers(GroupWrites):
             if answer.state == "sorting":
                 await deferLater(self._clock, 0)
             elif answer.state == "handing" and not frozen:
-                frozen, level = True, self._machine.level
-                freeze = Freeze(query.shard, query.num, level > 0 and lacks_transaction_rules(query.level, level))
+                frozen, level, taker = True, self._machine.level, None
+                if level >= MOVES_LEVEL:
+                    taker = query.holder or self._machine.taker_of(query.shard, query.num)
+                    is_meant = taker is not None and query.taker in (NO_GROUP, taker.gid)
+                    if not (is_meant and await self._is_committed(query, taker, query.holder is None)):
+                        return PullAnswer("wait")
+                spares_transactions = level > 0 and lacks_transaction_rules(query.level, level)
+                freeze = Freeze(query.shard, query.num, spares_transactions, taker)
                 if (refusal := await self._submit(GROUP_COMMANDS.encode(freeze), lambda _: None)) is not None:
                     return refusal
+            elif answer.state == "rows" and not frozen and await self._may_be_for_cancelled_move(query):
+                return PullAnswer("wait")
             else:
                 return answer
+
+    async def _may_be_for_cancelled_move(self, query: PullRows) -> bool:
+        """An older destination does not name its copy, and its cursor is useless if that move was cancelled."""
+        if query.holder is not None or not query.bytes_max or self._machine.level < MOVES_LEVEL:
+            return False
+        return not await self._is_committed(query, self._machine.taker_of(query.shard, query.num), is_unconfirmed=True)
+
+    async def _is_committed(self, copy: PullRows | Drop, taker: ShardOwner | None, is_unconfirmed: bool) -> bool:
+        replica = self._replica()
+        if replica is None or taker is None or self._commit is None:
+            return False
+        return await self._commit(CommitMove(copy.shard, copy.num, taker, is_unconfirmed), replica.members.identity)
 
     def _export(self, query: PullRows) -> Work[Any]:
         yield _CHUNK_WORK
@@ -341,4 +367,14 @@ class GroupHandlers(GroupWrites):
         """Handle SHARD_DROP."""
         command = DROPS.decode(body)
         wrong = self._wrong_server(command.gid or self._gid) or self._wrong_cluster(command.cluster)
-        return wrong or self._submit(body, unchanged)
+        if wrong or self._machine.level < MOVES_LEVEL:
+            return wrong or self._submit(body, unchanged)
+        return self._refer_to_leader() or ensureDeferred(self._drop(command, body))
+
+    async def _drop(self, command: Drop, body: bytes) -> Any:
+        """Delete a frozen copy unless its destination was abandoned: then it is the only one."""
+        taker = self._machine.taker_of(command.shard, command.num)
+        is_frozen = self._machine.is_frozen(command.shard, command.num)
+        if is_frozen and not await self._is_committed(command, taker, is_unconfirmed=False):
+            return Done(False)
+        return await self._submit(body, unchanged)

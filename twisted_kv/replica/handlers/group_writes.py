@@ -45,7 +45,7 @@ from twisted_kv.state_machine.commands import (
     decode_write,
 )
 from twisted_kv.state_machine.commit_commands import TransactionId
-from twisted_kv.state_machine.configuration import Configuration, shard_of
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner, shard_of
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.extents import Extent, count_many_steps, extent_of, extent_of_jobs, is_long
 from twisted_kv.state_machine.group.group_state import Controllers
@@ -119,6 +119,8 @@ class IGroupMachine(Protocol):
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None: ...
 
     def is_frozen(self, shard: int, num: int) -> bool: ...
+
+    def taker_of(self, shard: int, num: int) -> ShardOwner | None: ...
 
     def sort_some(self, shards: Iterable[int]) -> bool: ...
 

@@ -48,7 +48,7 @@ from twisted_kv.state_machine.commit_commands import (
     ReadDecisions,
     TakeTurn,
 )
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, SHARING_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import PIECES_LEVEL, SHARING_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.group.extents import may_be_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import common_prefix
@@ -262,7 +262,7 @@ class TransactionHandlers(Handlers):
                 checked.append(unfinished)
                 continue
             part: Transaction | Refused
-            if is_own and level == FEATURE_LEVEL:
+            if is_own and level >= PIECES_LEVEL:
                 part = TRANSACTIONS.decode(step.part)
                 yield len(step.part)
             else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -14,21 +14,23 @@ from twisted.logger import Logger
 
 from twisted_kv.consensus.types import Entry
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_work import LongWork
+from twisted_kv.replica.handlers.move_commits import commit_move
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
+from twisted_kv.replica.tasks.lost_sources import LostGroups
 from twisted_kv.replica.tasks.memory_watch import MemoryWatch
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners
-from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS, ClaimState, NotReady, Tasks, task_key
-from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
+from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, REPEATED_ERRORS, ClaimState, NotReady, Tasks, task_key
+from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards, with_new_numbers
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.replica.tasks.session_eviction import SessionEviction
 from twisted_kv.replica.tasks.step_sender import StepSender
@@ -43,7 +45,7 @@ from twisted_kv.state_machine.commands import (
     Refused,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
-from twisted_kv.state_machine.configuration import Configuration, GroupEntry
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import (
     CONFIGURATION_QUERIES,
     CONTROLLER_COMMANDS,
@@ -51,9 +53,11 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
-from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Freeze, Install, PullAnswer, PullRows
+from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Freeze, Install, PullAnswer, PullRows, Rescue
+from twisted_kv.state_machine.rows import BEGINNING, Cursor
 from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_DROP, SHARD_PULL
 
 _log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
@@ -118,11 +122,14 @@ class GroupTasks(Tasks):
         self._session_eviction = SessionEviction(parts, replica, machine)
         self._has_limit = parts.memory.is_limited
         self._old_owners = OldOwners(ask, clock, self._configuration)
-        self._recovered_shards = RecoveredShards(gid, replica, machine, ask, clock, self._configuration)
+        self._lost_groups = LostGroups(self._configuration, clock)
+        commit = partial(commit_move, gid, machine, ask_controllers)
+        self._recovered_shards = RecoveredShards(gid, replica, machine, ask, clock, self._configuration, commit)
         self._claim = ClaimCheck(
             gid, replica.members, machine, partial(self._configuration, gid=gid), self._get_claim, on_failed
         )
-        self._reporter = Reporter(gid, replica, ask_controllers, partial(self._configuration, -1, gid), clock)
+        fetch_newest = partial(self._configuration, -1, gid)
+        self._reporter = Reporter(gid, replica, ask_controllers, fetch_newest, clock, lambda: machine.configuration.num)
         sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock, parts.extra_seconds)
         self.coordinator = Coordinator(gid, machine, sender, ages, long_work, lambda: replica.is_leader, clock)
         # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
@@ -201,6 +208,11 @@ class GroupTasks(Tasks):
         # A new leader may not have applied its whole log, which can end with a recovery of the group.
         await self._replica.read(Read(()))
         mine = await self._claim.is_mine(answer)
+        if self._machine.level >= MOVES_LEVEL:
+            while self._machine.find_blocking(answer.configuration, mine):
+                await deferLater(self._clock, PAUSE_SECONDS)
+                if not self._machine.find_blocking(answer.configuration, mine):
+                    raise NotReady  # the claim may have changed meanwhile
         is_outdated = mine and self._machine.needs_claim and not await self._is_newest(task.num)
         configure = Configure(answer.cluster, answer.configuration, mine, is_outdated)
         reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
@@ -244,7 +256,14 @@ class GroupTasks(Tasks):
         known = self._machine.controllers.num
         group = (self._identity, self._replica.members.epoch)
         query = QueryConfiguration(
-            num, self._gid, users, self._machine.cluster, known, *group, *self._memory_watch.report()
+            num,
+            self._gid,
+            users,
+            self._machine.cluster,
+            known,
+            *group,
+            *self._memory_watch.report(),
+            self._machine.level,
         )
         answer = await self._query(CTL_NEXT, query, CONFIGURATION_HELD_SECONDS + ASK_SECONDS)
         if answer.users is not None:
@@ -278,7 +297,49 @@ class GroupTasks(Tasks):
         if self._pauses.is_paused():
             raise NotReady
         with self._pauses.copying():
-            await self._pull(task)
+            try:
+                await self._pull(task)
+            except (KVError, NotReady):  # new servers may answer at the addresses of the lost ones
+                if not await self._is_abandoned(task.source):
+                    raise
+                await self._replace_lost_source(task)
+
+    async def _is_abandoned(self, owner: ShardOwner) -> bool:
+        return self._machine.level >= MOVES_LEVEL and await self._lost_groups.is_known_lost(owner)
+
+    async def _replace_lost_source(self, task: Pull) -> None:
+        """Continue with the copy that was frozen for the abandoned source."""
+        source = await self._lost_groups.find_source(task.shard, task.source)
+        # Without this, a move that was cancelled in a later configuration would get an empty shard.
+        if not await self._is_newest(self._machine.configuration.num) and not await self._is_blocked_by(task):
+            raise NotReady
+        for present in self._pulls_like(task):
+            if source is None:
+                await self._start_empty(present)
+            else:
+                text = "Shard {shard}: its group was abandoned, so the older copy of group {gid} is used"
+                _log.warn(text, event="shard_rescued", shard=task.shard, gid=source.gid)
+                newest, known = await self._newest_configuration(), await self._configuration(source.num, source.gid)
+                endpoints = newest.endpoints_of(source) or known.configuration.endpoints_of(source)
+                await self._log_chunk(present, PullAnswer("ahead"), Rescue(source, endpoints))
+
+    async def _start_empty(self, task: Pull) -> None:
+        _log.error(
+            "Shard {shard} starts empty: only an abandoned group had it", event="shard_emptied", shard=task.shard
+        )
+        last = with_new_numbers(task, PullAnswer("rows", (), BEGINNING, True, True))
+        await self._log_chunk(task, last, Rescue(task.source, task.endpoints))
+
+    async def _is_blocked_by(self, task: Pull) -> bool:
+        return (task.shard, task.num) in await self._find_blocking()
+
+    async def _find_blocking(self) -> list[tuple[int, int]]:
+        """Return the copies that block the next configuration; none if there is no next one."""
+        num = self._machine.configuration.num + 1
+        answer = await self._configuration(num, self._gid)
+        if not answer.configuration.num == num == self._machine.configuration.num + 1:
+            return []
+        return self._machine.find_blocking(answer.configuration, answer.claimed_by in ("", self._identity))
 
     async def _pull(self, task: Pull) -> None:
         logged: Deferred[bool] = succeed(True)
@@ -340,30 +401,34 @@ class GroupTasks(Tasks):
         return self._ask(self._old_owners.endpoints(task), SHARD_PULL, self._no_rows(task), ASK_SECONDS)
 
     def _no_rows(self, task: Pull) -> bytes:
-        whose = task.source.gid, self._gid, self._machine.cluster
-        return PULLS.encode(PullRows(task.shard, task.source.num, NO_ROWS, 0, False, *whose, level=self._machine.level))
+        return self._encode_request(task, NO_ROWS, 0, freeze=False)
+
+    def _encode_request(self, task: Pull, cursor: Cursor, bytes_max: int, freeze: bool) -> bytes:
+        machine = self._machine
+        whose, holder = (task.source.gid, self._gid, machine.cluster), machine.configuration.holders[task.shard]
+        request = PullRows(task.shard, task.source.num, cursor, bytes_max, freeze, *whose, level=machine.level)
+        return PULLS.encode(msgspec.structs.replace(request, holder=holder, is_rescue=task.is_rescue))
 
     def _needs_freeze(self, task: Pull) -> bool:
         """Return whether the state says now that a shard must be frozen, because changes come too fast."""
-        present = [
-            each for each in self._machine.tasks() if isinstance(each, Pull) and task_key(each) == task_key(task)
-        ]
-        return any(each.freeze for each in present)
+        return any(each.freeze for each in self._pulls_like(task))
 
-    async def _log_chunk(self, task: Pull, answer: PullAnswer) -> bool:
+    def _pulls_like(self, task: Pull) -> list[Pull]:
+        """Return the present task for the same copy, if there still is one."""
+        return [each for each in self._machine.tasks() if isinstance(each, Pull) and task_key(each) == task_key(task)]
+
+    async def _log_chunk(self, task: Pull, answer: PullAnswer, rescue: Rescue | None = None) -> bool:
         """Append a chunk to the log; return whether it was the next one of the state."""
         facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
-        install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts))
+        install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts, rescue))
         self._replica.check_write(len(install))
         reply = await self._replica.submit(install, BEGUN_WORK)
         self._count_chunk((task.shard, task.num), len(install), answer.last)
         return bool(reply == Done(True))
 
     async def _request_chunk(self, task: Pull) -> Any:
-        whose = task.source.gid, self._gid, self._machine.cluster
-        level = self._machine.level
-        request = PullRows(task.shard, task.source.num, task.cursor, COPY_CHUNK_BYTES, task.freeze, *whose, level=level)
-        return await self._old_owners.ask(task, SHARD_PULL, PULLS.encode(request))
+        request = self._encode_request(task, task.cursor, COPY_CHUNK_BYTES, task.freeze)
+        return await self._old_owners.ask(task, SHARD_PULL, request)
 
     async def _check_chunk(self, task: Pull, answer: Any) -> PullAnswer:
         """Return an answer that contains a chunk.
@@ -379,10 +444,13 @@ class GroupTasks(Tasks):
         if answer.state == "gone":
             # A new leader may not have applied its whole log: after a linearizable read the shard may be complete here.
             await self._replica.read(Read(()))
+            if task.is_rescue and self._pulls_like(task) and await self._recovered_shards.is_from(task.source, answer):
+                await self._start_empty(task)
+                raise NotReady
             return await self._recovered_shards.on_gone(task, answer)
         for run in answer.runs:
             run.check()
-        return answer
+        return with_new_numbers(task, answer) if task.is_rescue and answer.last else answer
 
     def _count_chunk(self, copy: tuple[int, int], size: int, last: bool) -> None:
         """Update the statistics for a chunk; the last one makes the shard available again."""
@@ -402,35 +470,39 @@ class GroupTasks(Tasks):
         return answer
 
     async def freeze_abandoned(self, task: HandOver) -> None:
-        """Freeze all shards for a new owner that has asked for none of them for long, if a later configuration waits.
+        """Freeze the shards that block the next configuration, if their new owner has asked for none of them for long.
 
-        That configuration cannot be applied before. Without one, this group goes on serving the shards.
+        These are moves that cannot be cancelled, usually because one of the groups was too old for that.
         """
         gid, now = task.taker.gid, self._clock.seconds
         self._asked_at[gid] = now()
         try:
             while True:
                 seconds = self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()
-                if seconds <= 0 and await self._is_configuration_waiting():
-                    break
+                with suppress(*REPEATED_ERRORS):
+                    if seconds <= 0 and (blocking := self._handed_to(gid, await self._find_blocking())):
+                        break
                 await deferLater(self._clock, max(seconds, NEWEST_SECONDS))
         finally:
             del self._asked_at[gid]
-        for each in self._machine.tasks():
-            if isinstance(each, HandOver) and each.taker.gid == gid:
-                await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num)))
+        for each in blocking:
+            taker = each.taker if self._machine.level >= MOVES_LEVEL else None
+            await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num, taker=taker)))
 
-    async def _is_configuration_waiting(self) -> bool:
-        with suppress(*REPEATED_ERRORS):
-            return not await self._is_newest(self._machine.configuration.num)
-        return False
+    def _handed_to(self, gid: int, copies: Collection[tuple[int, int]]) -> list[HandOver]:
+        handed = [each for each in self._machine.tasks() if isinstance(each, HandOver)]
+        return [each for each in handed if each.taker.gid == gid and (each.shard, each.num) in copies]
 
     async def delete_at_source(self, task: AskDrop) -> None:
         """Have the old owner delete a shard that was taken over, and record that in the log."""
         if task.endpoints:
             whose = task.source.gid, self._gid, self._machine.cluster
             drop = GROUP_COMMANDS.encode(Drop(task.shard, task.source.num, *whose))
-            answer = await self._old_owners.ask(task, SHARD_DROP, drop)
-            if not (isinstance(answer, Done) and answer.value is True):
-                raise NotReady
+            try:
+                answer = await self._old_owners.ask(task, SHARD_DROP, drop)
+                if not (isinstance(answer, Done) and answer.value is True):
+                    raise NotReady
+            except (KVError, NotReady):
+                if not await self._is_abandoned(task.source):
+                    raise
         await self._replica.submit(GROUP_COMMANDS.encode(Dropped(task.shard, task.source.num)))

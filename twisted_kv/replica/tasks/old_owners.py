@@ -14,7 +14,7 @@ from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.configuration import Configuration, GroupEntry
+from twisted_kv.state_machine.configuration import newest_member
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
 from twisted_kv.state_machine.move_commands import OldPullAnswer, PullAnswer
@@ -111,9 +111,3 @@ class OldOwners:
             if now.claimed_by in ("", before.claimed_by):
                 found.append(again.endpoints)
         return [endpoints for endpoints in found if endpoints not in ((), asked)]
-
-
-def newest_member(configuration: Configuration, gid: int) -> GroupEntry | None:
-    """Return the last group with this gid; it may have left."""
-    known = configuration.members + configuration.former[::-1]
-    return next((member for member in known if member.gid == gid), None)

@@ -26,7 +26,7 @@ from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, Pull
 _log: Final = Logger("twisted_kv.replica.reconciler.Reconciler")
 ROUND_SECONDS = 0.1
 PAUSE_SECONDS = 0.1
-TASKS_AT_ONCE = 8
+TASKS_AT_ONCE = 9
 
 
 class NotReady(Exception):

@@ -17,12 +17,15 @@ from twisted.logger import Logger
 from twisted_kv.constants import COPY_CHUNK_BYTES
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.handlers.move_commits import Commit
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration, newest_member
+from twisted_kv.replica.tasks.lost_sources import LostGroups
+from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Refused
-from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner, newest_member
+from twisted_kv.state_machine.controller_commands import CommitMove
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
@@ -47,6 +50,7 @@ class RecoveredShards:
 
     Args:
         ask: sends a request to the leader among some endpoints.
+        commit: commits a move at the controllers.
     """
 
     def __init__(
@@ -57,6 +61,7 @@ class RecoveredShards:
         ask: LeaderCall,
         clock: IReactorTime,
         configuration: FetchConfiguration,
+        commit: Commit,
     ) -> None:
         self._gid = gid
         self._replica = replica
@@ -64,6 +69,8 @@ class RecoveredShards:
         self._ask = ask
         self._clock = clock
         self._configuration = configuration
+        self._commit = commit
+        self._lost_groups = LostGroups(configuration, clock)
         # (shard, configuration number) → since when the old owner has said that it has no such copy any more.
         self._gone_since: dict[tuple[int, int], float] = {}
         self._given_up: set[tuple[int, int]] = set()
@@ -98,7 +105,8 @@ class RecoveredShards:
         if not self._machine.may_be_lost(task.num) or now - since < LOST_SHARD_SECONDS:
             raise NotReady
         if copy not in self._given_up:
-            if not await self._is_from(task.source, gone):
+            taker = self._machine.configuration.holders[task.shard]
+            if not (await self.is_from(task.source, gone) and await self._is_kept(task.shard, task.source.num, taker)):
                 raise NotReady
             self._given_up.add(copy)
             _log.error(
@@ -110,40 +118,49 @@ class RecoveredShards:
             )
         older = self._machine.older_copy(task.shard, task.num)
         if not older:
-            return self._with_new_numbers(task, PullAnswer("rows", (), task.cursor, True, True))
+            return with_new_numbers(task, PullAnswer("rows", (), task.cursor, True, True))
         rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True, level=FEATURE_LEVEL)
         answer = self._machine.query(rows) if await self._replica.between_jobs() else None
         if not isinstance(answer, PullAnswer) or answer.state != "rows":
             raise NotReady
-        return self._with_new_numbers(task, answer) if answer.last else answer
+        return with_new_numbers(task, answer) if answer.last else answer
 
-    def _with_new_numbers(self, task: Pull, answer: PullAnswer) -> PullAnswer:
-        """Add to the last chunk where new sessions and revisions begin: clients may still use those of lost servers,
-        and of other groups that had the shard since the older copy."""
-        new = [
-            Batch(task.shard, task.num, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(task.num)}),
-            Batch(task.shard, task.num, REVISION_SPACE, {REVISION_ROW: str((task.num + 1) << COPY_BITS)}),
-        ]
-        runs = chain.from_iterable([encode_batch(batch, 0) for batch in new])
-        return msgspec.structs.replace(answer, runs=(*answer.runs, *runs))
+    async def _is_kept(self, shard: int, source_num: int, taker: ShardOwner | None) -> bool:
+        """Return whether a move was not cancelled. A copy is also missing if its group has given it up."""
+        if taker is None or self._machine.level < MOVES_LEVEL:
+            return True
+        return await self._commit(CommitMove(shard, source_num, taker), self._replica.members.identity)
 
     async def delete_taken(self, task: DropTaken) -> None:
-        """Delete the copies that other groups have received, by their own account."""
+        """Delete the copies that other groups have received, by their own account.
+
+        Usually the destination requests this. But lost servers may have got that request, or had yet to send it.
+        """
+        if not any(self._machine.may_be_lost(copy.taker.num) for copy in task.copies):
+            await deferLater(self._clock, TAKEN_SECONDS)
         newest = (await self._configuration(-1, self._gid)).configuration
         # A later configuration may bring a shard back that turns out to be lost. Then the older copy is used.
         if newest.num <= self._machine.applied.configuration.num:
             for copy in task.copies:
-                if await self._has_taken(copy, newest):
+                taker = await self._find_silent_taker(copy, newest)
+                if taker is None or not await self._has_taken(copy.shard, taker, newest):
+                    continue
+                if await self._is_kept(copy.shard, copy.num, taker):
                     drop = Drop(copy.shard, copy.num, self._gid, copy.taker.gid, self._machine.cluster)
                     await self._replica.submit(GROUP_COMMANDS.encode(drop))
         await deferLater(self._clock, TAKEN_SECONDS)
 
-    async def _has_taken(self, copy: TakenCopy, newest: Configuration) -> bool:
-        taker = copy.taker
+    async def _find_silent_taker(self, copy: TakenCopy, newest: Configuration) -> ShardOwner | None:
+        """Return the group that gets the data of a copy, if it may never request the deletion."""
+        if self._machine.level >= MOVES_LEVEL and await self._lost_groups.is_known_lost(copy.taker):
+            return await self._lost_groups.find_successor(copy.shard, copy.taker, newest.holders[copy.shard])
+        return copy.taker if self._machine.may_be_lost(copy.taker.num) else None
+
+    async def _has_taken(self, shard: int, taker: ShardOwner, newest: Configuration) -> bool:
         member = newest_member(newest, taker.gid)
         if member is None:
             return False
-        request = PullRows(copy.shard, taker.num, NO_ROWS, 0, False, taker.gid, self._gid, self._machine.cluster)
+        request = PullRows(shard, taker.num, NO_ROWS, 0, False, taker.gid, self._gid, self._machine.cluster)
         try:
             answer = await self._ask(member.endpoints, SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
         except KVError:
@@ -151,10 +168,21 @@ class RecoveredShards:
         if not isinstance(answer, PullAnswer):
             return isinstance(answer, Refused)  # it has to hand the shard over to another group
         if answer.state == "gone":
-            return await self._is_from(taker, answer)
+            return await self.is_from(taker, answer)
         return answer.state != "wait" or answer.last
 
-    async def _is_from(self, owner: ShardOwner, gone: PullAnswer) -> bool:
+    async def is_from(self, owner: ShardOwner, gone: PullAnswer) -> bool:
         """Return whether the group that had a copy says that it is gone, and not another one with its gid."""
         # Without a claim, the controllers have lost it: a group claims its gid before it applies that configuration.
         return (await self._configuration(owner.joined, owner.gid)).claimed_by in ("", gone.identity)
+
+
+def with_new_numbers(task: Pull, answer: PullAnswer) -> PullAnswer:
+    """Add to the last chunk where new sessions and revisions begin: clients may still use those of lost servers, and of
+    other groups that had the shard since the older copy."""
+    new = [
+        Batch(task.shard, task.num, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(task.num)}),
+        Batch(task.shard, task.num, REVISION_SPACE, {REVISION_ROW: str((task.num + 1) << COPY_BITS)}),
+    ]
+    runs = chain.from_iterable([encode_batch(batch, 0) for batch in new])
+    return msgspec.structs.replace(answer, runs=(*answer.runs, *runs))

@@ -1,4 +1,4 @@
-"""The reports of a group's leader to the controllers (state_machine/claims): its voters, and a committed entry."""
+"""Reports a group's voters, feature level and last committed entry to the controllers (state_machine/claims)."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.claims import voters_of
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.transport.protocol import CTL_CLAIM
 
 REPORT_SECONDS: Final = 10.0
@@ -30,6 +31,7 @@ class Reporter:
 
     Args:
         fetch_newest: returns the newest configuration, and who has the claim of this gid in it.
+        applied: returns the number of the configuration that the group has applied.
     """
 
     def __init__(
@@ -39,12 +41,14 @@ class Reporter:
         ask_controllers: AskControllers,
         fetch_newest: Callable[[], Awaitable[ConfigurationAnswer]],
         clock: IReactorTime,
+        applied: Callable[[], int],
     ) -> None:
         self._gid = gid
         self._replica = replica
         self._ask_controllers = ask_controllers
         self._fetch_newest = fetch_newest
         self._clock = clock
+        self._applied = applied
         self._next_report = 0.0
         self._watching = RunningTasks()
 
@@ -57,17 +61,19 @@ class Reporter:
         self._watching.cancel()
 
     async def report(self, answer: ConfigurationAnswer, at_once: bool = False) -> None:
-        """Report what the controllers lack by this answer: the voters, and sometimes a committed entry."""
+        """Report what the controllers lack by this answer: the voters, the level, and sometimes a committed entry."""
         members, member = self._replica.members, answer.configuration.member(self._gid)
-        is_due = at_once or answer.lacks_voters or self._clock.seconds() >= self._next_report
+        lacks_level = answer.lacks_level and self._replica.level >= MOVES_LEVEL
+        is_due = at_once or answer.lacks_voters or lacks_level or self._clock.seconds() >= self._next_report
         if member is None or answer.claimed_by != members.identity or not is_due:
             return
         self._next_report = self._clock.seconds() + REPORT_SECONDS
         committed = await self._find_committed()
         # Only a confirmed leader reports voters: the controllers conclude that no later epoch had begun before.
-        if committed[1] and (answer.lacks_voters or committed > answer.committed):
+        if committed[1] and (answer.lacks_voters or lacks_level or committed > answer.committed):
             voters = voters_of(members, answer.recoveries) if answer.lacks_voters else None
-            report = Claim(self._gid, member.joined, members.identity, answer.cluster, voters, committed)
+            asks_after = self._applied() if lacks_level else None
+            report = Claim(self._gid, member.joined, members.identity, answer.cluster, voters, committed, asks_after)
             await self._ask_controllers(CTL_CLAIM, CONTROLLER_COMMANDS.encode(report), ASK_SECONDS)
 
     async def _find_committed(self) -> tuple[int, int]:

@@ -16,7 +16,6 @@ from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_HELD_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
-from twisted_kv.replica.tasks.old_owners import newest_member
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.twisted_internals import FastDeferred
@@ -30,7 +29,7 @@ from twisted_kv.state_machine.commit_commands import (
     Forget,
     LockPart,
 )
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, newest_member
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import Outcomes, Rejected
 

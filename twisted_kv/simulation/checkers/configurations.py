@@ -26,6 +26,7 @@ from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
+    Abandon,
     AdminCommand,
     Change,
     ChangeHosts,
@@ -46,14 +47,16 @@ class ConfigurationChecker:
 
     Args:
         report: called with the checker's name and the text of each violation.
+        on_abandoned: called with the gid of each group that an administrator has abandoned.
 
     Attributes:
         newest_num_seen: the highest number that any administrator received.
     """
 
-    def __init__(self, report: ReportViolation) -> None:
+    def __init__(self, report: ReportViolation, on_abandoned: Callable[[int], None] = lambda gid: None) -> None:
         self.newest_num_seen = 0
         self._report = report
+        self._on_abandoned = on_abandoned
         self._known: list[Configuration] = []
         self._latest = (0, 0)
         self._claims: dict[tuple[int, int], Any] = {}
@@ -124,6 +127,8 @@ class ConfigurationChecker:
             if made:
                 self._report(CONFIGURATIONS, f"{value.change} was repeated and made configuration {newest.num}")
         elif isinstance(reply, Configured):
+            if isinstance(value.change, Abandon):
+                self._on_abandoned(value.change.gid)
             replaces_claim = self._replace_claims(value)
             own = ("", value.disclaimed, value.claimant)
 
@@ -222,6 +227,8 @@ def find_error(
             gids |= {gid for gid, _ in groups}
         case Leave(gids=leaving):
             gids -= set(leaving)
+        case Abandon(gid=gid) if made:
+            gids -= {gid}
         case Move(shard=shard, gid=gid):
             owners = (*owners[:shard], gid, *owners[shard + 1 :])
         case Exchange(first=first, second=second):

@@ -75,7 +75,7 @@ class InvariantChecker:
         self.boots: dict[str, float] = {}
         self.wiped: set[str] = set()
         self.excluded: set[str] = set()
-        self.configurations = ConfigurationChecker(self.add_violation)
+        self.configurations = ConfigurationChecker(self.add_violation, self._on_abandoned)
         self.storage = StorageChecker(self.add_violation, kind_of)
         self.migrations = MigrationChecker(self.add_violation, self.configurations.is_known)
         self.permissions = PermissionChecker(self.add_violation)
@@ -295,6 +295,11 @@ class InvariantChecker:
         """A leader has applied a later command before this long one. It is checked when a member has applied it."""
         self.migrations.on_overtaken(gid, position)
         self.permissions.on_overtaken(gid, position)
+
+    def _on_abandoned(self, gid: int) -> None:
+        """A dead group serves nothing. If it applies another entry after all, its shards count again."""
+        if gid in self._served:
+            self._served[gid] = (self._served[gid][0], frozenset())
 
     def _one_group_per_shard(self, gid: int, serving: frozenset[int]) -> None:
         for other, (_, other_shards) in self._served.items():

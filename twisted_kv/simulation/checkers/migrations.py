@@ -40,7 +40,8 @@ from twisted_kv.state_machine.commands import (
     Write,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.lock_table import HOME_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
@@ -84,6 +85,7 @@ class MigrationChecker:
         self._frozen: dict[tuple[int, int], dict[str, Mapping[tuple[str, str], int]]] = {}
         self._dropped: set[tuple[int, int]] = set()
         self._holders: dict[int, _Holder] = {}
+        self._rescues: dict[tuple[int, int], ShardOwner] = {}
 
     def on_proposed(self, command: bytes, machine: Any, name: str) -> None:
         """Check a command that a leader is about to log."""
@@ -195,6 +197,7 @@ class MigrationChecker:
             case RaiseRevisions():
                 self.model.raise_revisions(value.revision, machine, name)
             case Configure():
+                self._forget_cancelled(machine)
                 self._on_configuration(value, reply, before, current, name)
                 if group.identity and before.num == 0:
                     self._skip_numbers(machine, recoveries)
@@ -213,6 +216,9 @@ class MigrationChecker:
                 self._dropped.add((value.shard, value.num))
             case Install() if reply == Done(True):
                 self._on_install(group, value, name)
+                if value.rescue is not None:
+                    self._rescues[value.shard, value.num] = value.rescue.source
+                    self.model.forget([value.shard])  # the abandoned group may have served it
                 if value.last:
                     self._check_copy(value, machine, name)
                     self._on_whole_copy(gid, index, value.shard, value.num)
@@ -252,6 +258,15 @@ class MigrationChecker:
             self._report(MIGRATION_ORDER, f"{name} installs chunk {value.chunk} of copy {copy}, not {expected}")
         group.chunks[copy] = -1 if value.last else value.chunk + 1
 
+    def _forget_cancelled(self, machine: Any) -> None:
+        """A copy that was only offered is no longer frozen when its move is cancelled."""
+        for copy in machine.shard_table:
+            if not isinstance(copy.state, Leaving) and machine.level >= MOVES_LEVEL:
+                versions = self._frozen.get((copy.shard, copy.num), {})
+                versions.pop(machine.recoveries.identity, None)
+                if not versions:
+                    self._frozen.pop((copy.shard, copy.num), None)
+
     def _record_frozen(self, machine: Any) -> None:
         """Record the content of newly frozen copies."""
         # The public interface returns no rows of a copy that is not served.
@@ -261,7 +276,10 @@ class MigrationChecker:
                 self._frozen.setdefault((copy.shard, copy.num), {})[identity] = _row_hashes(copy.contents)
 
     def _check_copy(self, value: Install, machine: Any, name: str) -> None:
-        source = machine.configuration.sources[value.shard]
+        if value.rescue is not None:
+            return  # it starts empty
+        is_rescue = (value.shard, value.num) in self._rescues
+        source = self._rescues.get((value.shard, value.num), machine.configuration.sources[value.shard])
         versions = self._frozen.get((value.shard, source.num)) if source is not None else None
         if source is None or versions is None:
             self._report(COMPLETE_COPY, f"{name} has a complete copy {value.shard, value.num} without a frozen source")
@@ -272,7 +290,7 @@ class MigrationChecker:
         copied = _row_hashes(machine.shard_table.find(value.shard, value.num).contents)
         frozen = min(versions.values(), key=lambda rows: len(copied.items() ^ rows.items()))
         wrong = sorted({row for row, _ in copied.items() ^ frozen.items()})
-        if machine.recoveries.identity:  # the group was recovered, and leaves out numbers
+        if machine.recoveries.identity or is_rescue:  # it leaves out the numbers of lost servers
             wrong = [row for row in wrong if row != (SESSION_SPACE, COUNTER_ROW)]
         if wrong:
             text = ", ".join(f"{row} {_difference(copied, frozen, row)}" for row in wrong[:5])

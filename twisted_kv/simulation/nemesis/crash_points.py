@@ -138,6 +138,19 @@ class CrashPoints(Faults):
         """Kill a whole group when it sends changes of a moving shard: it has to continue with what is in its rows."""
         self._handlers["give round"] = self._kill_group_of
 
+    def kill_destination(self) -> None:
+        """Kill all members of a group that receives a shard, at any step of the move."""
+
+        def choose(member: str) -> str | None:
+            for copy in self._cluster.machine(member).shards_status() if member in self._cluster.alive else ():
+                if copy["phase"] in ("handing", "leaving") and self._cluster.groups.get(copy["taker"][0]):
+                    return self._kill_group_of(self._cluster.groups[copy["taker"][0]][0])
+                if copy["phase"] == "pulling":
+                    return self._kill_group_of(member)
+            return None
+
+        self._handlers[one_of(self._random, MIGRATION_POINTS)] = choose
+
     def fill_disk_at_install(self) -> None:
         """Fill the log disk of the next member that begins to install a snapshot, while the snapshot itself still has
         space."""

@@ -282,6 +282,27 @@ PLANS: Final[Mapping[str, Plan]] = {
             ),
         ),
         Plan(
+            "destinations",
+            {"kill_destination": 8.0, "crash_leader": 1.0, "cut_off_controllers": 1.0, "unreliable": 1.0}
+            | {"replay_commands": 1.0},
+            (0.1, 0.6),
+            (0.5, 3.0),
+            churn_seconds=(0.1, 0.8),
+            shape=ShapeHints(
+                controllers=(1, 3),
+                groups=(3,),
+                members=(1, 3),
+                seconds=(3.0, 5.0),
+                log_bytes_max=(3_000, 30_000, 1 << 20),
+                shard_moves=0.9,
+                chunk_bytes=(250, 250, 1000),
+                coordination=1.0,
+                self_changing=0.0,
+                spanning=True,
+            ),
+            consensus=MIXED,
+        ),
+        Plan(
             "reads",
             {"isolate_leader": 3.0, "pause_leader": 3.0, "suspend": 1.0, "withhold_heartbeats": 4.0}
             | {"halves": 1.0, "crash_leader": 0.5, "one_way": 1.0, "change_addresses": 0.5},

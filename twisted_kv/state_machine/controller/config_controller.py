@@ -17,13 +17,15 @@ import msgspec
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.state_machine import audit, claims, hosts
-from twisted_kv.state_machine.claims import Claims
+from twisted_kv.state_machine.claims import LOST, Claims
 from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
+from twisted_kv.state_machine.controller import moves
 from twisted_kv.state_machine.controller.config_changes import apply_change, apply_user_change, readdress
 from twisted_kv.state_machine.controller.view_service import end_epoch
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
+    Abandon,
     AdminCommand,
     Audited,
     Change,
@@ -35,6 +37,7 @@ from twisted_kv.state_machine.controller_commands import (
     CreateCluster,
     EndEpoch,
     Join,
+    Leave,
     OpenAdminSession,
     QueryAudit,
     QueryConfiguration,
@@ -44,7 +47,7 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, MOVES_LEVEL, LevelState
 from twisted_kv.state_machine.group.older_commands import (
     OLD_MARK,
     controller_rules,
@@ -158,6 +161,7 @@ class ControllerMachine:
             committed=self._claims.committed(claimed_by or query.identity),  # it may have left
             recoveries=recoveries,
             is_successor=query.cluster in self._origins,
+            lacks_level=has_claim and self.level >= MOVES_LEVEL and not self._moves.is_asking(claimed_by),
         )
 
     def tasks(self) -> Sequence[InitCluster]:
@@ -183,6 +187,7 @@ class ControllerMachine:
         self._cluster = ""
         self._history = [empty_configuration()]
         self._claims = Claims(self._store)
+        self._moves = moves.Moves(self._claims, self._store)
         self.hosts = hosts.HostTable(self._store)
         self.ever_joined: set[int] = set()
         self._sessions = Sessions()
@@ -204,6 +209,7 @@ class ControllerMachine:
         return digest ^ self._sessions.digest()
 
     def status(self) -> Mapping[str, Any]:
+        open_moves = [shard for shard in range(len(self._newest.shards)) if self.is_move_open(shard)]
         return {
             "cluster": self._cluster,
             "configurations": self._newest.num,
@@ -214,7 +220,7 @@ class ControllerMachine:
             "bytes": 0,
             "shards": 0,
             "migrations": 0,
-        }
+        } | ({"open_moves": open_moves} if open_moves else {})
 
     @property
     def users(self) -> Users:
@@ -225,6 +231,10 @@ class ControllerMachine:
     def history(self) -> Sequence[Configuration]:
         """All configurations, by their numbers."""
         return self._history
+
+    def is_move_open(self, shard: int) -> bool:
+        """Return whether the move of a shard to its holder can still be cancelled."""
+        return self._moves.is_open(self._newest, shard)
 
     @property
     def _newest(self) -> Configuration:
@@ -241,8 +251,13 @@ class ControllerMachine:
             self._store(RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries))
             self._sessions.skip_numbers()
             self._claims.forget_decisions()
+            self._commit_all_moves()
             self._set_users(self._users.after_loss())
         return command
+
+    def _commit_all_moves(self) -> None:
+        if self.level >= MOVES_LEVEL:
+            self._moves.commit_all(self._newest)
 
     def _create_cluster(self, command: CreateCluster) -> Done | Refused:
         if self._cluster:
@@ -299,6 +314,10 @@ class ControllerMachine:
             self._origins.add(change.origin)
             self._store(ORIGIN_SPACE, change.origin, "")
             return Done(self._newest.num)
+        if isinstance(change, Abandon):
+            return self._abandon(change)
+        if command.disclaimed == LOST:
+            return Refused("BadRequest", "the group was abandoned, and its data must not be served again")
         loss = command.claimant and self._claims.find_loss(command.disclaimed, command.known_epoch, command.known_index)
         if loss:
             return Refused("BadRequest", loss)
@@ -310,11 +329,27 @@ class ControllerMachine:
             self._append(following)
         if isinstance(change, Readdress) and command.disclaimed:
             has_changed = self._claims.replace(change.gid, command.disclaimed, command.claimant)
+            if has_changed:
+                self._commit_all_moves()
             if has_changed and command.claimant and self._newest is before:
                 # The groups compare the claim when they apply a configuration.
                 self._append(msgspec.structs.replace(before, num=before.num + 1))
         if isinstance(change, Join):
             self._claim_joined(change)
+        return Done(self._newest.num)
+
+    def _abandon(self, change: Abandon) -> Done | Refused:
+        gid, joined, newest = change.gid, change.joined, self._newest
+        if refused := self._check_joined(gid, joined):
+            return refused
+        identity, present = self._claims.identity(gid, joined), newest.member(gid)
+        is_same = present is not None and identity != "" and self._claims.identity(gid, present.joined) == identity
+        if present is not None and (present.joined == joined or is_same):
+            following = apply_change(newest, Leave((gid,)))
+            assert isinstance(following, Configuration)
+            self._append(following)
+            self._claims.claim(gid, present.joined, LOST)
+        self._claims.replace(gid, self._claims.claim(gid, joined, LOST), LOST)
         return Done(self._newest.num)
 
     def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | Refused:
@@ -374,6 +409,8 @@ class ControllerMachine:
 
     def _append(self, configuration: Configuration) -> None:
         assert configuration.num == len(self._history)
+        if self.level >= MOVES_LEVEL and not configuration.has_owners_of(self._newest):
+            configuration = self._moves.settle(self._history, configuration)
         self._history.append(configuration if self._levels.has_begun else with_old_former(configuration))
         self.ever_joined.update(configuration.groups)
         self._store_newest()
@@ -383,15 +420,27 @@ class ControllerMachine:
         gid, joined = claim.gid, claim.joined
         if not claim.identity:
             return Refused("BadRequest", "a claim needs an identity")
-        member = self._history[joined].member(gid) if 0 < joined <= self._newest.num else None
-        if member is None or member.joined != joined:
-            return Refused("NoSuchGroup", f"group {gid} did not join in configuration {joined}")
+        if refused := self._check_joined(gid, joined):
+            return refused
         identity = self._claims.claim(gid, joined, claim.identity)
         if claim.voters is not None and identity == claim.identity:
             self._claims.report_voters(identity, claim.voters)
         if identity == claim.identity and controller_rules(self._levels).stores_committed:
             self._claims.report_committed(identity, claim.committed)
+        if self.level >= MOVES_LEVEL:
+            if claim.asks_after is not None and identity == claim.identity:
+                self._moves.report_asking(identity, claim.asks_after)
+            if claim.move is not None and not (
+                self._claims.has_claim(gid, claim.identity) and self._moves.commit(self._history, claim.move)
+            ):
+                return Refused("BadRequest", f"shard {claim.move.shard} does not move to group {claim.move.taker.gid}")
         return Done(identity)
+
+    def _check_joined(self, gid: int, joined: int) -> Refused | None:
+        member = self._history[joined].member(gid) if 0 < joined <= self._newest.num else None
+        if member is None or member.joined != joined:
+            return Refused("NoSuchGroup", f"group {gid} did not join in configuration {joined}")
+        return None
 
     def _store_newest(self) -> None:
         self._store(CONFIGURATION_SPACE, _number_name(self._newest.num), _to_json(self._newest))
@@ -409,6 +458,7 @@ class ControllerMachine:
             yield CONFIGURATION_SPACE, _number_name(configuration.num), _to_json(configuration)
         yield from self.hosts.rows()
         yield from self._levels.rows()
+        yield from self._moves.rows()
         for origin in sorted(self._origins):
             yield ORIGIN_SPACE, origin, ""
         if self._recoveries.count:
@@ -426,6 +476,8 @@ class ControllerMachine:
             self._cluster = value
         elif space in claims.SPACES:
             self._claims.load(space, name, value)
+        elif space in moves.SPACES:
+            self._moves.load(space, name, value)
         elif space in hosts.SPACES:
             self.hosts.load(space, name, value)
         elif space == CONFIGURATION_SPACE:

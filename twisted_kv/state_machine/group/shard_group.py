@@ -61,7 +61,7 @@ from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Rows
 from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
-from twisted_kv.state_machine.shards.migration import Leaving
+from twisted_kv.state_machine.shards.migration import Handing, Leaving, is_frozen
 from twisted_kv.state_machine.shards.shard_table import ContentHashes, HeldShard, ShardTable
 from twisted_kv.state_machine.shards.status import (
     AccessDenied,
@@ -434,7 +434,16 @@ class GroupMachine:
     def is_frozen(self, shard: int, num: int) -> bool:
         """Return whether the group has this copy and it will never change again."""
         copy = self.shard_table.find(shard, num)
-        return copy is not None and isinstance(copy.state, Leaving)
+        return copy is not None and is_frozen(copy.state)
+
+    def taker_of(self, shard: int, num: int) -> ShardOwner | None:
+        """Return the destination of a copy; None if there is no such copy, or it is not being handed over."""
+        copy = self.shard_table.find(shard, num)
+        return copy.state.taker if copy is not None and isinstance(copy.state, Handing | Leaving) else None
+
+    def find_blocking(self, following: Configuration, mine: bool) -> list[tuple[int, int]]:
+        """Return (shard, num) of the copies whose moves must end before the next configuration can be applied."""
+        return [(copy.shard, copy.num) for copy in self._moves.find_blocking(following, mine)]
 
     def older_copy(self, shard: int, num: int) -> int:
         """Return the number of the newest frozen copy of a shard from before configuration ``num``; 0: none."""
@@ -509,4 +518,5 @@ class GroupMachine:
         return command
 
     def _raise_level(self, command: RaiseLevel) -> Done:
+        self._moves.forget_tasks()
         return Done(self.group_state.levels.raise_to(command.level, command.version))

@@ -14,8 +14,8 @@ import msgspec
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import Configure, Done, Outcome, Refused
-from twisted_kv.state_machine.configuration import NO_GROUP
-from twisted_kv.state_machine.feature_level import lacks_transaction_rules
+from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL, lacks_transaction_rules
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
 from twisted_kv.state_machine.keys.lock_table import HOME_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.leader_tasks import (
@@ -49,6 +49,8 @@ from twisted_kv.state_machine.shards.migration import (
     State,
     Unowned,
     event_for,
+    event_in_move,
+    is_frozen,
     next_state,
 )
 from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
@@ -88,8 +90,8 @@ class ShardMoves:
         self._tasks: tuple[Task, ...] | None = None
 
     def tasks(self) -> Sequence[Task]:
-        """Return NextConfiguration or FollowUsers, then a Pull or HandOver for each moving copy, then AskDrops and a
-        DropTaken."""
+        """Return NextConfiguration and FollowUsers if they are needed, then a Pull or HandOver for each moving copy,
+        then AskDrops and a DropTaken."""
         if self._tasks is None:
             self._tasks = tuple(self._derive_tasks())
         return self._tasks
@@ -106,19 +108,17 @@ class ShardMoves:
         refused = self._check_history(command)
         if refused is not None:
             return refused
-        if following.num != present.num + 1 or self._is_blocked():
+        if following.num != present.num + 1 or self.find_blocking(following, command.mine):
             return IGNORED
         turns: list[tuple[int, HeldShard | None, int, State]] = []
-        for shard, gid in enumerate(following.shards):
-            copy = self.shard_table.current(shard)
+        for shard, copy, event in self._events_of(following, command.mine):
             num, state = (copy.num, copy.state) if copy is not None else (0, Absent())
-            event = event_for(following, shard, command.mine and gid == self._gid, num, state)
             successor = next_state(state, event)
             if successor is None:
                 return _refuse_contradiction(f"shard {shard} is {_to_json(state)} here")
             if successor is not state:
                 named = event.num if isinstance(event, StartedEmpty | Gained | Regained) else num
-                turns.append((shard, copy, named, successor))
+                turns.append((shard, copy, named, successor if isinstance(event, Frozen) else self._offered(successor)))
         # Nothing was changed so far: a configuration is applied as a whole or not at all.
         for shard, copy, named, successor in turns:
             self.shard_table.set_state(shard, copy, named, successor)
@@ -143,8 +143,40 @@ class ShardMoves:
     def _recoveries(self) -> int:
         return self.group_state.recoveries.count
 
-    def _is_blocked(self) -> bool:
-        return any(type(copy.state) in BLOCKING_STATES for copy in self.shard_table)
+    @property
+    def _can_cancel(self) -> bool:
+        return self.group_state.levels.level >= MOVES_LEVEL
+
+    def find_blocking(self, following: Configuration, mine: bool) -> list[HeldShard]:
+        """Return the moving copies whose moves must end before the next configuration can be applied."""
+        if not self._can_cancel:
+            return [copy for copy in self.shard_table if type(copy.state) in BLOCKING_STATES]
+        return [copy for copy, event in self._events_in_moves(following, mine) if event == "blocks"]
+
+    def _events_in_moves(self, following: Configuration, mine: bool) -> Iterator[tuple[HeldShard, Event | str]]:
+        for copy in self.shard_table if self._can_cancel else ():
+            # A configuration of another size is refused.
+            if isinstance(copy.state, Pulling | Handing | Leaving) and copy.shard < len(following.shards):
+                ours = mine and following.shards[copy.shard] == self._gid
+                yield copy, event_in_move(following, copy.shard, ours, copy.num, copy.state)
+
+    def _events_of(self, following: Configuration, mine: bool) -> Iterator[tuple[int, HeldShard | None, Event]]:
+        """Yield shard, copy and event for all that a configuration may change."""
+        cancelled = set()
+        for moving, event in self._events_in_moves(following, mine):
+            if not isinstance(event, str):
+                yield moving.shard, moving, event
+                if not isinstance(event, Frozen):
+                    cancelled.add(moving.shard)
+        for shard, gid in enumerate(following.shards):
+            copy = self.shard_table.current(shard)
+            if shard not in cancelled and (copy is None or type(copy.state) not in BLOCKING_STATES):
+                num, state = (copy.num, copy.state) if copy is not None else (0, Absent())
+                yield shard, copy, event_for(following, shard, mine and gid == self._gid, num, state)
+
+    def _offered(self, state: State) -> State:
+        """Return the state of a copy that is not served for another reason than a freeze."""
+        return Leaving(state.taker, is_offered=True) if isinstance(state, Leaving) and self._can_cancel else state
 
     def stop_serving(self) -> None:
         """Serve nothing before the next configuration, because the group was recovered (replica/membership/recovery).
@@ -156,7 +188,7 @@ class ShardMoves:
         for shard, copy in sorted(self.shard_table.serving.items()):
             successor = next_state(copy.state, Frozen() if isinstance(copy.state, Handing) else Unowned())
             assert successor is not None, "a served copy can always stop to be served"
-            self.shard_table.set_state(shard, copy, copy.num, successor)
+            self.shard_table.set_state(shard, copy, copy.num, self._offered(successor))
             turns.append((shard, successor))
         self._tasks = None
         self._report_phases(turns)
@@ -186,8 +218,11 @@ class ShardMoves:
         event = LastChunkReceived(command.chunk) if command.last else arrived
         if next_state(pulling, event) is pulling:
             return IGNORED
-        if command.cursor.begins_again_after(pulling.cursor):
+        if command.rescue is not None or command.cursor.begins_again_after(pulling.cursor):
             yield from copy.contents.discard_received()
+        if command.rescue is not None:
+            pulling = Pulling(command.rescue.source, command.rescue.endpoints, pulling.chunk, is_rescue=True)
+            self.shard_table.set_state(copy.shard, copy, copy.num, pulling)
         yield sum([run.row_count for run in command.runs]) * KEY_WORK
         # No pause from here on: the leader acts on the transactions of every shard that is served.
         self._apply_event(copy, event)
@@ -210,10 +245,19 @@ class ShardMoves:
         copy = self.shard_table.find(command.shard, command.num)
         if copy is None:
             return IGNORED
-        keys = copy.contents.keys
+        keys, state, taker = copy.contents.keys, copy.state, command.taker
+        if not isinstance(state, Handing | Leaving):
+            return IGNORED
+        if taker is not None and taker != state.taker and not self._can_replace_taker(state, taker):
+            return IGNORED
         if not (command.spares_transactions and (keys.locks.rows or keys.homed.rows)):
-            self._apply_event(copy, Frozen())
+            self._apply_event(copy, Frozen(taker))
         return APPLIED if isinstance(copy.state, Leaving) else IGNORED
+
+    def _can_replace_taker(self, state: Handing | Leaving, taker: ShardOwner) -> bool:
+        """An earlier configuration could still cancel the move for which the copy seems to be frozen."""
+        is_later = state.taker.num < taker.num and self._has_applied(taker.num)
+        return self._can_cancel and isinstance(state, Leaving) and is_later
 
     def drop(self, command: Drop) -> Done | Refused:
         """Delete the copy of a shard that has arrived at its destination."""
@@ -256,9 +300,14 @@ class ShardMoves:
             return PullAnswer("gone" if self._has_applied(query.num) else "wait")
         if not isinstance(copy.state, Handing | Leaving):
             return PullAnswer("wait", last=not isinstance(copy.state, Pulling))
+        is_other_move = query.holder not in (None, copy.state.taker)
+        if is_other_move and query.is_rescue and query.holder is not None:
+            return PullAnswer("handing" if self._can_replace_taker(copy.state, query.holder) else "wait")
         if not _is_destination(copy.state, query.taker):
             return _refuse_taker(query)
-        frozen, bytes_max = isinstance(copy.state, Leaving), min(query.bytes_max, ROWS_CHUNK_BYTES)
+        if is_other_move:
+            return PullAnswer("wait")
+        frozen, bytes_max = is_frozen(copy.state), min(query.bytes_max, ROWS_CHUNK_BYTES)
         # A copy that fits into one chunk is frozen at once: one request then moves all of it.
         small = query.cursor == BEGINNING and copy.contents.bytes <= bytes_max
         # Old commands may follow in the log, and no change log records what they change.
@@ -281,29 +330,32 @@ class ShardMoves:
         return self.group_state.applied.configuration.num >= num
 
     def _derive_tasks(self) -> Iterator[Task]:
-        if self._is_blocked():
-            yield FollowUsers(self.group_state.users.version)
-        else:
+        is_moving = any(type(copy.state) in BLOCKING_STATES for copy in self.shard_table)
+        if self._can_cancel or not is_moving:
             yield NextConfiguration(self.group_state.applied.configuration.num + 1, self.group_state.users.version)
+        if is_moving:
+            yield FollowUsers(self.group_state.users.version)
         for copy in self.shard_table:
             state = copy.state
             if isinstance(state, Pulling):
-                facts = (state.chunk, state.cursor, state.needs_freeze)
+                facts = (state.chunk, state.cursor, state.needs_freeze, state.is_rescue is True)
                 yield Pull(copy.shard, copy.num, state.source, state.endpoints, *facts)
             elif isinstance(state, Handing):
                 yield HandOver(copy.shard, copy.num, state.taker)
         for (shard, num), owed in sorted(self.group_state.pending_drops.items()):
             yield AskDrop(shard, num, owed.source, owed.endpoints)
-        if self._recoveries and (taken := tuple(self._taken_copies())):
+        if (self._recoveries or self._can_cancel) and (taken := tuple(self._taken_copies())):
             yield DropTaken(taken)
 
     def _taken_copies(self) -> Iterator[TakenCopy]:
-        """Yield the frozen copies that lost servers may have handed over, except those of a shard that comes back: it
-        can turn out to be lost."""
+        """Yield the frozen copies whose deletion may never be requested, except those of a shard that comes back: it
+        can turn out to be lost. Each destination can be abandoned."""
         for copy in self.shard_table:
             state, current = copy.state, self.shard_table.current(copy.shard)
             comes_back = current is not None and isinstance(current.state, Pulling)
-            if isinstance(state, Leaving) and self.group_state.may_be_lost(state.taker.num) and not comes_back:
+            if not isinstance(state, Leaving) or comes_back:
+                continue
+            if self._can_cancel or self.group_state.may_be_lost(state.taker.num):
                 yield TakenCopy(copy.shard, copy.num, state.taker)
 
 

@@ -240,7 +240,7 @@ class ExpiryTable:
         if self._clock.group is not None:
             self._set_clock(ShardClock(self._clock.now))
 
-    def set_listener(self, listener: Callable[[str], None]) -> None:
+    def set_listener(self, listener: Callable[[str], None] | None) -> None:
         """Call ``listener`` with the name of each row that changes from now on."""
         self._listener = listener
 

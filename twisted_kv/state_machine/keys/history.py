@@ -330,7 +330,7 @@ class History:
             else:
                 return
 
-    def set_listener(self, listener: Callable[[str], None]) -> None:
+    def set_listener(self, listener: Callable[[str], None] | None) -> None:
         """Call ``listener`` when the history starts or stops. The copy records other rows with the keys."""
         self._listener = listener
 

@@ -58,7 +58,7 @@ class StoredTable(Protocol):
     def __len__(self) -> int:
         """Return the number of rows, without those that describe the table itself."""
 
-    def set_listener(self, listener: Callable[[str], None]) -> None:
+    def set_listener(self, listener: Callable[[str], None] | None) -> None:
         """Call ``listener`` with the name of each row that changes from now on."""
 
     def names(self) -> list[str]:

@@ -55,7 +55,7 @@ class TransactionRows(Generic[R]):
         else:
             self.rows[id_] = row
 
-    def set_listener(self, listener: Callable[[str], None]) -> None:
+    def set_listener(self, listener: Callable[[str], None] | None) -> None:
         """Call ``listener`` with the name of each row that changes from now on."""
         self._listener = listener
 

@@ -8,7 +8,7 @@ The index of an entry would not do as the number, because one entry can change m
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterable, Iterator, MutableMapping
 from typing import Final
 
 from twisted_kv.state_machine.large_dict import discard, with_room
@@ -38,6 +38,11 @@ class ChangeLog:
     def row_count(self) -> int:
         """The number of different rows that have changed."""
         return len(self._numbers)
+
+    @property
+    def rows(self) -> Iterable[str]:
+        """The names of the rows in which the change log itself is stored."""
+        return self._numbers
 
     def record(self, space: str, name: str) -> None:
         """Record that a row was written or deleted."""

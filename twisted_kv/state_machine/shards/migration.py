@@ -8,7 +8,7 @@ contradicts the state of a copy has no transition and must be refused.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -30,7 +30,7 @@ class Absent(msgspec.Struct, frozen=True, tag="absent", tag_field="phase"):
 
 
 class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
-    """The destination: rows are being copied from another group; not served. Blocks the next configuration.
+    """The destination: rows are being copied from another group; not served.
 
     Attributes:
         source: the group that has the data, in its copy (shard, source.num).
@@ -40,6 +40,7 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
         level: whether the source had no more rows after the last chunk.
         rounds: chunks received since all rows were copied once.
         total_bytes: size of all keys and values of the copy, as reported with the last chunk.
+        is_rescue: True if ``source`` stands in for an abandoned group. Otherwise it is not stored.
     """
 
     source: ShardOwner
@@ -49,6 +50,7 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
     level: bool = False
     rounds: int = 0
     total_bytes: int = 0
+    is_rescue: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def needs_freeze(self) -> bool:
@@ -62,15 +64,20 @@ class Serving(msgspec.Struct, frozen=True, tag="serving", tag_field="phase"):
 
 
 class Handing(msgspec.Struct, frozen=True, tag="handing", tag_field="phase"):
-    """The source: the group ``taker`` copies the shard, which is still served here. Blocks the next configuration."""
+    """The source: the group ``taker`` copies the shard, which is still served here."""
 
     taker: ShardOwner
 
 
-class Leaving(msgspec.Struct, frozen=True, tag="leaving", tag_field="phase"):
-    """The source after the freeze: not served, and kept until the group ``taker`` has stored all rows."""
+class Leaving(msgspec.Struct, frozen=True, tag="leaving", tag_field="phase", omit_defaults=True):
+    """The source after the freeze: not served, and kept until the group ``taker`` has stored all rows.
+
+    ``is_offered``: the copy was not served any more when the move began, or its group was recovered. So there has been
+    no freeze, and the move may still be cancelled.
+    """
 
     taker: ShardOwner
+    is_offered: bool = False
 
 
 class Parked(msgspec.Struct, frozen=True, tag="parked", tag_field="phase"):
@@ -81,7 +88,13 @@ State = Absent | Pulling | Serving | Handing | Leaving | Parked
 
 SERVED_STATES: Final = frozenset((Serving, Handing))
 BLOCKING_STATES: Final = frozenset((Pulling, Handing))
-"""States that block the next configuration, so that a shard never takes part in two moves at once."""
+"""Below the feature level MOVES_LEVEL, these states block every configuration; from then on, see ``event_in_move``."""
+
+
+def is_frozen(state: State) -> bool:
+    """Return whether a copy will never change or be served again, so that its last rows may be sent."""
+    return isinstance(state, Leaving) and not state.is_offered
+
 
 # ── events ─────────────────────────────────────────────────────────────────────────────────────────
 
@@ -116,6 +129,10 @@ class Unowned(msgspec.Struct, frozen=True):
     """A configuration gives the shard to no group."""
 
 
+class Cancelled(msgspec.Struct, frozen=True):
+    """A configuration cancels the move to this group."""
+
+
 class ChunkReceived(msgspec.Struct, frozen=True):
     """A chunk of rows was received that is not the last. Fields as in Install."""
 
@@ -132,14 +149,27 @@ class LastChunkReceived(msgspec.Struct, frozen=True):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """The destination requests the last rows, or has requested nothing for too long."""
+    """The move is committed. ``taker``: another one than before, which replaces an abandoned group."""
+
+    taker: ShardOwner | None = None
 
 
 class Released(msgspec.Struct, frozen=True):
     """The destination has stored all rows, so the copy can be deleted."""
 
 
-Event = StartedEmpty | Gained | Regained | Lost | Unowned | ChunkReceived | LastChunkReceived | Frozen | Released
+Event = (
+    StartedEmpty
+    | Gained
+    | Regained
+    | Lost
+    | Unowned
+    | Cancelled
+    | ChunkReceived
+    | LastChunkReceived
+    | Frozen
+    | Released
+)
 
 EVENTS: Final[tuple[type[Event], ...]] = (
     StartedEmpty,
@@ -147,6 +177,7 @@ EVENTS: Final[tuple[type[Event], ...]] = (
     Regained,
     Lost,
     Unowned,
+    Cancelled,
     ChunkReceived,
     LastChunkReceived,
     Frozen,
@@ -162,7 +193,7 @@ def event_for(configuration: Configuration, shard: int, ours: bool, num: int, st
     Args:
         ours: whether the configuration gives the shard to this group, and not to other servers with the same gid.
         num: number of the copy in this group, 0 if there is none.
-        state: state of that copy. Copies that are LEAVING do not take part: configurations no longer affect them.
+        state: state of that copy, which is not moving.
     """
     holder, source = configuration.holders[shard], configuration.sources[shard]
     if not ours:
@@ -179,6 +210,28 @@ def event_for(configuration: Configuration, shard: int, ours: bool, num: int, st
     if source is None:
         return StartedEmpty(holder.num)
     return Gained(holder.num, source, configuration.endpoints_of(source))
+
+
+def event_in_move(
+    configuration: Configuration, shard: int, ours: bool, num: int, state: Pulling | Handing | Leaving
+) -> Event | Literal["continues", "blocks"]:
+    """Return what a new configuration means for a moving copy. The arguments are those of ``event_for``.
+
+    After a cancellation, the configuration names the source's copy and not the destination's. A move that it treats as
+    committed must end first, so that a shard never takes part in two moves at once.
+    """
+    holder, source = configuration.holders[shard], configuration.sources[shard]
+    assert holder is not None, "a moving shard has a holder"
+    is_source = source is not None and source.num == num
+    if isinstance(state, Pulling):
+        if holder.num != num and not is_source:
+            return Cancelled()
+        return "continues" if ours and holder.num == num else "blocks"
+    if holder.num == num or (is_source and holder.num > state.taker.num):
+        return event_for(configuration, shard, ours, num, Parked())
+    if isinstance(state, Leaving):
+        return Frozen() if state.is_offered and holder != state.taker else "continues"
+    return "continues" if holder == state.taker and configuration.shards[shard] != NO_GROUP else "blocks"
 
 
 def next_state(state: State, event: Event) -> State | None:
@@ -209,19 +262,20 @@ def _to_pulling(state: Absent, event: Gained) -> State:
     return Pulling(event.source, event.endpoints)
 
 
-def _to_handing(state: Serving, event: Lost) -> State:
+def _to_handing(state: Serving | Handing, event: Lost) -> State:
     return Handing(event.taker)
 
 
-def _to_leaving(state: Parked, event: Lost) -> State:
+def _to_leaving(state: Parked | Leaving, event: Lost) -> State:
     return Leaving(event.taker)
 
 
-def _freeze(state: Handing, event: Frozen) -> State:
-    return Leaving(state.taker)
+def _freeze(state: Handing | Leaving, event: Frozen) -> State:
+    frozen = Leaving(event.taker or state.taker)
+    return state if frozen == state else frozen
 
 
-def _to_absent(state: Leaving, event: Released) -> State:
+def _to_absent(state: State, event: Event) -> State:
     return Absent()
 
 
@@ -229,7 +283,8 @@ def _next_chunk(state: Pulling, event: ChunkReceived) -> State:
     if event.chunk != state.chunk:
         return state
     rounds = state.rounds + state.cursor.walked
-    return Pulling(state.source, state.endpoints, state.chunk + 1, event.cursor, event.level, rounds, event.total_bytes)
+    progress = (state.chunk + 1, event.cursor, event.level, rounds, event.total_bytes)
+    return Pulling(state.source, state.endpoints, *progress, state.is_rescue)
 
 
 def _last_chunk(state: Pulling, event: LastChunkReceived) -> State:
@@ -242,16 +297,17 @@ TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]]
     (Absent, Regained): None,
     (Absent, Lost): _unchanged,
     (Absent, Unowned): _unchanged,
+    (Absent, Cancelled): None,
     (Absent, ChunkReceived): _unchanged,
     (Absent, LastChunkReceived): _unchanged,
     (Absent, Frozen): _unchanged,
     (Absent, Released): _unchanged,
-    # PULLING and HANDING block configurations, so they get no event of one.
     (Pulling, StartedEmpty): None,
     (Pulling, Gained): None,
     (Pulling, Regained): None,
     (Pulling, Lost): None,
     (Pulling, Unowned): None,
+    (Pulling, Cancelled): _to_absent,
     (Pulling, ChunkReceived): _next_chunk,
     (Pulling, LastChunkReceived): _last_chunk,
     (Pulling, Frozen): _unchanged,
@@ -261,34 +317,38 @@ TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]]
     (Serving, Regained): _unchanged,
     (Serving, Lost): _to_handing,
     (Serving, Unowned): _to_parked,
+    (Serving, Cancelled): None,
     (Serving, ChunkReceived): _unchanged,
     (Serving, LastChunkReceived): _unchanged,
     (Serving, Frozen): _unchanged,
     (Serving, Released): _unchanged,
     (Handing, StartedEmpty): None,
     (Handing, Gained): None,
-    (Handing, Regained): None,
-    (Handing, Lost): None,
-    (Handing, Unowned): None,
+    (Handing, Regained): _to_serving,
+    (Handing, Lost): _to_handing,
+    (Handing, Unowned): _to_parked,
+    (Handing, Cancelled): None,
     (Handing, ChunkReceived): _unchanged,
     (Handing, LastChunkReceived): _unchanged,
     (Handing, Frozen): _freeze,
     (Handing, Released): _unchanged,
-    # Configurations do not affect LEAVING copies either: if the shard comes back, it becomes another copy.
+    # Only a cancellation affects a LEAVING copy. If the shard comes back after its move, it becomes another copy.
     (Leaving, StartedEmpty): None,
     (Leaving, Gained): None,
-    (Leaving, Regained): None,
-    (Leaving, Lost): None,
-    (Leaving, Unowned): None,
+    (Leaving, Regained): _to_serving,
+    (Leaving, Lost): _to_leaving,
+    (Leaving, Unowned): _to_parked,
+    (Leaving, Cancelled): None,
     (Leaving, ChunkReceived): _unchanged,
     (Leaving, LastChunkReceived): _unchanged,
-    (Leaving, Frozen): _unchanged,
+    (Leaving, Frozen): _freeze,
     (Leaving, Released): _to_absent,
     (Parked, StartedEmpty): None,
     (Parked, Gained): None,
     (Parked, Regained): _to_serving,
     (Parked, Lost): _to_leaving,
     (Parked, Unowned): _unchanged,
+    (Parked, Cancelled): None,
     (Parked, ChunkReceived): _unchanged,
     (Parked, LastChunkReceived): _unchanged,
     (Parked, Frozen): _unchanged,

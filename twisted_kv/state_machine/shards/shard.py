@@ -61,6 +61,7 @@ class Shard:
 
     __slots__ = (
         "_change_log",
+        "_deleted_changes",
         "_hash_job",
         "_received_sessions",
         "_undecoded_sessions",
@@ -76,6 +77,7 @@ class Shard:
         self.sessions = Sessions(SESSIONS_MAX, RESULTS_MAX)
         self.writes = self.reads = self.first_change = 0
         self._change_log: ChangeLog | None = None
+        self._deleted_changes: dict[str, Value | None] = {}
         self._undecoded_sessions: dict[str, Value] = {}
         self._received_sessions: dict[str, Value | None] = {}
         self._hash_job: HashJob | None = None
@@ -118,6 +120,16 @@ class Shard:
             self.sessions.set_listener(partial(self._change_log.record, SESSION_SPACE))
             for space, table in self.keys.tables.items():
                 table.set_listener(partial(self._change_log.record, space))
+
+    def stop_tracking(self) -> None:
+        """Delete the change log, because the move was cancelled."""
+        if self._change_log is not None:
+            self._deleted_changes.update(dict.fromkeys(self._change_log.rows))
+            self.forget_changes()
+            self._change_log = None
+            self.sessions.set_listener(None)
+            for table in self.keys.tables.values():
+                table.set_listener(None)
 
     def number_changes_after(self, first: int) -> None:
         """Let the change log continue, or a later one begin, after this number."""
@@ -393,7 +405,10 @@ class Shard:
         # Rows received from the source first: the changes of the sessions themselves are newer.
         if sessions := self.sessions.take_changes(arrived):
             spaces[SESSION_SPACE] = sessions
-        if self._change_log is not None and (logged := self._change_log.take_changes()):
+        logged: Rows = {} if self._change_log is None else self._change_log.take_changes()
+        if self._deleted_changes:
+            logged, self._deleted_changes = {**self._deleted_changes, **logged}, {}
+        if logged:
             spaces[CHANGE_LOG_SPACE] = logged
         return spaces
 

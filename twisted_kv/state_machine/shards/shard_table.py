@@ -274,6 +274,9 @@ class HeldShard:
         """Set number and state without writing them, since they are stored already."""
         if isinstance(state, Handing | Leaving):
             self.contents.track_changes()
+        elif isinstance(self.state, Handing | Leaving) and isinstance(state, Serving | Parked):
+            self.contents.stop_tracking()
+            self._export = None
         self.num, self.state = num, state
 
     def restore_revision(self, revision: int) -> None:

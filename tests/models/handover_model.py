@@ -1,0 +1,374 @@
+"""An exhaustive model of docs/internals/moving-shards.md. Extend it before you change a rule of that protocol.
+
+    python -m tests.models.handover_model [SCENARIO...]   check the scenarios, then remove each rule in turn
+
+The search is breadth-first, so each printed schedule is a shortest one.
+
+There is one shard. A step is one log entry of the controllers or of one group; consensus is trusted. The administrator
+may assign the shard at any time to any member, to the same servers after they have rejoined, or to nobody. A group may
+lag arbitrarily, which covers a destination that returns much later with old state. Requests for a freeze stay in the
+network. One group may die, and may then be abandoned, after which it can still send the requests of its old state.
+
+Checked in every state: at most one group serves, and it has the newest data unless a group was abandoned. Checked where
+no group can take a step: the shard is served, also beside a dead destination for which it was not frozen, and no group
+is stuck behind a configuration.
+
+Not modelled: chunks, memory, transactions (a frozen shard takes no step), and the recovery of a group or of the
+controllers, which commits all earlier moves.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from typing import NamedTuple
+
+NOBODY = -1
+SERVED = ("serving", "handing")
+
+
+class Owner(NamedTuple):
+    gid: int
+    joined: int
+    num: int
+
+
+class Configuration(NamedTuple):
+    gid: int
+    holder: Owner
+    source: Owner | None
+
+
+class Copy(NamedTuple):
+    """``offered`` is a Leaving copy whose move can be cancelled. ``other`` is the source or the taker."""
+
+    num: int
+    phase: str
+    other: Owner | None = None
+    version: int = 0
+
+
+class Group(NamedTuple):
+    applied: int = 0
+    copies: tuple[Copy, ...] = ()
+    is_new: bool = True  # it has feature level 4
+
+
+class State(NamedTuple):
+    history: tuple[Configuration, ...]
+    groups: tuple[Group, ...]
+    committed: int = 0
+    reports: tuple[int | None, ...] = ()  # for each group, the configuration after which it asks before a freeze
+    grants: frozenset = frozenset()  # (source's num, taker) of the freezes that were allowed, and may be logged late
+    dead: int = NOBODY
+    is_abandoned: bool = False
+    known_old: frozenset = frozenset()  # the old groups that have reached the controllers
+    newest: int = 0  # the version of the data that was served last
+
+
+class Scenario(NamedTuple):
+    changes: int
+    groups: int = 3
+    old: tuple[int, ...] = ()  # these groups begin at feature level 3, and are upgraded at any time
+    can_park: bool = False
+    can_rejoin: bool = False
+    can_die: bool = False
+    can_abandon: bool = False
+
+
+SCENARIOS = {
+    "moves": Scenario(4),
+    "dead destination": Scenario(3, can_die=True),
+    "parked": Scenario(4, groups=2, can_park=True, can_die=True),
+    "rejoined": Scenario(4, groups=2, can_rejoin=True, can_park=True),
+    "old source": Scenario(3, old=(0,)),
+    "old destination": Scenario(4, groups=2, old=(1,)),
+    "abandoned": Scenario(3, can_die=True, can_abandon=True),
+    "stuck under 0.3.0": Scenario(3, groups=2, old=(0, 1), can_die=True, can_abandon=True),
+}
+RULES = {
+    "commit-before-freeze": "moves",
+    "no-commit-after-cancel": "moves",
+    "no-cancel-after-commit": "moves",
+    "source-must-ask": "old source",
+    "destination-gives-up": "moves",
+    "committed-move-blocks": "moves",
+    "ambiguous-old-destination": "old destination",
+    "old-pull-is-checked": "old destination",
+    "parked-copy-is-offered": "parked",
+    "rejoin-is-committed": "rejoined",
+    "lost-group-gets-nothing": "abandoned",
+}
+"""Rule → a scenario that has a bad schedule without it."""
+
+
+class Model:
+    def __init__(self, scenario: Scenario, without: str = "") -> None:
+        self.scenario, self.without = scenario, without
+
+    def start(self) -> State:
+        old, gids = self.scenario.old, range(self.scenario.groups)
+        groups = [Group(0, (Copy(0, "serving"),) if gid == 0 else (), gid not in old) for gid in gids]
+        reports = tuple([None if gid in old else 0 for gid in gids])
+        return State((Configuration(0, Owner(0, 0, 0), None),), tuple(groups), reports=reports)
+
+    # The controllers.
+
+    def is_open(self, state: State) -> bool:
+        """An old destination is recognized only when it has reached the controllers."""
+        _, holder, source = state.history[-1]
+        if holder.gid in state.known_old and state.reports[holder.gid] is None:
+            return False
+        if source is None or (source.gid == holder.gid and self.without != "rejoin-is-committed"):
+            return False
+        report = 0 if self.without == "source-must-ask" else state.reports[source.gid]
+        is_committed = state.committed >= holder.num and self.without != "no-cancel-after-commit"
+        return report is not None and holder.num > report and not is_committed and not self.is_lost(state, source)
+
+    def is_lost(self, state: State, owner: Owner) -> bool:
+        return state.is_abandoned and owner.gid == state.dead
+
+    def assign(self, state: State, gid: int, rejoins: bool = False) -> State:
+        num, (_, holder, source) = len(state.history), state.history[-1]
+        joined = max([each.holder.joined for each in state.history if each.holder.gid == gid], default=0)
+        committed = state.committed
+        if self.is_open(state):
+            holder, source = source, state.history[source.num].source
+        else:
+            committed = max(committed, holder.num)
+        if gid != NOBODY and (rejoins or (gid, joined) != holder[:2]):
+            holder, source = Owner(gid, num if rejoins else joined, num), holder
+        return state._replace(history=(*state.history, Configuration(gid, holder, source)), committed=committed)
+
+    def rightful_source(self, state: State, taker: Owner) -> Owner | None:
+        source = state.history[taker.num].source
+        while source is not None and self.is_lost(state, source):
+            source = state.history[source.num].source
+        return source
+
+    def may_commit(self, state: State, source_num: int, taker: Owner, is_named: bool) -> bool:
+        owner = state.history[-1].holder
+        while owner is not None and owner.num > taker.num:
+            owner = state.history[owner.num].source
+        if owner != taker and self.without != "no-commit-after-cancel":
+            return False
+        if self.is_lost(state, taker) and self.without != "lost-group-gets-nothing":
+            return False
+        earlier = [each.holder for each in state.history[source_num + 1 : taker.num]]
+        is_ambiguous = any(each.gid == taker.gid and each.num > source_num for each in earlier)
+        if is_ambiguous and not is_named and self.without != "ambiguous-old-destination":
+            return False
+        source = self.rightful_source(state, taker)
+        return source is not None and source.num == source_num
+
+    # The groups.
+
+    def configure(self, group: Group, gid: int, following: Configuration) -> Group | None:
+        """Return the group after its next configuration; None if a copy blocks that."""
+        num, (owner, holder, source), copies = group.applied + 1, following, []
+        is_ours, source_num = owner == gid, None if source is None else source.num
+        for copy in group.copies:
+            is_moving, after = copy.phase in ("pulling", "handing"), copy
+            is_named = copy.num == holder.num or copy.num == source_num
+            if is_moving and not group.is_new:
+                return None
+            if copy.phase == "pulling":
+                if not is_named or (source_num == copy.num and self.without == "committed-move-blocks"):
+                    after = copy if self.without == "destination-gives-up" else None
+                elif not (is_ours and holder.num == copy.num):
+                    return None
+            elif copy.phase in ("handing", "offered", "leaving") and not (
+                group.is_new and (copy.num == holder.num or (is_named and holder.num > copy.other.num))
+            ):
+                if is_moving and (holder != copy.other or owner == NOBODY):
+                    return None
+            elif is_ours and (is_named or copy.phase == "serving"):
+                after = Copy(holder.num, "serving", None, copy.version)
+            elif owner == NOBODY:
+                after = copy._replace(phase="parked", other=None)
+            elif copy.phase in SERVED:
+                after = copy._replace(phase="handing", other=holder)
+            else:
+                is_offered = group.is_new and self.without != "parked-copy-is-offered"
+                after = copy._replace(phase="offered" if is_offered else "leaving", other=holder)
+            copies += [] if after is None else [after]
+        if is_ours and holder.num == num and all(copy.num != num for copy in copies):
+            copies.append(Copy(num, "pulling", source))
+        return group._replace(applied=num, copies=tuple(copies))
+
+    def group_steps(self, state: State, gid: int):
+        group = state.groups[gid]
+        if gid == state.dead:
+            for copy in group.copies if state.is_abandoned else ():
+                if copy.phase == "pulling":
+                    yield from self.request_freeze(state, gid, copy)
+                elif copy.phase == "serving":
+                    yield from self.request_deletion(state, state.history[copy.num].holder)
+            return
+        if not group.is_new:
+            yield f"{gid} reaches the controllers", state._replace(known_old=state.known_old | {gid})
+            yield f"{gid} is upgraded", with_group(state, gid, group._replace(is_new=True))
+        elif state.reports[gid] is None:
+            reports = (*state.reports[:gid], group.applied, *state.reports[gid + 1 :])
+            yield f"{gid} reports its level", state._replace(reports=reports)
+        if group.applied + 1 < len(state.history):
+            if (after := self.configure(group, gid, state.history[group.applied + 1])) is not None:
+                yield f"{gid} applies {after.applied}", with_group(state, gid, after)
+            else:
+                yield from self.freeze_blocking(state, gid)
+        for copy in group.copies:
+            for source_num, taker in state.grants:
+                is_rescue = copy.phase in ("offered", "leaving") and copy.other.num < taker.num <= group.applied
+                if source_num == copy.num and (is_rescue or (copy.phase != "leaving" and copy.other == taker)):
+                    yield f"{gid} freezes for {taker}", with_copy(state, gid, copy, phase="leaving", other=taker)
+            if copy.phase == "pulling":
+                yield from self.request_freeze(state, gid, copy)
+                yield from self.finish(state, gid, copy)
+
+    def freeze_blocking(self, state: State, gid: int):
+        """A source freezes without a request if a committed move blocks its next configuration."""
+        for copy in state.groups[gid].copies:
+            if copy.phase == "handing":
+                yield f"{gid} freezes a blocking copy", with_copy(state, gid, copy, phase="leaving")
+
+    def request_freeze(self, state: State, gid: int, pulling: Copy):
+        """An old destination does not name the number of its copy, and an old source ignores it."""
+        source, own = pulling.other, state.history[pulling.num].holder
+        group, is_named = state.groups[source.gid], state.groups[gid].is_new
+        for copy in group.copies if source.gid != state.dead else ():
+            if copy.num != source.num or copy.phase not in ("handing", "offered", "leaving"):
+                continue
+            is_rescue = source != state.history[pulling.num].source and copy.other != own
+            taker = own if is_rescue or (is_named and group.is_new) else copy.other
+            if taker.gid != gid or not (is_rescue or (taker == copy.other and copy.phase != "leaving")):
+                continue
+            if not is_rescue and (not group.is_new or self.without == "commit-before-freeze"):
+                yield f"{source.gid} freezes for {taker}", with_copy(state, source.gid, copy, phase="leaving")
+            elif group.is_new and self.may_commit(state, copy.num, taker, is_named):
+                grants, committed = state.grants | {(copy.num, taker)}, max(state.committed, taker.num)
+                yield f"the move to {taker} is committed", state._replace(grants=grants, committed=committed)
+
+    def request_deletion(self, state: State, taker: Owner):
+        """Only that of an abandoned group is modelled: nothing else reads a copy that was received."""
+        for gid, group in enumerate(state.groups):
+            for copy in group.copies:
+                if (copy.phase, copy.other) == ("leaving", taker) and self.may_commit(state, copy.num, taker, True):
+                    kept = tuple([each for each in group.copies if each != copy])
+                    yield f"{gid} deletes its copy", with_group(state, gid, group._replace(copies=kept))
+
+    def finish(self, state: State, gid: int, pulling: Copy):
+        """Receive the last chunk."""
+        source, own, is_new = pulling.other, state.history[pulling.num].holder, state.groups[gid].is_new
+        if self.is_lost(state, source) and is_new:
+            if (earlier := self.rightful_source(state, own)) is not None:
+                yield f"{gid} turns to {earlier}", with_copy(state, gid, pulling, other=earlier)
+        elif source.gid != state.dead:
+            for copy in state.groups[source.gid].copies:
+                is_taker = copy.other == own if is_new else copy.other is not None and copy.other.gid == gid
+                is_checked = state.groups[source.gid].is_new and self.without != "old-pull-is-checked"
+                if is_taker and is_checked and not is_new:
+                    is_taker = self.may_commit(state, copy.num, copy.other, is_named=False)
+                if copy.num == source.num and copy.phase == "leaving" and is_taker:
+                    facts = {"phase": "serving", "other": None, "version": copy.version + 1}
+                    after = with_copy(state, gid, pulling, **facts)
+                    assert copy.version == state.newest or state.is_abandoned, "outdated data is served"
+                    yield f"{gid} has received {pulling.num}", after._replace(newest=copy.version + 1)
+
+    # The search.
+
+    def progress(self, state: State):
+        steps = [step for gid in range(len(state.groups)) for step in self.group_steps(state, gid)]
+        return [(name, after) for name, after in steps if after != state]
+
+    def outside_steps(self, state: State):
+        scenario, present = self.scenario, state.history[-1].gid
+        living = [gid for gid in range(scenario.groups) if gid != state.dead]
+        if len(state.history) <= scenario.changes:
+            for gid in [*(living if state.is_abandoned else range(scenario.groups)), *[NOBODY] * scenario.can_park]:
+                if gid != present:
+                    yield f"assign to {gid}", self.assign(state, gid)
+                    if scenario.can_rejoin and gid != NOBODY:
+                        yield f"assign to {gid}, which has rejoined", self.assign(state, gid, rejoins=True)
+        if scenario.can_die and state.dead == NOBODY:
+            for gid in living[1:]:
+                yield f"{gid} dies", state._replace(dead=gid)
+        elif scenario.can_abandon and not state.is_abandoned and state.dead != NOBODY:
+            after = self.assign(state, living[-1]) if present == state.dead else state
+            yield f"abandon {state.dead}", after._replace(is_abandoned=True)
+
+    def find_violation(self, state: State, is_at_rest: bool) -> str:
+        living = {gid: group for gid, group in enumerate(state.groups) if gid != state.dead}
+        served = [(gid, copy) for gid, group in living.items() for copy in group.copies if copy.phase in SERVED]
+        if len(served) > 1:
+            return "two copies are served"
+        if served and served[0][1].version != state.newest and not state.is_abandoned:
+            return "outdated data is served"
+        owner, holder, _ = state.history[-1]
+        if not is_at_rest or self.needs_the_dead(state):
+            return ""
+        if any(group.applied + 1 < len(state.history) for group in living.values()):
+            return "a group is stuck"
+        if any(copy.phase == "pulling" for group in living.values() for copy in group.copies):
+            return "a destination waits for ever"
+        if owner not in (NOBODY, state.dead) and [(gid, copy.num) for gid, copy in served] != [(owner, holder.num)]:
+            return "the owner does not serve"
+        was_parked = any(each.gid == NOBODY for each in state.history)
+        return "an unfrozen shard is not served" if owner != NOBODY and not served and not was_parked else ""
+
+    def needs_the_dead(self, state: State) -> bool:
+        """Return whether a move to the dead group is committed, and it was not abandoned."""
+        owner, newest = state.history[-1].holder, state.history[-1].holder
+        while owner is not None and not state.is_abandoned:
+            if owner.gid == state.dead and not (owner == newest and self.is_open(state)):
+                return True
+            owner = state.history[owner.num].source
+        return False
+
+
+def with_group(state: State, gid: int, group: Group) -> State:
+    return state._replace(groups=(*state.groups[:gid], group, *state.groups[gid + 1 :]))
+
+
+def with_copy(state: State, gid: int, copy: Copy, **changes) -> State:
+    group = state.groups[gid]
+    copies = tuple([each._replace(**changes) if each == copy else each for each in group.copies])
+    return with_group(state, gid, group._replace(copies=copies))
+
+
+def search(model: Model) -> tuple[int, list[str] | None]:
+    """Return the number of states, and a shortest bad schedule that ends with its violation; None if there is none."""
+    parents = {model.start(): None}
+    waiting = deque(parents)
+    while waiting:
+        state = waiting.popleft()
+        try:
+            steps = model.progress(state)
+            violation = model.find_violation(state, is_at_rest=not steps)
+        except AssertionError as error:
+            violation = str(error).splitlines()[0]
+        if violation:
+            schedule = [violation]
+            while parents[state] is not None:
+                state, name = parents[state]
+                schedule.append(name)
+            return len(parents), schedule[::-1]
+        for name, after in (*steps, *model.outside_steps(state)):
+            if after not in parents:
+                parents[after] = state, name
+                waiting.append(after)
+    return len(parents), None
+
+
+def main(names: list[str]) -> int:
+    is_right = True
+    for name in names or SCENARIOS:
+        for rule in ("", *[rule for rule, scenario in RULES.items() if scenario == name]):
+            count, schedule = search(Model(SCENARIOS[name], rule))
+            is_right &= bool(schedule) == bool(rule)
+            title = f"{name}, without {rule}" if rule else name
+            sys.stdout.write(f"{title}: {count} states, {'; '.join(schedule or ['no violation'])}\n")
+    return 0 if is_right else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,186 @@
+"""A destination that dies in any phase of a move takes no shard offline before the freeze, and none for ever."""
+
+from contextlib import contextmanager
+from random import Random
+
+import pytest
+
+from twisted_kv import Increment, Unavailable
+from twisted_kv.client.controller_clerk import abandon_group
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.testing import SimulatedCluster
+
+SHARDS = 6
+SOURCE, THIRD, DESTINATION = 100, 101, 102
+pytestmark = pytest.mark.slow
+
+
+class Store:
+    """All shards are at SOURCE and THIRD. The shard of ``tag`` is at SOURCE, and needs several chunks."""
+
+    def __init__(self, cluster):
+        self.cluster, self.clerk, self.admin = cluster, cluster.clerk(), cluster.controller_clerk()
+        for shard in range(SHARDS):
+            cluster.run(self.admin.move(shard, (SOURCE, THIRD)[shard % 2]))
+        cluster.settle()
+        self.tag, self.other = [next(f"{{{n}}}" for n in range(99) if shard_of(str(n), SHARDS) == at) for at in (0, 1)]
+        self.values = {f"{self.tag}{number}": str(number % 10) * 20_000 for number in range(40)}
+        cluster.run(self.clerk.put_many(self.values))
+        self.transfers = 0
+
+    def copies(self, gid, shard=0):
+        leader = self.cluster.leader(gid)
+        copies = self.cluster._open_cluster.machine(leader).shards_status() if leader else ()
+        return [copy for copy in copies if copy["shard"] == shard]
+
+    def phases(self, gid, shard=0):
+        return [copy["phase"] for copy in self.copies(gid, shard)]
+
+    def wait_until(self, condition, seconds=30):
+        assert self.cluster._pass_until(condition, seconds)
+
+    def kill_destination_when(self, phase):
+        conditions = {
+            "before": lambda: True,
+            "copying": lambda: any(copy.get("chunk") for copy in self.copies(DESTINATION)),
+            "frozen": lambda: self.phases(SOURCE) == ["leaving"],
+        }
+        if phase != "before":
+            self.cluster.run(self.admin.move(0, DESTINATION))
+        self.wait_until(conditions[phase])
+        self.cluster.kill(*self.cluster.groups[DESTINATION])
+        self.cluster.run(self.admin.move(0, DESTINATION))
+
+    def transfer(self):
+        steps = [Increment(self.tag + "n", 1), Increment(self.other + "n", -1)]
+        self.transfers += 1
+        assert [*self.cluster.run(self.clerk.transact((), steps)).results] == [self.transfers, -self.transfers]
+
+    def check_values(self):
+        assert self.cluster.run(self.cluster.clerk().get_many(self.values)) == self.values
+
+    def abandon(self):
+        member = self.cluster.run(self.admin.query(1)).member(DESTINATION)
+        self.cluster.run(abandon_group(self.admin, member, 30))
+
+
+@contextmanager
+def opened(seed=1, members=1, consensus="raft"):
+    with SimulatedCluster(
+        seed, groups=3, members=members, controllers=1, shards=SHARDS, consensus=consensus
+    ) as cluster:
+        cluster.network(delay=(0.002, 0.004))
+        yield Store(cluster)
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("phase", ["before", "copying"])
+@pytest.mark.parametrize("change", ["back", "redirect", "leave"])
+def test_a_move_is_cancelled_without_a_failed_call(change, phase, consensus):
+    with opened(members=3, consensus=consensus) as store:
+        cluster, admin = store.cluster, store.admin
+        store.kill_destination_when(phase)
+        store.transfer()
+        cluster.pass_time(12)
+        changing = admin.leave([DESTINATION]) if change == "leave" else admin.move(0, SOURCE + (change == "redirect"))
+        owner = cluster.run(changing).shards[0]
+        while store.phases(owner) != ["serving"]:
+            store.transfer()
+        store.check_values()
+        cluster.heal()
+        cluster.settle()
+        assert store.phases(DESTINATION) == []
+        store.transfer()
+
+
+def test_a_dead_destination_delays_no_other_move():
+    with opened() as store:
+        store.kill_destination_when("copying")
+        store.cluster.run(store.admin.move(1, SOURCE))
+        store.cluster.run(store.admin.move(2, THIRD))
+        store.wait_until(lambda: store.phases(SOURCE, 1) == store.phases(THIRD, 2) == ["serving"], 3)
+        store.cluster.pass_time(30)
+        assert store.phases(SOURCE) == ["handing"]
+        store.transfer()
+
+
+@pytest.mark.parametrize("change", ["none", "back", "redirect", "twice"])
+def test_abandoning_serves_the_frozen_copy_again(change):
+    with opened() as store:
+        cluster, admin = store.cluster, store.admin
+        store.transfer()
+        revision = cluster.run(store.clerk.entry(store.tag + "n")).revision
+        store.kill_destination_when("frozen")
+        for gid in {"none": (), "back": (SOURCE,), "redirect": (THIRD,), "twice": (THIRD, SOURCE)}[change]:
+            cluster.run(admin.move(0, gid))
+        with pytest.raises(Unavailable):
+            cluster.run(store.clerk.get(store.tag + "0", timeout=5))
+        store.abandon()
+        store.check_values()
+        store.transfer()
+        assert cluster.run(store.clerk.entry(store.tag + "n")).revision > revision + (1 << 32)
+        store.wait_until(lambda: sorted(store.phases(SOURCE) + store.phases(THIRD)) == ["serving"])
+
+
+def test_a_shard_that_only_the_abandoned_group_had_starts_empty():
+    with opened() as store:
+        cluster = store.cluster
+        cluster.run(store.admin.move(0, DESTINATION))
+        cluster.settle()
+        cluster.kill(*cluster.groups[DESTINATION])
+        store.abandon()
+        assert cluster.run(store.clerk.count(store.tag, timeout=20)) == 0
+
+
+def test_empty_servers_at_the_addresses_of_an_abandoned_group_delay_no_rescue():
+    with opened() as store:
+        cluster = store.cluster
+        store.kill_destination_when("frozen")
+        for name in cluster.groups[DESTINATION]:
+            cluster._open_cluster.checker.excluded.add(name)  # they have another log
+            cluster._open_cluster.wipe(name)
+        cluster.restart(*[name for name in cluster.groups[DESTINATION] if name in cluster.dead])
+        cluster.pass_time(5)
+        store.abandon()
+        store.check_values()
+
+
+def test_a_copy_whose_deletion_only_the_abandoned_group_would_request_is_deleted():
+    with opened() as store:
+        cluster, admin = store.cluster, store.admin
+        cluster.run(admin.move(0, DESTINATION))
+        store.wait_until(lambda: store.phases(DESTINATION) == ["serving"])
+        cluster.kill(*cluster.groups[SOURCE])
+        cluster.run(admin.move(0, THIRD))
+        store.wait_until(lambda: store.phases(THIRD) == ["serving"] and not store.phases(DESTINATION))
+        cluster.kill(*cluster.groups[DESTINATION])
+        cluster.restart(*cluster.groups[SOURCE])
+        cluster.pass_time(30)
+        assert store.phases(SOURCE) == ["leaving"]
+        store.abandon()
+        store.wait_until(lambda: not store.phases(SOURCE))
+        store.check_values()
+
+
+def test_a_group_that_runs_is_not_abandoned():
+    with opened() as store, pytest.raises(Exception, match="is not lost"):
+        store.abandon()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_unfrozen_shards_stay_available_while_configurations_keep_changing(seed):
+    random = Random(seed)
+    with opened(seed) as store:
+        cluster, admin = store.cluster, store.admin
+        store.kill_destination_when(random.choice(["before", "copying"]))
+        lease, watch = cluster.run(store.clerk.lease(ttl=30)), store.clerk.watch(key=store.tag + "n")
+        cluster.run(watch.started)
+        cluster.run(store.clerk.put(store.tag + "leased", "", lease=lease))
+        for _ in range(12):
+            cluster.run(admin.move(random.choice([0, 0, 1]), random.choice([SOURCE, THIRD, DESTINATION])))
+            cluster.pass_time(random.choice([0, 0.02, 0.1, 1]))
+            store.transfer()
+            assert cluster.run(watch.next()).value == str(store.transfers)
+        cluster.run(admin.leave([DESTINATION]))
+        store.check_values()
+        assert not lease.is_lost and cluster.run(store.clerk.get(store.tag + "leased")) == ""

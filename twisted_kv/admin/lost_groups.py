@@ -1,0 +1,135 @@
+"""Abandons a group that is permanently lost, after showing what that loses (``twisted-kv abandon``)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from twisted_kv.client.controller_clerk import ControllerClerk, claim_of
+from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.query import QUERY_SECONDS
+from twisted_kv.cluster_status.report import NO_MEMBER, ClusterReport, representative_member
+from twisted_kv.errors import CommandRefused
+from twisted_kv.state_machine.claims import LOST
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
+
+
+class ShardLosses(NamedTuple):
+    """What happens to the shards that a lost group has, or was to receive.
+
+    Attributes:
+        served: gid → shards that this group still serves, so that nothing is lost.
+        frozen: gid → shards of which this group has the copy that was frozen for the lost one.
+        unknown: gid → shards that came from this group, which does not respond or lists too many copies.
+        emptied: shards that only the lost group had.
+    """
+
+    group: GroupEntry
+    served: dict[int, list[int]]
+    frozen: dict[int, list[int]]
+    unknown: dict[int, list[int]]
+    emptied: list[int]
+
+    def lines(self) -> list[str]:
+        """Return the consequences for people."""
+        gid = self.group.gid
+        lines = [f"{_name(shards)}: still served by group {at}; nothing is lost" for at, shards in self.served.items()]
+        lines += [
+            f"{_name(shards)}: the copy that group {at} has frozen will be served again. Any writes that group {gid} "
+            "has acknowledged since then are LOST, and so are their parts of cross-group transactions"
+            for at, shards in self.frozen.items()
+        ]
+        lines += [
+            f"{_name(shards)}: it is unknown whether group {at} still has a copy. If it has none, ALL KEYS ARE LOST"
+            for at, shards in self.unknown.items()
+        ]
+        if self.emptied:
+            lines.append(
+                f"{_name(self.emptied)}: only group {gid} has the data, so ALL KEYS ARE LOST. If any of its "
+                "directories is left, use twisted-kv recover instead"
+            )
+        return [
+            *lines,
+            f"make sure that no server of group {gid} runs: it would stop only when it reaches the controllers",
+        ]
+
+    def to_plain(self) -> dict[str, Any]:
+        """Return the consequences for JSON."""
+        by_gid = {"served": self.served, "frozen": self.frozen, "unknown": self.unknown}
+        shown = {name: {str(gid): shards for gid, shards in found.items()} for name, found in by_gid.items()}
+        return {"gid": self.group.gid, **shown, "emptied": self.emptied}
+
+
+async def find_loss(
+    admin: ControllerClerk, network: Any, controllers: Sequence[str], gid: int, timeout: float
+) -> ShardLosses:
+    """Return what it would lose to abandon a group.
+
+    Raises:
+        CommandRefused: there is no such group, it was abandoned already, or one of its servers responds.
+    """
+    newest = await admin.query(-1, timeout=timeout)
+    group = await _find_lost_member(admin, newest, gid, timeout)
+    report = await StatusCollector(network, controllers).collect()
+    loss, history = ShardLosses(group, {}, {}, {}, []), {newest.num: newest}
+
+    async def source_of(shard: int, owner: ShardOwner) -> ShardOwner | None:
+        if owner.num not in history:
+            history[owner.num] = await admin.query(owner.num, timeout=timeout)
+        return history[owner.num].sources[shard]
+
+    for shard, owner in enumerate(newest.holders):
+        while owner is not None and (owner.gid, owner.joined) != (gid, group.joined):
+            owner = None if _has_whole_copy(report, shard, owner) else await source_of(shard, owner)
+        if owner is not None:
+            _classify(loss, report, shard, await source_of(shard, owner))
+    return loss
+
+
+async def _find_lost_member(admin: ControllerClerk, newest: Configuration, gid: int, timeout: float) -> GroupEntry:
+    """Return the last group with this gid of which no server responds. The gid may have been given to new servers."""
+    running: dict[str, list[str]] = {}
+    known = [member for member in newest.members + newest.former[::-1] if member.gid == gid]
+    for member in known:
+        identity = await claim_of(admin, member, timeout)
+        servers = await admin.probe(member.endpoints, timeout=QUERY_SECONDS)
+        own = [at for at, each in servers.items() if each and each.gid == gid and identity in ("", each.identity)]
+        if own:
+            running[identity] = own
+        elif identity != LOST and identity not in running:
+            return member
+    if running:
+        endpoints = ", ".join(next(iter(running.values())))
+        raise CommandRefused(
+            f"group {gid} is not lost, since servers respond at {endpoints}. Remove it with twisted-kv leave, or "
+            "restore its majority with twisted-kv recover; nothing was changed"
+        )
+    reason = f"group {gid} was abandoned already" if known else f"there is no group {gid}"
+    raise CommandRefused(f"{reason}; nothing was changed")
+
+
+def _phase_at(report: ClusterReport, shard: int, owner: ShardOwner) -> str | None:
+    """Return the phase of a copy; "" if it is served or deleted, and None if that is unknown."""
+    member = representative_member(report.groups.get(owner.gid, ()))
+    for copy in member.pending:
+        if (copy.shard, copy.num) == (shard, owner.num) and copy.phase != "owed":
+            return copy.phase
+    return "" if member is not NO_MEMBER and member.has_configuration(owner.num) else None
+
+
+def _has_whole_copy(report: ClusterReport, shard: int, owner: ShardOwner) -> bool:
+    return _phase_at(report, shard, owner) not in (None, "pulling")
+
+
+def _classify(loss: ShardLosses, report: ClusterReport, shard: int, source: ShardOwner | None) -> None:
+    phase = "" if source is None else _phase_at(report, shard, source)
+    if source is None or phase == "":
+        loss.emptied.append(shard)
+    else:
+        kind = loss.unknown if phase is None else loss.frozen if phase == "leaving" else loss.served
+        kind.setdefault(source.gid, []).append(shard)
+
+
+def _name(shards: Sequence[int]) -> str:
+    return f"{'shard' if len(shards) == 1 else 'shards'} {format_ranges([*shards])}"

@@ -1,0 +1,54 @@
+"""Follows the holders of a shard past the groups that an administrator has abandoned (``twisted-kv abandon``)."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.replica.tasks.old_owners import FetchConfiguration
+from twisted_kv.state_machine.claims import LOST
+from twisted_kv.state_machine.configuration import ShardOwner
+
+ALIVE_SECONDS: Final = 1.0
+"""For how long ``is_known_lost`` does not ask again, since each shard that waits calls it ten times a second."""
+
+
+class LostGroups:
+    """Asks the controllers which groups were abandoned."""
+
+    def __init__(self, fetch: FetchConfiguration, clock: IReactorTime) -> None:
+        self._fetch = fetch
+        self._clock = clock
+        self._alive_until: dict[tuple[int, int], float] = {}
+
+    async def is_lost(self, owner: ShardOwner) -> bool:
+        """Return whether a group was abandoned."""
+        return (await self._fetch(owner.joined, owner.gid)).claimed_by == LOST
+
+    async def is_known_lost(self, owner: ShardOwner) -> bool:
+        """Like ``is_lost``, but a negative answer can be a little outdated."""
+        if self._clock.seconds() < self._alive_until.get((owner.gid, owner.joined), -inf):
+            return False
+        if not (is_lost := await self.is_lost(owner)):
+            self._alive_until[owner.gid, owner.joined] = self._clock.seconds() + ALIVE_SECONDS
+        return is_lost
+
+    async def find_source(self, shard: int, source: ShardOwner) -> ShardOwner | None:
+        """Return ``source``, or the last holder before it that was not abandoned; None if there is none."""
+        found: ShardOwner | None = source
+        while found is not None and await self.is_lost(found):
+            found = await self._source_of(shard, found)
+        return found
+
+    async def find_successor(self, shard: int, lost: ShardOwner, holder: ShardOwner | None) -> ShardOwner | None:
+        """Return the first holder after ``lost``, up to ``holder``, that was not abandoned; None if there is none."""
+        found = None
+        while holder is not None and holder.num > lost.num:
+            found = found if await self.is_lost(holder) else holder
+            holder = await self._source_of(shard, holder)
+        return found
+
+    async def _source_of(self, shard: int, owner: ShardOwner) -> ShardOwner | None:
+        return (await self._fetch(owner.num, owner.gid)).configuration.sources[shard]

@@ -1,0 +1,127 @@
+"""Decides for each move of a shard whether it is committed or cancelled (docs/internals/moving-shards.md).
+
+A source asks the controllers before it freezes a shard. Until then the move is *open*, and a configuration that assigns
+the shard anew cancels it. Both decisions are entries of the same log, so exactly one of them wins.
+
+A move is never open unless both groups follow these rules, which they do from the feature level MOVES_LEVEL on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from twisted_kv.state_machine.claims import LOST, Claims
+from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner, with_holders
+from twisted_kv.state_machine.controller_commands import CommitMove
+
+COMMITTED_SPACE: Final = "move"  # shard, or _ALL_SHARDS → the moves up to this configuration are not open
+ASKING_SPACE: Final = "asking"  # identity of a group → it asks before it freezes for a move after this configuration
+SPACES: Final = (ASKING_SPACE, COMMITTED_SPACE)
+_ALL_SHARDS: Final = "all"
+
+
+class Moves:
+    """The moves of all shards.
+
+    Args:
+        claims: identify the groups.
+        store: called with space, name and text of each changed row.
+    """
+
+    def __init__(self, claims: Claims, store: Callable[[str, str, str | None], None]) -> None:
+        self._claims = claims
+        self._store = store
+        self._rows: dict[str, dict[str, int]] = {space: {} for space in SPACES}
+
+    def is_asking(self, identity: str) -> bool:
+        """Return whether a group has reported that it asks before each freeze."""
+        return identity in self._rows[ASKING_SPACE]
+
+    def report_asking(self, identity: str, applied: int) -> None:
+        """Store that a group has had the feature level since this configuration."""
+        if not self.is_asking(identity):
+            self._set(ASKING_SPACE, identity, applied)
+
+    def is_open(self, newest: Configuration, shard: int) -> bool:
+        """Return whether the move of a shard to its holder can still be cancelled."""
+        holder, source, committed = newest.holders[shard], newest.sources[shard], self._rows[COMMITTED_SPACE]
+        # A group that has rejoined takes its own copy back without a freeze.
+        if holder is None or source is None or holder.gid == source.gid:
+            return False
+        asks_after = self._rows[ASKING_SPACE].get(self._identity(source))
+        if asks_after is None:
+            return False
+        if holder.num <= max(asks_after, committed.get(str(shard), 0), committed.get(_ALL_SHARDS, 0)):
+            return False
+        # An older destination could not apply the cancellation. One that has never reported has not begun the move.
+        identity = self._identity(holder)
+        return self.is_asking(identity) or self._claims.committed(identity) == (0, 0)
+
+    def commit(self, history: Sequence[Configuration], move: CommitMove) -> bool:
+        """Commit a move unless it was cancelled; return whether its source may hand the shard over."""
+        if not 0 <= move.shard < len(history[-1].shards):
+            return False
+        owners = [*_owners(history, move.shard, down_to=move.source_num)]
+        kept = [owner.num for owner in owners if self._identity(owner) != LOST]
+        if kept[-2:] != [move.taker.num, move.source_num] or move.taker not in owners:
+            return False
+        earlier = [each.holders[move.shard] for each in history[move.source_num + 1 : move.taker.num]]
+        cancelled = [each for each in earlier if each is not None and each.num > move.source_num]
+        if move.is_unconfirmed and any(each.gid == move.taker.gid for each in cancelled):
+            return False  # the request may belong to a cancelled move to the same group
+        self._mark(str(move.shard), move.taker.num)
+        return True
+
+    def commit_all(self, newest: Configuration) -> None:
+        """Treat all moves so far as committed: after a recovery, it is unknown what the lost servers have done."""
+        self._mark(_ALL_SHARDS, newest.num)
+
+    def settle(self, history: Sequence[Configuration], following: Configuration) -> Configuration:
+        """Cancel or commit each move whose shard the next configuration assigns anew; return that configuration.
+
+        After a cancellation, the holder and the source are as if the move had never been ordered.
+        """
+        newest, holders, sources = history[-1], [*following.holders], [*following.sources]
+        for shard, (before, after) in enumerate(zip(newest.shards, following.shards, strict=True)):
+            holder, source, taker = newest.holders[shard], newest.sources[shard], holders[shard]
+            if holder is None or source is None or taker is None or (before, holder) == (after, taker):
+                continue
+            if not self.is_open(newest, shard):
+                self._mark(str(shard), holder.num)
+                continue
+            self._mark(str(shard), source.num)  # the cancelled move may have been ordered below the feature level
+            if after == NO_GROUP or (taker.gid, taker.joined) == (source.gid, source.joined):
+                holders[shard], sources[shard] = source, history[source.num].sources[shard]
+            else:
+                sources[shard] = source
+        return with_holders(newest, following, holders, sources)
+
+    def rows(self) -> Iterator[tuple[str, str, str]]:
+        """Yield space, name and text of all rows."""
+        for space, rows in self._rows.items():
+            for name in sorted(rows):
+                yield space, name, str(rows[name])
+
+    def load(self, space: str, name: str, text: str) -> None:
+        """Restore a stored row."""
+        self._rows[space][name] = int(text)
+
+    def _identity(self, owner: ShardOwner) -> str:
+        return self._claims.identity(owner.gid, owner.joined)
+
+    def _mark(self, name: str, num: int) -> None:
+        if num > self._rows[COMMITTED_SPACE].get(name, 0):
+            self._set(COMMITTED_SPACE, name, num)
+
+    def _set(self, space: str, name: str, num: int) -> None:
+        self._rows[space][name] = num
+        self._store(space, name, str(num))
+
+
+def _owners(history: Sequence[Configuration], shard: int, down_to: int) -> Iterator[ShardOwner]:
+    """Yield the holders of a shard whose moves were not cancelled, from the newest back to a configuration."""
+    owner = history[-1].holders[shard]
+    while owner is not None and owner.num >= down_to:
+        yield owner
+        owner = history[owner.num].sources[shard]
