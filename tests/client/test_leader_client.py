@@ -11,7 +11,7 @@ from tests.client import fake_cluster as fake
 from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS
+from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, NotSent
@@ -151,6 +151,7 @@ def test_requests_that_a_former_leader_holds_end_when_another_server_leads(clust
     assert client.idle and client.leader_known
     attempt(cluster, client)
     assert attempted_endpoints(cluster)[-1] == "g1b"
+    cluster.clock.advance(SUSPECT_SECONDS)  # the last timer of a busy client
     assert cluster.clock.getDelayedCalls() == []
 
 

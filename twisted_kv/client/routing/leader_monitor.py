@@ -142,7 +142,7 @@ class LeaderMonitor:
         self.heard_at = -inf
         # A follower that reaches the leader, while that leader is being checked.
         self._relay: LeaderRoute | None = None
-        self._check_at = self._ask_next_at = self._ask_down_at = -inf
+        self._check_at = self._ask_next_at = self._ask_down_at = self._idle_at = -inf
         # When the outage is reported next; infinity if there is none.
         self._report_at = inf
         self._reports = 0
@@ -226,8 +226,13 @@ class LeaderMonitor:
                     self._probe(server, LEADER_HELD_SECONDS)
 
     def on_idle(self) -> None:
-        """No request waits any more. Probes in flight continue, so that the next request can use their results."""
-        self._timer.stop()
+        """No request waits any more. Probes in flight continue, so that the next request can use their results.
+
+        A busy client keeps its timer, because one wake-up costs less than a new timer for each request.
+        """
+        idle_before, self._idle_at = self._idle_at, self._clock.seconds()
+        if self._idle_at - idle_before > SUSPECT_SECONDS:
+            self._timer.stop()
 
     def on_executed(self, route: LeaderRoute, sent_at: float) -> None:
         """The leader has answered a request on this route."""
@@ -269,6 +274,8 @@ class LeaderMonitor:
 
     def _update(self) -> None:
         """Do what is due, and set the timer for the next step."""
+        if self._answer_due() == inf:
+            return
         now = self._clock.seconds() + ROUNDING_SECONDS
         route = self.route
         if route is None:
