@@ -21,18 +21,19 @@ def member(*copies):
 def test_each_kind_of_stalled_move_is_found_and_explained():
     source = member((0, "handing", 2), (1, "leaving", 2), (4, "handing", 3))
     groups = {1: source, 2: [], 3: member((1, "pulling", 2), (2, "pulling", 2), (3, "owed", 2))}
-    frozen, served, only = find_stalled_moves(groups, {2}, [0])
+    frozen, served, only = find_stalled_moves(groups, {2}, {0: 2, 1: 1})
     assert (frozen, served) == (StalledMove(2, 1, False, False, [1]), StalledMove(2, 1, True, True, [0]))
     assert only == StalledMove(2, 2, False, False, [2])
-    committed = stalled_move_text(find_stalled_moves(groups, {2}, [])[1])
+    committed = stalled_move_text(find_stalled_moves(groups, {2}, {})[1])
     assert committed.endswith("The move cannot be cancelled") and "leave" not in committed
     assert stalled_move_text(frozen).startswith("shard 1 is unavailable: group 1 has frozen it for group 2.")
     assert "twisted-kv abandon 2" in stalled_move_text(frozen) and "twisted-kv leave 2" in stalled_move_text(served)
     assert "only group 2 has the data" in stalled_move_text(only)
 
 
-def warnings(change, *stalled):
-    newest = next_configuration(empty_configuration(2), [GroupEntry(gid, 1, (f"ep{gid}",)) for gid in (1, 2)], [1, 2])
+def warnings(change, *stalled, owners=(1, 2)):
+    members = [GroupEntry(gid, 1, (f"ep{gid}",)) for gid in (1, 2)]
+    newest = next_configuration(empty_configuration(len(owners)), members, owners)
     facts = {"unserved": [Outage(2, 3, 0, False)], "stalled_moves": [*stalled], "unreachable": []}
     return change_warnings(
         ClusterReport(controller=[], groups={}, config=ConfigurationStatus(), **facts), change, newest
@@ -42,6 +43,11 @@ def warnings(change, *stalled):
 def test_a_change_warns_about_a_destination_that_cannot_serve():
     expected = ["warning: group 2 cannot serve; until it can, 1 shard (0) cannot move there"]
     assert warnings(Move(0, 2)) == warnings(Leave((1,))) == expected
+
+
+def test_only_the_shards_that_stay_unavailable_are_named():
+    [warning] = warnings(Leave((2,)), StalledMove(2, 1, True, True, [1]), owners=(1, 2, 2))
+    assert warning.endswith("until it can, 1 shard (2) cannot be served. The other moves to it are cancelled")
 
 
 def test_shards_that_their_source_still_serves_are_not_called_unavailable():

@@ -184,3 +184,12 @@ def test_unfrozen_shards_stay_available_while_configurations_keep_changing(seed)
         cluster.run(admin.leave([DESTINATION]))
         store.check_values()
         assert not lease.is_lost and cluster.run(store.clerk.get(store.tag + "leased")) == ""
+
+
+def test_only_the_first_shards_of_an_abandoned_group_wait_for_a_timeout():
+    with SimulatedCluster(1, groups=2, members=1, controllers=1, shards=64) as cluster:
+        admin = cluster.controller_clerk()
+        cluster.pass_time(5)  # until all have the feature level
+        cluster.kill(*cluster.groups[THIRD])
+        cluster.run(abandon_group(admin, cluster.run(admin.query()).member(THIRD), 30))
+        assert cluster.run(cluster.clerk().count("", timeout=6)) == 0

@@ -61,17 +61,23 @@ def change_warnings(
         return host_warnings(report, {gid: GroupHosts.at(at, len(at) == PAIR) for gid, at in change.groups})
     served = {shard for move in report.stalled_moves if move.can_cancel for shard in move.shards}
     moving = [] if newest is None else moving_shards(newest, change)
-    warnings = []
+    found = []
     for outage in report.unserved:
-        gid = outage.group
+        gid, warnings = outage.group, []
         if arriving := [shard for shard, _, new in moving if new == gid]:
-            named = f"{counted(len(arriving), 'shard')} ({format_ranges(arriving)})"
-            warnings.append(f"warning: group {gid} cannot serve; until it can, {named} cannot move there")
-        if any(old == gid and shard not in served for shard, old, _ in moving):
-            warnings.append(
-                f"warning: group {gid} cannot serve; until it can, its shards stay unavailable and cannot move"
-            )
-    return warnings
+            warnings.append(f"{_named(arriving)} cannot move there")
+        leaving = [shard for shard, old, _ in moving if old == gid]
+        stuck = [shard for shard in leaving if shard not in served]
+        if stuck and stuck == leaving:
+            warnings.append("its shards stay unavailable and cannot move")
+        elif stuck:
+            warnings.append(f"{_named(stuck)} cannot be served. The other moves to it are cancelled")
+        found += [f"warning: group {gid} cannot serve; until it can, {each}" for each in warnings]
+    return found
+
+
+def _named(shards: list[int]) -> str:
+    return f"{counted(len(shards), 'shard')} ({format_ranges(shards)})"
 
 
 def moving_shards(newest: Configuration, change: ConfigurationChange) -> list[tuple[int, int, int]]:

@@ -133,6 +133,8 @@ class StatusCollector:
         awaited = {gid: len(groups[gid]) for gid in left if left[gid] == NEEDED and gid in groups}
         outages = find_outages(_count_controllers(members) or len(answers), members, addresses | awaited, by_group)
         unserved = {outage.group for outage in outages}
+        cancellable = {*leader_of(members).open_moves}
+        open_moves = {shard: gid for shard, gid in enumerate(config.shards) if shard in cancellable}
         learners = _find_learners(with_controllers(members, by_group))
         expected = {endpoint for gid in shown for endpoint in groups.get(gid, ())} - answers.keys()
         unreachable = [at for at in answers if at not in controllers]
@@ -151,7 +153,7 @@ class StatusCollector:
             without_room=find_full_disks(members, by_group),
             ownerless=config.shards.count(NO_GROUP) if is_confirmed else 0,
             gone=find_gone_shards(by_group),
-            stalled_moves=find_stalled_moves(by_group, unserved, leader_of(members).open_moves),
+            stalled_moves=find_stalled_moves(by_group, unserved, open_moves),
             not_joined=_find_not_joined(members, groups) if is_confirmed else {},
             ahead=ahead,
             joining=[learner for learner in learners if not learner.spare],

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.report import Groups, StalledMove, representative_member
 
 
-def find_stalled_moves(groups: Groups, unserved: Collection[object], open_moves: Collection[int]) -> list[StalledMove]:
+def find_stalled_moves(
+    groups: Groups, unserved: Collection[object], open_moves: Mapping[int, int]
+) -> list[StalledMove]:
     """Return the moves to and from the groups that cannot serve, or of which no server responds.
 
     Args:
-        open_moves: the shards whose move can be cancelled, according to the controllers.
+        open_moves: shard → destination of each move that can be cancelled, according to the controllers.
     """
     working = {gid: representative_member(each) for gid, each in groups.items() if each and gid not in unserved}
     stalled = [(gid, copy) for gid in working for copy in working[gid].pending if copy.gid and copy.gid not in working]
     found: dict[tuple[int, int, bool, bool], list[int]] = {}
     for gid, copy in stalled:
         if copy.phase in ("handing", "leaving"):
-            found.setdefault((copy.gid, gid, copy.phase == "handing", copy.shard in open_moves), []).append(copy.shard)
+            can_cancel = open_moves.get(copy.shard) == copy.gid
+            found.setdefault((copy.gid, gid, copy.phase == "handing", can_cancel), []).append(copy.shard)
     kept = {(missing, shard) for (missing, *_), shards in found.items() for shard in shards}
     for _, copy in stalled:
         if copy.phase == "pulling" and (copy.gid, copy.shard) not in kept:

@@ -217,7 +217,7 @@ async def abandon(options: ConnectionOptions, clients: CommandClients, gid: int,
     if options.as_json:
         render.write_json(loss.to_plain() | {"abandoned": is_confirmed})
     elif is_confirmed:
-        render.write_line(f"group {gid} was abandoned; twisted-kv status shows when its shards are available again")
+        render.write_line(f"group {gid} was abandoned; twisted-kv status lists it until its shards are available")
     else:
         raise CommandRefused("nothing was changed")
     return ExitStatus.DONE

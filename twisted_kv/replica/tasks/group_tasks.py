@@ -298,14 +298,16 @@ class GroupTasks(Tasks):
             raise NotReady
         with self._pauses.copying():
             try:
-                await self._pull(task)
+                if not self._lost_groups.is_known_lost(task.source):
+                    await self._pull(task)
+                    return
             except (KVError, NotReady):  # new servers may answer at the addresses of the lost ones
                 if not await self._is_abandoned(task.source):
                     raise
-                await self._replace_lost_source(task)
+            await self._replace_lost_source(task)
 
     async def _is_abandoned(self, owner: ShardOwner) -> bool:
-        return self._machine.level >= MOVES_LEVEL and await self._lost_groups.is_known_lost(owner)
+        return self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(owner)
 
     async def _replace_lost_source(self, task: Pull) -> None:
         """Continue with the copy that was frozen for the abandoned source."""
@@ -495,7 +497,7 @@ class GroupTasks(Tasks):
 
     async def delete_at_source(self, task: AskDrop) -> None:
         """Have the old owner delete a shard that was taken over, and record that in the log."""
-        if task.endpoints:
+        if task.endpoints and not self._lost_groups.is_known_lost(task.source):
             whose = task.source.gid, self._gid, self._machine.cluster
             drop = GROUP_COMMANDS.encode(Drop(task.shard, task.source.num, *whose))
             try:

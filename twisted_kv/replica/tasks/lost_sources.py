@@ -12,7 +12,7 @@ from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.configuration import ShardOwner
 
 ALIVE_SECONDS: Final = 1.0
-"""For how long ``is_known_lost`` does not ask again, since each shard that waits calls it ten times a second."""
+"""For how long ``check`` does not ask again, since each shard that waits calls it ten times a second."""
 
 
 class LostGroups:
@@ -21,13 +21,20 @@ class LostGroups:
     def __init__(self, fetch: FetchConfiguration, clock: IReactorTime) -> None:
         self._fetch = fetch
         self._clock = clock
+        self._lost: set[tuple[int, int]] = set()
         self._alive_until: dict[tuple[int, int], float] = {}
 
     async def is_lost(self, owner: ShardOwner) -> bool:
         """Return whether a group was abandoned."""
-        return (await self._fetch(owner.joined, owner.gid)).claimed_by == LOST
+        if not self.is_known_lost(owner) and (await self._fetch(owner.joined, owner.gid)).claimed_by == LOST:
+            self._lost.add((owner.gid, owner.joined))
+        return self.is_known_lost(owner)
 
-    async def is_known_lost(self, owner: ShardOwner) -> bool:
+    def is_known_lost(self, owner: ShardOwner) -> bool:
+        """Return whether an earlier call has found that, so that no other shard needs to wait for a timeout."""
+        return (owner.gid, owner.joined) in self._lost
+
+    async def check(self, owner: ShardOwner) -> bool:
         """Like ``is_lost``, but a negative answer can be a little outdated."""
         if self._clock.seconds() < self._alive_until.get((owner.gid, owner.joined), -inf):
             return False

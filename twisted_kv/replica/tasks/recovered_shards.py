@@ -152,7 +152,7 @@ class RecoveredShards:
 
     async def _find_silent_taker(self, copy: TakenCopy, newest: Configuration) -> ShardOwner | None:
         """Return the group that gets the data of a copy, if it may never request the deletion."""
-        if self._machine.level >= MOVES_LEVEL and await self._lost_groups.is_known_lost(copy.taker):
+        if self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(copy.taker):
             return await self._lost_groups.find_successor(copy.shard, copy.taker, newest.holders[copy.shard])
         return copy.taker if self._machine.may_be_lost(copy.taker.num) else None
 
