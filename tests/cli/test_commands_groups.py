@@ -10,7 +10,8 @@ import pytest
 from twisted.internet.defer import succeed
 
 from tests.cli.fake_command_line import CommandLine
-from twisted_kv.admin import group_changes
+from twisted_kv.admin import group_changes, lost_groups
+from twisted_kv.cli.commands import groups
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status import collector
@@ -165,6 +166,32 @@ def test_a_group_that_cannot_hand_over_its_shards_leaves_with_a_warning(
     status, _, errors = command_line.run("leave", "100")
     assert (status, command_line.calls[-1][0]) == (0, "leave")
     assert ("group 100 cannot serve; until it can, its shards stay unavailable" in errors) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("options", "typed", "status", "is_abandoned"),
+    [
+        ((), "", 1, False),
+        ((), "8\n", 1, False),
+        ((), "7\n", 0, True),
+        (("--json",), "7\n", 0, False),
+        (("--yes",), "", 0, True),
+        (("--json", "--yes"), "", 0, True),
+    ],
+)
+def test_abandon_needs_a_confirmation(command_line, monkeypatch, options, typed, status, is_abandoned):
+    group, abandoned = GroupEntry(7, 1, ("tcp:a:1",)), []
+    loss = lost_groups.ShardLosses(group, {}, {100: [1]}, {}, [2, 3])
+    monkeypatch.setattr(lost_groups, "find_loss", lambda *_: succeed(loss))
+    monkeypatch.setattr(groups, "abandon_group", lambda _, member, timeout: succeed(abandoned.append(member)))
+    monkeypatch.setattr(sys, "stdin", io.StringIO(typed))
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    ended, out, _ = command_line.run("abandon", "7", *options)
+    assert (ended, abandoned) == (status, [group] * is_abandoned)
+    if "--json" in options:
+        assert json.loads(out) == loss.to_plain() | {"abandoned": is_abandoned}
+    else:
+        assert b"shards 2-3: only group 7 has the data, so ALL KEYS ARE LOST" in out
 
 
 @pytest.fixture

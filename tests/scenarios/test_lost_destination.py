@@ -2,11 +2,17 @@
 
 from contextlib import contextmanager
 from random import Random
+from unittest.mock import patch
 
 import pytest
+from twisted.internet.defer import ensureDeferred
 
 from twisted_kv import Increment, Unavailable
+from twisted_kv.admin.lost_groups import find_loss
 from twisted_kv.client.controller_clerk import abandon_group
+from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -58,6 +64,17 @@ class Store:
 
     def check_values(self):
         assert self.cluster.run(self.cluster.clerk().get_many(self.values)) == self.values
+
+    def find_loss(self, gid=DESTINATION):
+        inner = self.cluster._open_cluster
+
+        async def collect(_):
+            alive = {each: [*{*self.cluster.groups[each]} & {*inner.alive}] for each in (SOURCE, THIRD, DESTINATION)}
+            groups = {each: [dict(inner.machine(name).status()) for name in alive[each]] for each in alive}
+            return from_plain(ClusterReport, {"controller": [], "groups": groups, "config": {}, "unreachable": []})
+
+        with patch.object(StatusCollector, "collect", collect):
+            return self.cluster.run(ensureDeferred(find_loss(self.admin, None, ["controller"], gid, 10)))
 
     def abandon(self):
         member = self.cluster.run(self.admin.query(1)).member(DESTINATION)
@@ -160,6 +177,29 @@ def test_a_copy_whose_deletion_only_the_abandoned_group_would_request_is_deleted
         store.abandon()
         store.wait_until(lambda: not store.phases(SOURCE))
         store.check_values()
+
+
+@pytest.mark.parametrize("is_source_down", [False, True])
+def test_the_losses_are_listed_before_a_group_is_abandoned(is_source_down):
+    with opened() as store:
+        cluster = store.cluster
+        cluster.run(store.admin.move(1, DESTINATION))
+        cluster.settle()
+        for gid, refusal in ((DESTINATION, "is not lost"), (7, "there is no group 7")):
+            with pytest.raises(CommandRefused, match=refusal):
+                store.find_loss(gid)
+        store.kill_destination_when("frozen")
+        cluster.run(store.admin.move(3, DESTINATION))
+        cluster.pass_time(2)
+        if is_source_down:
+            cluster.kill(*cluster.groups[SOURCE])
+        loss = store.find_loss()
+        assert (loss.served, loss.emptied) == ({THIRD: [3]}, [1])
+        assert (loss.frozen, loss.unknown) == (({}, {SOURCE: [0, 4]}) if is_source_down else ({SOURCE: [0]}, {}))
+        assert ["ALL KEYS" in line for line in loss.lines()[:3]] == [False, is_source_down, True]
+        store.abandon()
+        with pytest.raises(CommandRefused, match="abandoned already"):
+            store.find_loss()
 
 
 def test_a_group_that_runs_is_not_abandoned():

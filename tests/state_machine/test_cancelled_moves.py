@@ -221,3 +221,10 @@ def test_an_abandoned_group_loses_its_claim_and_is_skipped():
     successor, source = controllers.owners
     assert source == SECOND and not controllers.machine.is_move_open(0)
     assert not controllers.commit(FIRST, SECOND) and controllers.commit(FIRST, successor)
+
+
+def test_an_abandoned_group_cannot_get_its_claim_back():
+    controllers = moving()
+    controllers.change(Abandon(2, 1))
+    refused = controllers.apply(AdminCommand(1, 9, 9, Readdress(2, ("new",)), disclaimed=LOST, claimant="recovered"))
+    assert "was abandoned" in refused.text

@@ -21,7 +21,7 @@ class ShardLosses(NamedTuple):
     Attributes:
         served: gid → shards that this group still serves, so that nothing is lost.
         frozen: gid → shards of which this group has the copy that was frozen for the lost one.
-        unknown: gid → shards that came from this group, which does not respond or lists too many copies.
+        unknown: gid → shards that this group may have, but it does not respond or lists too many copies.
         emptied: shards that only the lost group had.
     """
 
@@ -41,7 +41,7 @@ class ShardLosses(NamedTuple):
             for at, shards in self.frozen.items()
         ]
         lines += [
-            f"{_name(shards)}: it is unknown whether group {at} still has a copy. If it has none, ALL KEYS ARE LOST"
+            f"{_name(shards)}: it is unknown whether group {at} has a copy. If it has none, ALL KEYS ARE LOST"
             for at, shards in self.unknown.items()
         ]
         if self.emptied:
@@ -80,9 +80,14 @@ async def find_loss(
         return history[owner.num].sources[shard]
 
     for shard, owner in enumerate(newest.holders):
+        silent = None  # a later holder that may have received the shard
         while owner is not None and (owner.gid, owner.joined) != (gid, group.joined):
-            owner = None if _has_whole_copy(report, shard, owner) else await source_of(shard, owner)
-        if owner is not None:
+            phase = _phase_at(report, shard, owner)
+            silent = owner if phase is None else silent
+            owner = await source_of(shard, owner) if phase in (None, "pulling") else None
+        if owner is not None and silent is not None:
+            loss.unknown.setdefault(silent.gid, []).append(shard)
+        elif owner is not None:
             _classify(loss, report, shard, await source_of(shard, owner))
     return loss
 
@@ -116,10 +121,6 @@ def _phase_at(report: ClusterReport, shard: int, owner: ShardOwner) -> str | Non
         if (copy.shard, copy.num) == (shard, owner.num) and copy.phase != "owed":
             return copy.phase
     return "" if member is not NO_MEMBER and member.has_configuration(owner.num) else None
-
-
-def _has_whole_copy(report: ClusterReport, shard: int, owner: ShardOwner) -> bool:
-    return _phase_at(report, shard, owner) not in (None, "pulling")
 
 
 def _classify(loss: ShardLosses, report: ClusterReport, shard: int, source: ShardOwner | None) -> None:
