@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from twisted.internet.defer import CancelledError, ensureDeferred, fail
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail
+from twisted.internet.task import Clock
 
 from tests.client import fake_cluster as fake
 from tests.client.fake_cluster import FakeCluster
@@ -14,17 +15,21 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
-from twisted_kv.interfaces import CallNotAuthorized, NotSent
+from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.state_machine.commands import READS, Done, Read, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.transport.protocol import (
+    ANSWERS,
     CTL_NEXT,
+    FIND_LEADER,
     KV_READ,
     KV_WATCH,
+    RELAY,
     Busy,
     NotLeading,
     Outcomes,
+    ReachableLeader,
     Rejected,
     Unsettled,
     WrongCluster,
@@ -382,3 +387,24 @@ def test_no_request_waits_for_servers_that_were_replaced(cluster: FakeCluster, c
     client.is_retired, cluster.network.cut = True, dict.fromkeys(client.endpoints, NotSent)
     with pytest.raises(Unavailable):
         cluster.result(ensureDeferred(client.call(KV_READ, BODY, 10.0, False)), seconds=0.1)
+
+
+def test_a_large_request_is_relayed_although_the_silent_servers_cannot_be_told_apart():
+    """Their checks end at different times, and the follower repeats its hint meanwhile."""
+    clock, verbs = Clock(), []
+
+    class Network:
+        def call(self, endpoint, verb, body, timeout, limit=None):
+            verbs.append(verb)
+            answer = Deferred(lambda _: timer.cancel())
+            if endpoint == "follower" and verb == FIND_LEADER:
+                timer = clock.callLater(0.002, answer.callback, ANSWERS.encode(ReachableLeader(3, 1, "internal")))
+            else:
+                timer = clock.callLater(timeout, answer.errback, LostAnswer("silence"))
+            return answer
+
+    client = LeaderClient(["leader", "other", "follower"], clock, Zero(), Network())
+    ensureDeferred(client.call(KV_READ, bytes(100_000), 60, False)).addErrback(lambda _: None)
+    clock.pump([0.01] * 250)
+    assert RELAY in verbs
+    client.close()

@@ -396,12 +396,12 @@ class LeaderMonitor:
         for each in self.servers:
             if each.endpoint == answer.endpoint and each is not server and each.misfit is None:
                 each.node = answer.leader
-        if self._is_doubted():
+        if self._is_doubted() and self._relay != relay:  # the same hint must not restart checks that have failed
             self._relay = None
             for each in self._servers_of(answer.leader):
                 self._check(each)
-            if self._is_doubted():
-                self._relay, server.ask_at = relay, max(server.ask_at, self._clock.seconds() + CHECK_SECONDS)
+        if self._is_doubted():
+            self._relay, server.ask_at = relay, max(server.ask_at, self._clock.seconds() + CHECK_SECONDS)
 
     def _is_doubted(self) -> bool:
         route = self.route
