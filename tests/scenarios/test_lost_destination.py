@@ -202,6 +202,14 @@ def test_the_losses_are_listed_before_a_group_is_abandoned(is_source_down):
             store.find_loss()
 
 
+def test_a_frozen_copy_is_listed_although_the_next_owner_is_down():
+    with opened() as store:
+        store.kill_destination_when("frozen")
+        store.cluster.kill(*store.cluster.groups[THIRD])
+        store.cluster.run(store.admin.move(0, THIRD))
+        assert store.find_loss().frozen == {SOURCE: [0]}
+
+
 def test_a_group_that_runs_is_not_abandoned():
     with opened() as store, pytest.raises(Exception, match="is not lost"):
         store.abandon()

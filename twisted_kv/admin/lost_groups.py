@@ -85,10 +85,8 @@ async def find_loss(
             phase = _phase_at(report, shard, owner)
             silent = owner if phase is None else silent
             owner = await source_of(shard, owner) if phase in (None, "pulling") else None
-        if owner is not None and silent is not None:
-            loss.unknown.setdefault(silent.gid, []).append(shard)
-        elif owner is not None:
-            _classify(loss, report, shard, await source_of(shard, owner))
+        if owner is not None:
+            _classify(loss, report, shard, await source_of(shard, owner), silent)
     return loss
 
 
@@ -123,10 +121,12 @@ def _phase_at(report: ClusterReport, shard: int, owner: ShardOwner) -> str | Non
     return "" if member is not NO_MEMBER and member.has_configuration(owner.num) else None
 
 
-def _classify(loss: ShardLosses, report: ClusterReport, shard: int, source: ShardOwner | None) -> None:
+def _classify(
+    loss: ShardLosses, report: ClusterReport, shard: int, source: ShardOwner | None, silent: ShardOwner | None
+) -> None:
     phase = "" if source is None else _phase_at(report, shard, source)
     if source is None or phase == "":
-        loss.emptied.append(shard)
+        (loss.emptied if silent is None else loss.unknown.setdefault(silent.gid, [])).append(shard)
     else:
         kind = loss.unknown if phase is None else loss.frozen if phase == "leaving" else loss.served
         kind.setdefault(source.gid, []).append(shard)
