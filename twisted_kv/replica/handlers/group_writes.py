@@ -256,7 +256,7 @@ class GroupWrites(Handlers):
         counted = sum([extent.keys for extent in write.extents.values()])
         keys = self._size_if_long(write.command.operations[0], None) or counted
         if keys == LARGE_VALUE and is_long(counted):
-            keys = lane_keys()
+            keys = float(lane_keys())
         return ensureDeferred(self._write_long(write, keys, proceed, patience))
 
     async def _write_long(self, write: CheckedWrite, keys: float, proceed: Proceed, patience: Patience) -> Any:
@@ -275,7 +275,7 @@ class GroupWrites(Handlers):
             patience = patience._replace(blocks_locks=True)
         since = self.long_work.note_arrival(write.caller, id_, keys)
         if keys == LARGE_VALUE and id_[0] in self._machine.held:
-            keys = lane_keys()  # for this attempt only: the hold may end long before the lane is free
+            keys = float(lane_keys())  # for this attempt only: the hold may end long before the lane is free
         try:
             if not await self.long_work.begin(write.caller, id_, keys, patience, self._is_cross_group(operation)):
                 return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
@@ -287,7 +287,7 @@ class GroupWrites(Handlers):
             if not (permitted.is_large_value and id_[0] in self._machine.held):
                 with suppress(NeedsPermit):
                     return await self._check_steps(permitted, proceed)
-                keys = lane_keys()
+                keys = float(lane_keys())
             end_permit()
         finally:
             is_decided = lambda: not self._is_leader() or not spanning.are_open([id_])  # noqa: E731
