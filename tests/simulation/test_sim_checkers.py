@@ -33,8 +33,8 @@ from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.tasks import coordinator
-from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.reconciler import NotReady
+from twisted_kv.replica.tasks.shard_pulls import ShardPulls
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.checkers import CHECKERS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
@@ -527,7 +527,7 @@ def never_delete_a_copy(monkeypatch):
     async def ask_drop(self, chore):
         raise NotReady
 
-    monkeypatch.setattr(GroupTasks, "delete_at_source", ask_drop)
+    monkeypatch.setattr(ShardPulls, "delete_at_source", ask_drop)
     monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 5.0)
     return run(monkeypatch, "churn")
 

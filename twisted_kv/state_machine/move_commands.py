@@ -98,6 +98,7 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
         level: the feature level of the destination. Its members would stop at rows of a higher one.
         holder: the copy in the destination group; None from an older server.
         is_rescue: the destination replaces an abandoned group, for which the copy is frozen.
+        is_early: the destination is still copying other shards, so even a small copy is not frozen yet.
     """
 
     shard: int
@@ -112,6 +113,7 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     level: int = 0
     holder: ShardOwner | None = None
     is_rescue: bool = False
+    is_early: bool = False
 
 
 class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):

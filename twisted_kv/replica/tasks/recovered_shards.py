@@ -62,6 +62,7 @@ class RecoveredShards:
         clock: IReactorTime,
         configuration: FetchConfiguration,
         commit: Commit,
+        lost_groups: LostGroups,
     ) -> None:
         self._gid = gid
         self._replica = replica
@@ -70,7 +71,7 @@ class RecoveredShards:
         self._clock = clock
         self._configuration = configuration
         self._commit = commit
-        self._lost_groups = LostGroups(configuration, clock)
+        self._lost_groups = lost_groups
         # (shard, configuration number) → since when the old owner has said that it has no such copy any more.
         self._gone_since: dict[tuple[int, int], float] = {}
         self._given_up: set[tuple[int, int]] = set()

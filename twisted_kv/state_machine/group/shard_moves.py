@@ -309,7 +309,7 @@ class ShardMoves:
             return PullAnswer("wait")
         frozen, bytes_max = is_frozen(copy.state), min(query.bytes_max, ROWS_CHUNK_BYTES)
         # A copy that fits into one chunk is frozen at once: one request then moves all of it.
-        small = query.cursor == BEGINNING and copy.contents.bytes <= bytes_max
+        small = query.cursor == BEGINNING and copy.contents.bytes <= bytes_max and not query.is_early
         # Old commands may follow in the log, and no change log records what they change.
         if not frozen and (query.freeze or small or not self.group_state.levels.has_begun):
             return PullAnswer("handing")

@@ -1,0 +1,283 @@
+"""The destination's part of a move: copy a shard in chunks, and then have the source delete it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.constants import COPY_CHUNK_BYTES
+from twisted_kv.errors import KVError
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.handlers.backup_pauses import BackupPauses
+from twisted_kv.replica.handlers.move_commits import commit_move
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.tasks.freeze_barrier import FreezeBarrier
+from twisted_kv.replica.tasks.lost_sources import LostGroups
+from twisted_kv.replica.tasks.memory_watch import MemoryWatch
+from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration, OldOwners
+from twisted_kv.replica.tasks.reconciler import NotReady, task_key
+from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards, with_new_numbers
+from twisted_kv.scheduling.callers import BEGUN_WORK
+from twisted_kv.state_machine.commands import (
+    GROUP_COMMANDS,
+    Done,
+    Read,
+)
+from twisted_kv.state_machine.configuration import ShardOwner
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
+from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Install, PullAnswer, PullRows, Rescue
+from twisted_kv.state_machine.rows import BEGINNING, Cursor
+from twisted_kv.transport.protocol import SHARD_DROP, SHARD_PULL
+
+_log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
+WAITING_SECONDS = 3.0
+"""While shards of other groups are copied, the old owners of the waiting ones get a request so often: after
+NEW_OWNER_TIMEOUT_SECONDS without one they might freeze them."""
+NO_ROOM_SECONDS = 0.4
+"""The pause before a shard that does not fit into the memory is asked for again."""
+
+
+class ShardPulls:
+    """Executes the tasks Pull and AskDrop.
+
+    Args:
+        ask: sends a request to the leader among some endpoints.
+        pauses: during which no shard is copied.
+        find_blocking: returns the copies that block the next configuration.
+
+    Attributes:
+        recovered: handles the moves that lost servers were part of.
+    """
+
+    def __init__(
+        self,
+        parts: MemberParts,
+        replica: Replica,
+        machine: GroupMachine,
+        ask: LeaderCall,
+        pauses: BackupPauses,
+        memory_watch: MemoryWatch,
+        configuration: FetchConfiguration,
+        find_blocking: Callable[[], Awaitable[list[tuple[int, int]]]],
+    ) -> None:
+        gid, clock = parts.gid, parts.clock
+        assert parts.ask_controllers is not None
+        self._gid = gid
+        self._clock = clock
+        self._stats = parts.stats
+        self._has_limit = parts.memory.is_limited
+        self._replica = replica
+        self._machine = machine
+        self._ask = ask
+        self._pauses = pauses
+        self._memory_watch = memory_watch
+        self._configuration = configuration
+        self._find_blocking = find_blocking
+        self._barrier = FreezeBarrier(machine, clock)
+        self._old_owners = OldOwners(ask, clock, configuration)
+        self._lost_groups = lost = LostGroups(configuration, clock)
+        commit = partial(commit_move, gid, machine, parts.ask_controllers)
+        self.recovered = RecoveredShards(gid, replica, machine, ask, clock, configuration, commit, lost)
+        # (shard, configuration number) → when the first chunk after its freeze was requested.
+        self._frozen_at: dict[tuple[int, int], float] = {}
+        # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
+        self._copying: list[tuple[int, int]] = []
+        self._waiting: set[tuple[int, int]] = set()
+        self._next_check = 0.0
+        self._announcements: Deferred[Any] = succeed(None)
+
+    async def pull(self, task: Pull) -> None:
+        """Copy a shard: fetch its chunks and append them to the log. While one is logged, the next one is requested.
+
+        This ends when the freeze has to be requested, when the state did not expect a chunk, or for a backup.
+        """
+        if self._pauses.is_paused():
+            self._barrier.on_progress(task)
+            raise NotReady
+        if self._barrier.holds(task):
+            raise NotReady
+        with self._pauses.copying():
+            try:
+                if not self._lost_groups.is_known_lost(task.source):
+                    await self._pull(task)
+                    return
+            except (KVError, NotReady):  # new servers may answer at the addresses of the lost ones
+                if not await self._is_abandoned(task.source):
+                    raise
+            await self._replace_lost_source(task)
+
+    async def _is_abandoned(self, owner: ShardOwner) -> bool:
+        return self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(owner)
+
+    async def _replace_lost_source(self, task: Pull) -> None:
+        """Continue with the copy that was frozen for the abandoned source."""
+        source = await self._lost_groups.find_source(task.shard, task.source)
+        # Without this, a move that was cancelled in a later configuration would get an empty shard.
+        newest = (await self._configuration(-1, self._gid)).configuration
+        if newest.num > self._machine.configuration.num and (task.shard, task.num) not in await self._find_blocking():
+            raise NotReady
+        for present in self._pulls_like(task):
+            if source is None:
+                await self._start_empty(present)
+            else:
+                text = "Shard {shard}: its group was abandoned, so the older copy of group {gid} is used"
+                _log.warn(text, event="shard_rescued", shard=task.shard, gid=source.gid)
+                known = await self._configuration(source.num, source.gid)
+                endpoints = newest.endpoints_of(source) or known.configuration.endpoints_of(source)
+                await self._log_chunk(present, PullAnswer("ahead"), Rescue(source, endpoints))
+
+    async def _start_empty(self, task: Pull) -> None:
+        _log.error(
+            "Shard {shard} starts empty: only an abandoned group had it", event="shard_emptied", shard=task.shard
+        )
+        last = with_new_numbers(task, PullAnswer("rows", (), BEGINNING, True, True))
+        await self._log_chunk(task, last, Rescue(task.source, task.endpoints))
+
+    async def _pull(self, task: Pull) -> None:
+        logged: Deferred[bool] = succeed(True)
+        owner, first = (task.source.gid, task.source.joined), task.chunk
+        task = msgspec.structs.replace(task, freeze=self._barrier.release(task))
+        self._copying.append(owner)
+        try:
+            if self._has_limit:
+                # The request for the first chunk could freeze the shard, so this one asks only for its size.
+                self._announce_waiting()
+                await self._require_room(task, await self._old_owners.ask(task, SHARD_PULL, self._no_rows(task)))
+            while True:
+                begun = self._clock.seconds()
+                self._announce_waiting()
+                answer = await self._check_chunk(task, await self._request_chunk(task))
+                await self._require_room(task, answer)
+                # Another leader may have logged a chunk of the same number that ends elsewhere: this one would leave a
+                # gap after it.
+                if not await logged:
+                    return
+                if answer.state == "ahead" and task.chunk > first and self._needs_freeze(task):
+                    break
+                if not task.cursor.walked:
+                    self._barrier.on_progress(task)
+                if answer.state == "rows":
+                    self._frozen_at.setdefault((task.shard, task.num), begun)
+                logged = ensureDeferred(self._log_chunk(task, answer))
+                if answer.level or (answer.state == "ahead" and self._pauses.is_paused()):
+                    await logged
+                    break
+                task = msgspec.structs.replace(task, chunk=task.chunk + 1, cursor=answer.cursor)
+            if answer.state == "ahead":
+                self._barrier.on_caught_up(task)
+        finally:
+            logged.addErrback(lambda _: None)
+            self._copying.remove(owner)
+            if not self._copying:
+                self._announcements.cancel()
+
+    async def _require_room(self, task: Pull, answer: Any) -> None:
+        """Raise NotReady unless a shard of the size in this answer fits into the memory.
+
+        Its old owner then goes on serving it. A shard that was frozen after it had been admitted is always completed.
+        """
+        if not isinstance(answer, PullAnswer) or answer.state not in ("ahead", "rows") or not self._has_limit:
+            return
+        if answer.state == "rows" and task.chunk:
+            return
+        need_bytes = answer.need_bytes or 2 * answer.total_bytes  # older servers send no estimate
+        if not self._memory_watch.admits((task.shard, task.num), need_bytes, has_begun=task.chunk > 0):
+            await deferLater(self._clock, NO_ROOM_SECONDS)
+            raise NotReady
+
+    def _announce_waiting(self) -> None:
+        """Every WAITING_SECONDS, send a request without effect to old owners that have waited since the last time."""
+        if self._clock.seconds() < self._next_check:
+            return
+        self._next_check = self._clock.seconds() + WAITING_SECONDS
+        pulls = [task for task in self._machine.tasks() if isinstance(task, Pull)]
+        one_of_each = {(task.source.gid, task.source.joined): task for task in pulls}
+        before, self._waiting = self._waiting, one_of_each.keys() - self._copying
+        requests = [self._announce(one_of_each[owner]) for owner in sorted(self._waiting & before)]
+        self._announcements = DeferredList(requests, consumeErrors=True)
+
+    def _announce(self, task: Pull) -> Deferred[Any]:
+        return self._ask(self._old_owners.endpoints(task), SHARD_PULL, self._no_rows(task), ASK_SECONDS)
+
+    def _no_rows(self, task: Pull) -> bytes:
+        return self._encode_request(task, NO_ROWS, 0, freeze=False)
+
+    def _encode_request(self, task: Pull, cursor: Cursor, bytes_max: int, freeze: bool) -> bytes:
+        machine = self._machine
+        whose, holder = (task.source.gid, self._gid, machine.cluster), machine.configuration.holders[task.shard]
+        request = PullRows(task.shard, task.source.num, cursor, bytes_max, freeze, *whose, level=machine.level)
+        facts = {"holder": holder, "is_rescue": task.is_rescue, "is_early": self._barrier.is_closed(task)}
+        return PULLS.encode(msgspec.structs.replace(request, **facts))
+
+    def _needs_freeze(self, task: Pull) -> bool:
+        """Return whether the state says now that a shard must be frozen, because changes come too fast."""
+        return any(each.freeze for each in self._pulls_like(task))
+
+    def _pulls_like(self, task: Pull) -> list[Pull]:
+        """Return the present task for the same copy, if there still is one."""
+        return [each for each in self._machine.tasks() if isinstance(each, Pull) and task_key(each) == task_key(task)]
+
+    async def _log_chunk(self, task: Pull, answer: PullAnswer, rescue: Rescue | None = None) -> bool:
+        """Append a chunk to the log; return whether it was the next one of the state."""
+        facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
+        install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts, rescue))
+        self._replica.check_write(len(install))
+        reply = await self._replica.submit(install, BEGUN_WORK)
+        self._count_chunk((task.shard, task.num), len(install), answer.last)
+        return bool(reply == Done(True))
+
+    async def _request_chunk(self, task: Pull) -> Any:
+        request = self._encode_request(task, task.cursor, COPY_CHUNK_BYTES, task.freeze)
+        return await self._old_owners.ask(task, SHARD_PULL, request)
+
+    async def _check_chunk(self, task: Pull, answer: Any) -> PullAnswer:
+        """Return an answer that contains a chunk.
+
+        Raises:
+            NotReady: the source has none yet.
+            Malformed: a run was changed.
+        """
+        if isinstance(answer, PullAnswer) and answer.state != "gone":
+            self.recovered.on_found(task)
+        if not isinstance(answer, PullAnswer) or answer.state not in ("rows", "ahead", "gone"):
+            raise NotReady
+        if answer.state == "gone":
+            # A new leader may not have applied its whole log: after a linearizable read the shard may be complete here.
+            await self._replica.read(Read(()))
+            if task.is_rescue and self._pulls_like(task) and await self.recovered.is_from(task.source, answer):
+                await self._start_empty(task)
+                raise NotReady
+            return await self.recovered.on_gone(task, answer)
+        for run in answer.runs:
+            run.check()
+        return with_new_numbers(task, answer) if task.is_rescue and answer.last else answer
+
+    def _count_chunk(self, copy: tuple[int, int], size: int, last: bool) -> None:
+        """Update the statistics for a chunk; the last one makes the shard available again."""
+        self._stats.shard_bytes_received += size
+        if last:
+            self._stats.shards_received += 1
+            self._stats.move_pauses.observe(self._clock.seconds() - self._frozen_at.pop(copy, self._clock.seconds()))
+
+    async def delete_at_source(self, task: AskDrop) -> None:
+        """Have the old owner delete a shard that was taken over, and record that in the log."""
+        if task.endpoints and not self._lost_groups.is_known_lost(task.source):
+            whose = task.source.gid, self._gid, self._machine.cluster
+            drop = GROUP_COMMANDS.encode(Drop(task.shard, task.source.num, *whose))
+            try:
+                answer = await self._old_owners.ask(task, SHARD_DROP, drop)
+                if not (isinstance(answer, Done) and answer.value is True):
+                    raise NotReady
+            except (KVError, NotReady):
+                if not await self._is_abandoned(task.source):
+                    raise
+        await self._replica.submit(GROUP_COMMANDS.encode(Dropped(task.shard, task.source.num)))
