@@ -70,7 +70,7 @@ async def find_loss(
         CommandRefused: there is no such group, it was abandoned already, or one of its servers responds.
     """
     newest = await admin.query(-1, timeout=timeout)
-    group = await _find_lost_member(admin, newest, gid, timeout)
+    group = await find_lost_member(admin, newest, gid, timeout)
     report = await StatusCollector(network, controllers).collect()
     loss, history = ShardLosses(group, {}, {}, {}, []), {newest.num: newest}
 
@@ -90,7 +90,7 @@ async def find_loss(
     return loss
 
 
-async def _find_lost_member(admin: ControllerClerk, newest: Configuration, gid: int, timeout: float) -> GroupEntry:
+async def find_lost_member(admin: ControllerClerk, newest: Configuration, gid: int, timeout: float) -> GroupEntry:
     """Return the last group with this gid of which no server responds. The gid may have been given to new servers."""
     running: dict[str, list[str]] = {}
     known = [member for member in newest.members + newest.former[::-1] if member.gid == gid]

@@ -8,7 +8,7 @@ The barrier is only the policy of the present leader. It is not replicated, and 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
@@ -34,6 +34,7 @@ class FreezeBarrier:
         self._progress_at: dict[int, float] = {}
         # The waiting copies. Each was still served at its last chunk, so a frozen one never waits.
         self._held: set[tuple[int, int]] = set()
+        self._exempt: set[tuple[int, int]] = set()
 
     def is_closed(self, task: Pull) -> bool:
         """Return whether other shards of the same configuration are being copied."""
@@ -41,7 +42,12 @@ class FreezeBarrier:
         uncopied, now = self._uncopied.get(task.num, ()), self._clock.seconds()
         if self._machine.level < MOVES_LEVEL or len(uncopied) == (task.shard in uncopied):
             return False
-        return now - self._progress_at.setdefault(task.num, now) < STALLED_SECONDS
+        is_stalled = now - self._progress_at.setdefault(task.num, now) >= STALLED_SECONDS
+        return not is_stalled and (task.shard, task.num) not in self._exempt
+
+    def exempt(self, blocking: Iterable[tuple[int, int]]) -> None:
+        """Let the copies pass that block the next configuration. Their moves can no longer be cancelled anyway."""
+        self._exempt = {*blocking}
 
     def on_progress(self, task: Pull) -> None:
         """Record that the copies of a configuration are not stalled."""

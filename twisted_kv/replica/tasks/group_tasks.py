@@ -168,8 +168,10 @@ class GroupTasks(Tasks):
         return {name: value for name, value in found.items() if value} | self._memory_watch.status()
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
-        """Execute a task. A recovered group executes none before it has the claim of its gid."""
-        if self.claim is ClaimState.MISSING:
+        """Execute a task. A recovered group executes none before it has the claim of its gid, and a group
+        that may have been abandoned completes no shard."""
+        may_be_abandoned = self.claim is ClaimState.ASSUMED and self._machine.level >= MOVES_LEVEL
+        if self.claim is ClaimState.MISSING or (may_be_abandoned and isinstance(task, Pull)):
             await self._replica.read(Read(()))
             await self._claim.confirm()
         await function(task)
@@ -187,7 +189,8 @@ class GroupTasks(Tasks):
         await self._replica.read(Read(()))
         mine = await self._claim.is_mine(answer)
         if self._machine.level >= MOVES_LEVEL:
-            while self._machine.find_blocking(answer.configuration, mine):
+            while blocking := self._machine.find_blocking(answer.configuration, mine):
+                self._pulls.barrier.exempt(blocking)
                 await deferLater(self._clock, PAUSE_SECONDS)
                 if not self._machine.find_blocking(answer.configuration, mine):
                     raise NotReady  # the claim may have changed meanwhile

@@ -30,7 +30,7 @@ from twisted_kv.state_machine.commands import (
     Done,
     Read,
 )
-from twisted_kv.state_machine.configuration import ShardOwner
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
@@ -55,6 +55,7 @@ class ShardPulls:
         find_blocking: returns the copies that block the next configuration.
 
     Attributes:
+        barrier: decides when to request a freeze.
         recovered: handles the moves that lost servers were part of.
     """
 
@@ -82,7 +83,7 @@ class ShardPulls:
         self._memory_watch = memory_watch
         self._configuration = configuration
         self._find_blocking = find_blocking
-        self._barrier = FreezeBarrier(machine, clock)
+        self.barrier = FreezeBarrier(machine, clock)
         self._old_owners = OldOwners(ask, clock, configuration)
         self._lost_groups = lost = LostGroups(configuration, clock)
         commit = partial(commit_move, gid, machine, parts.ask_controllers)
@@ -101,9 +102,9 @@ class ShardPulls:
         This ends when the freeze has to be requested, when the state did not expect a chunk, or for a backup.
         """
         if self._pauses.is_paused():
-            self._barrier.on_progress(task)
+            self.barrier.on_progress(task)
             raise NotReady
-        if self._barrier.holds(task):
+        if self.barrier.holds(task):
             raise NotReady
         with self._pauses.copying():
             try:
@@ -121,10 +122,7 @@ class ShardPulls:
     async def _replace_lost_source(self, task: Pull) -> None:
         """Continue with the copy that was frozen for the abandoned source."""
         source = await self._lost_groups.find_source(task.shard, task.source)
-        # Without this, a move that was cancelled in a later configuration would get an empty shard.
-        newest = (await self._configuration(-1, self._gid)).configuration
-        if newest.num > self._machine.configuration.num and (task.shard, task.num) not in await self._find_blocking():
-            raise NotReady
+        newest = await self._require_not_cancelled(task)  # it would get an empty shard
         for present in self._pulls_like(task):
             if source is None:
                 await self._start_empty(present)
@@ -134,6 +132,13 @@ class ShardPulls:
                 known = await self._configuration(source.num, source.gid)
                 endpoints = newest.endpoints_of(source) or known.configuration.endpoints_of(source)
                 await self._log_chunk(present, PullAnswer("ahead"), Rescue(source, endpoints))
+
+    async def _require_not_cancelled(self, task: Pull) -> Configuration:
+        """Raise NotReady if a later configuration may cancel a move; otherwise return the newest one."""
+        newest = (await self._configuration(-1, self._gid)).configuration
+        if newest.num > self._machine.configuration.num and (task.shard, task.num) not in await self._find_blocking():
+            raise NotReady
+        return newest
 
     async def _start_empty(self, task: Pull) -> None:
         _log.error(
@@ -145,7 +150,7 @@ class ShardPulls:
     async def _pull(self, task: Pull) -> None:
         logged: Deferred[bool] = succeed(True)
         owner, first = (task.source.gid, task.source.joined), task.chunk
-        task = msgspec.structs.replace(task, freeze=self._barrier.release(task))
+        task = msgspec.structs.replace(task, freeze=self.barrier.release(task))
         self._copying.append(owner)
         try:
             if self._has_limit:
@@ -164,7 +169,7 @@ class ShardPulls:
                 if answer.state == "ahead" and task.chunk > first and self._needs_freeze(task):
                     break
                 if not task.cursor.walked:
-                    self._barrier.on_progress(task)
+                    self.barrier.on_progress(task)
                 if answer.state == "rows":
                     self._frozen_at.setdefault((task.shard, task.num), begun)
                 logged = ensureDeferred(self._log_chunk(task, answer))
@@ -173,7 +178,7 @@ class ShardPulls:
                     break
                 task = msgspec.structs.replace(task, chunk=task.chunk + 1, cursor=answer.cursor)
             if answer.state == "ahead":
-                self._barrier.on_caught_up(task)
+                self.barrier.on_caught_up(task)
         finally:
             logged.addErrback(lambda _: None)
             self._copying.remove(owner)
@@ -215,7 +220,7 @@ class ShardPulls:
         machine = self._machine
         whose, holder = (task.source.gid, self._gid, machine.cluster), machine.configuration.holders[task.shard]
         request = PullRows(task.shard, task.source.num, cursor, bytes_max, freeze, *whose, level=machine.level)
-        facts = {"holder": holder, "is_rescue": task.is_rescue, "is_early": self._barrier.is_closed(task)}
+        facts = {"holder": holder, "is_rescue": task.is_rescue, "is_early": self.barrier.is_closed(task)}
         return PULLS.encode(msgspec.structs.replace(request, **facts))
 
     def _needs_freeze(self, task: Pull) -> bool:
@@ -253,6 +258,8 @@ class ShardPulls:
         if answer.state == "gone":
             # A new leader may not have applied its whole log: after a linearizable read the shard may be complete here.
             await self._replica.read(Read(()))
+            if self._machine.level >= MOVES_LEVEL:
+                await self._require_not_cancelled(task)  # then the shard may have gone elsewhere, which is no error
             if task.is_rescue and self._pulls_like(task) and await self.recovered.is_from(task.source, answer):
                 await self._start_empty(task)
                 raise NotReady

@@ -52,6 +52,7 @@ CHANGED_ONCE: Final = "changed once"
 LINEARIZABLE: Final = "linearizable"
 SERIALIZABLE: Final = "serializable"
 FAILURE_STAYS: Final = "a failure stays where it is"
+UNFROZEN_AVAILABLE: Final = "unfrozen shards stay available"
 LIGHT_CALLS: Final = "light calls go on"
 LARGE_WORK_ENDS: Final = "large work ends"
 ALL_ADVANCE: Final = "every party advances"
@@ -116,6 +117,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     LINEARIZABLE: "the calls on each key have an order in which one register would return the same results",
     SERIALIZABLE: "transactions over several keys have a serial order, and every read and backup has the whole sum",
     FAILURE_STAYS: "while a group is down, calls that need neither it nor its locked keys succeed in bounded time",
+    UNFROZEN_AVAILABLE: "while a destination is dead, calls succeed on each shard that was not frozen for it",
     LIGHT_CALLS: "while something is slow, large or cut off, small calls on other keys succeed in bounded time",
     LARGE_WORK_ENDS: "large requests succeed, and a member catches up under writes, also over slow links",
     ALL_ADVANCE: "under too much long work, each caller finishes some, and the group does its own duties in time",

@@ -22,6 +22,7 @@ from twisted_kv.simulation.checkers.checkers import (
     ChangeId,
     ReportViolation,
 )
+from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
@@ -153,6 +154,10 @@ class ConfigurationChecker:
 
     def _replace_claims(self, value: AdminCommand) -> bool:
         """Give the claims of a group to the one that was recovered from it; return whether there were any."""
+        if isinstance(value.change, Abandon):
+            own = (value.change.gid, value.change.joined)
+            lost = [key for key, identity in self._claims.items() if identity == self._claims.get(own)]
+            self._claims.update(dict.fromkeys([own, *lost], LOST))
         replaced = [key for key, identity in self._claims.items() if value.claimant and identity == value.disclaimed]
         self._claims.update(dict.fromkeys(replaced, value.claimant))
         return bool(replaced)

@@ -234,6 +234,8 @@ class _GroupCoverage:
                     self._coverage.reach("install repeated")
                 elif any(None in decode_run(run).values.values() for run in value.runs):
                     self._coverage.reach("key deleted while its shard was copied")
+                if reply.value and value.rescue is not None and not value.last:
+                    self._coverage.reach("frozen copy rescued")
                 if reply.value and value.last:
                     self._on_arrival(value.shard, machine)
             case Drop():

@@ -147,6 +147,10 @@ class MigrationChecker:
         received = [shard for shard, index in held.items() if index >= first]
         return LostWrites([*held], received, {(key, value) for index, key, value in before.writes if index >= first})
 
+    def shards_held_by(self, gid: int) -> list[int]:
+        """Return the shards of which a group has the newest whole copy."""
+        return sorted(shard for shard, holder in self._holders.items() if holder.gid == gid)
+
     def _on_served(self, gid: int, index: int, shard: int, machine: Any, name: str) -> None:
         num = machine.shard_table.current(shard).num
         if self._is_outdated(shard, num):
@@ -218,11 +222,14 @@ class MigrationChecker:
                 self._on_install(group, value, name)
                 if value.rescue is not None:
                     self._rescues[value.shard, value.num] = value.rescue.source
-                    self.model.forget([value.shard])  # the abandoned group may have served it
+                    if value.last or self._is_outdated(value.shard, value.rescue.source.num):
+                        self.model.forget([value.shard])  # the abandoned group has had it
                 if value.last:
                     self._check_copy(value, machine, name)
                     self._on_whole_copy(gid, index, value.shard, value.num)
                 if value.last and not self._is_outdated(value.shard, value.num):
+                    if (value.shard, value.num) in self._rescues:
+                        self.model.begin_generation(value.shard, value.num + 1)
                     if group.identity:
                         self.model.skip_numbers(value.shard, recoveries)
                     self.model.check_copy(value.shard, machine, name)

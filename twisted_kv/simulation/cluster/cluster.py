@@ -347,7 +347,7 @@ class Cluster(ReplaceableMembers):
 
     def _replay_command(self, gid: int, verb: str, command: bytes) -> None:
         """Send an old command to the leader of a group, on the clock of that host (nemesis/replayed_commands.py)."""
-        name = self.leader(gid)
+        name = self.leader(gid) if gid in self._specs else None
         if name is not None:
             boot = self._running[name]
             boot.host.clock.callLater(0, self._replay_at_leader, boot, verb, command)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from random import Random
 from typing import NamedTuple
 
@@ -69,6 +70,27 @@ class ReplaceableMembers(ClusterState):
         """A member was removed from its group."""
         self.lose(name)
         self._specs[self._by_name[name].key].remove(self._by_name[name])
+
+    def lose_group(self, gid: int) -> None:
+        """Kill all members of a group for ever."""
+        for name in self.groups[gid]:
+            self.lose(name)
+
+    def forget_group(self, gid: int) -> None:
+        """Nobody tries to use a lost group any more."""
+        del self._specs[gid]
+
+    @contextmanager
+    def returning(self, names: Sequence[str]) -> Iterator[None]:
+        """Run the members of a forgotten group. They may stop by themselves."""
+        gid = self._by_name[names[0]].key
+        self._specs[gid] = [self._by_name[name] for name in names]
+        for name in names:
+            self.expect_removal(name)
+            self.restart(name)
+        yield
+        self.lose_group(gid)
+        self.forget_group(gid)
 
     def lose_majority(self, gid: int, random: Random, left: Sequence[str] = ()) -> LostMajority | None:
         """Stop all members of a group, lose most of them for ever, and continue with what is left.

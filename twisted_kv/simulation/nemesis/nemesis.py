@@ -34,6 +34,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
 
     def start(self) -> None:
         """Apply the plan's network conditions, and start injecting faults."""
+        self._is_calm = False
         self._cluster.hub.conditions = self._plan.conditions
         if self._faults:
             self._schedule_next()

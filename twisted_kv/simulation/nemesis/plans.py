@@ -68,6 +68,8 @@ class ShapeHints(msgspec.Struct, frozen=True):
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
             clients are used that would report this.
         mistakes: an operator makes one of these (workloads/mistakes.py), and a founder may lose its directory.
+        lost_phases: the last group joins late, and dies for good in one of these phases of a move to it
+            (workloads/lost_destination.py); "": it does not.
         seconds: duration of the faults, unless the run is short.
         is_short: few clients call for a short time, so that thousands of runs are possible.
         self_changing: probability that the last group is one of two servers, or has a spare.
@@ -96,6 +98,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
     recoveries: bool = False
     old_directories: bool = False
     mistakes: tuple[str, ...] = ()
+    lost_phases: tuple[str, ...] = ()
     is_short: bool = False
     self_changing: float = 0.2
     spanning: bool = False
@@ -299,6 +302,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 coordination=1.0,
                 self_changing=0.0,
                 spanning=True,
+                lost_phases=("", "", "ordered", "copying", "frozen", "frozen", "serving"),
             ),
             consensus=MIXED,
         ),

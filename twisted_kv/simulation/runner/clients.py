@@ -65,6 +65,8 @@ WATCHED_PREFIXES: Final = ("", f"{{{SHARED_TAG}}}/")
 LEASED_TAGS: Final = (SHARED_TAG, "key1", "key2")
 SHORT_RUN_SHARE: Final = 0.4
 """Probability that a short run has something that takes long."""
+OUTAGE_CHURN_SECONDS: Final = (0.3, 3.0)
+"""A run with a lost destination is several times as long, and has about as many configurations as the others."""
 HOLDERS_MAX: Final = (1, 1, 2)
 
 _CHECKERS: Final[dict[type, str]] = {
@@ -288,7 +290,7 @@ class RunClients:
                 SHARDS,
                 self._world.clock,
                 self._world.random_for(name),
-                self._plan.churn_seconds or (0.0, 0.0),
+                OUTAGE_CHURN_SECONDS if self._shape.lost_phase else self._plan.churn_seconds or (0.0, 0.0),
                 timeout=self._timeout(number),
                 favourites=busy_shards,
             )

@@ -120,9 +120,9 @@ class RecoveryPhase:
         """Return gid → names of all members, with the controllers as CONTROLLERS, and without rivals."""
         return {gid: names for gid, names in self._cluster.groups.items() if gid >= 0}
 
-    def form_cluster(self) -> None:
-        """Join all groups of a new cluster, and wait until it serves."""
-        self.join_all_groups()
+    def form_cluster(self, without: int | None = None) -> None:
+        """Join the groups of a new cluster, and wait until it serves."""
+        self.join_all_groups(without)
         self._wait_until_settled(self.all_members(), "at the beginning")
 
     def isolate_minorities(self, clients: Sequence[str]) -> Mapping[int, Sequence[str]]:
@@ -192,14 +192,17 @@ class RecoveryPhase:
             missing = "; ".join([watcher.missing for watcher in watchers if not watcher.is_complete])
             raise RecoveryTimeout(WATCHES, f"after {RECOVERY_SECONDS} s, a watch has not returned {missing}")
 
-    def join_all_groups(self) -> None:
-        """Join all groups, so that all data is served."""
+    def join_all_groups(self, without: int | None = None) -> None:
+        """Join all groups, so that all data is served. A lost group may have been joined again; it leaves."""
+        living = [gid for gid in self._groups if gid in self._cluster.groups and gid != without]
         result: list[Any] = []
         admin = CheckedControllerClerk(self._cluster, f"admin at {self._world.clock.seconds():.0f} s")
 
         async def join() -> None:
             joined = (await admin.query(-1, timeout=FORM_SECONDS)).groups
-            missing = {gid: self._cluster.endpoints(gid) for gid in self._groups if gid not in joined}
+            if lost := joined.keys() - self._cluster.groups.keys():
+                joined = (await admin.leave(sorted(lost), timeout=FORM_SECONDS)).groups
+            missing = {gid: self._cluster.endpoints(gid) for gid in living if gid not in joined}
             if missing:
                 await admin.join(missing, timeout=FORM_SECONDS)
             for gid, endpoints in {**joined, **missing}.items():

@@ -55,6 +55,7 @@ class Shape(msgspec.Struct, frozen=True):
         short_lived_key_clients: clients with short-lived keys.
         replacements, recoveries, old_directories: as in ``ShapeHints``.
         mistake: one of ``ShapeHints.mistakes``, or "".
+        lost_phase: one of ``ShapeHints.lost_phases``, or "".
         wipes_founder: a server loses its directory while its group forms.
         is_short: as in ``ShapeHints``. Only some of the clients with scans, leases, watches and locks are used, and the
             idle cluster is checked in some runs only.
@@ -92,6 +93,7 @@ class Shape(msgspec.Struct, frozen=True):
     recoveries: bool = False
     old_directories: bool = False
     mistake: str = ""
+    lost_phase: str = ""
     wipes_founder: bool = False
     is_short: bool = False
     spares: Mapping[int, int] = {}
@@ -134,7 +136,9 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         old_directories=hints.old_directories,
         is_short=hints.is_short,
     )
-    if shape.old_directories:
+    if hints.lost_phases:
+        shape = msgspec.structs.replace(shape, lost_phase=one_of(random, hints.lost_phases))
+    if shape.old_directories or shape.lost_phase == "serving":
         # With lost deletions, the linearizability check would take too long.
         simple = {"full_mix": False, "conditional": 0.0, "coordination": False}
         shape = msgspec.structs.replace(shape, single_writer_clients=0, **simple)

@@ -51,6 +51,7 @@ from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECON
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
 from twisted_kv.simulation.runner.run_parameters import Shape, draw_consensus, draw_shape
 from twisted_kv.simulation.workloads.hostile_clients import HostileClient
+from twisted_kv.simulation.workloads.lost_destination import LostDestination
 from twisted_kv.simulation.workloads.mistakes import MISTAKES, wipe_founder
 from twisted_kv.simulation.workloads.operators import GroupRecoverer, Operator, ServerReplacer
 from twisted_kv.simulation.workloads.users import UserWorkload
@@ -218,6 +219,7 @@ class SingleRun(ClusterRun):
             self._operators.append(MISTAKES[shape.mistake](world, self._cluster, self._history))
         if shape.wipes_founder:
             wipe_founder(world, self._cluster)
+        self._loss = LostDestination(world, self._cluster, self._history, shape.lost_phase) if shape.lost_phase else None
         self._late_events: list[Event] = []
         self._hostile_clients = list(self._make_hostile_clients())
         watch = self._cluster.checker
@@ -245,7 +247,7 @@ class SingleRun(ClusterRun):
         self.world.trace.record_notable(RUN, "begins", plan=self._plan.name, shape=self._shape)
         if self._plan.consensus != RAFT.name:
             self.world.trace.record_notable(RUN, "uses cores", cores=self._consensus)
-        self._recovery.form_cluster()
+        self._recovery.form_cluster(without=self._loss and self._loss.gid)
         if self._users is not None:
             self._users.permit_everything()
         if not self._shape.wire and not self._operators:
@@ -335,10 +337,12 @@ class SingleRun(ClusterRun):
         for actor in self._users.actors if self._users is not None else ():
             actor.start()
         self._clients.start_replacing_clerks()
-        if self._plan.churn_seconds is not None:
-            for each in self._clients.administrators:
+        if self._loss is not None:
+            self._loss.run(self._nemesis, self._clients.administrators, self._shape.seconds)
+        else:
+            for each in self._clients.administrators if self._plan.churn_seconds is not None else ():
                 each.start()
-        self.world.run_for(self._shape.seconds)
+            self.world.run_for(self._shape.seconds)
         self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, EXTRA_SECONDS_MAX)
         self._writes_during = self._writes_since()
 

@@ -134,6 +134,9 @@ class Administrator(Actor):
         groups: gid → endpoints of every group, joined or not.
         shards: number of shards.
         favourites: shards that it moves often; may be empty.
+
+    Attributes:
+        keeps_a_group: it does not let all groups leave.
     """
 
     def __init__(
@@ -156,6 +159,7 @@ class Administrator(Actor):
         self._favourites = favourites
         self._pause_factor = FAVOURITE_PAUSE_FACTOR if favourites else 1.0
         self.changes = 0
+        self.keeps_a_group = False
 
     async def _act(self) -> None:
         await deferLater(self._clock, between(self._random, *self._pause_seconds) * self._pause_factor)
@@ -182,6 +186,8 @@ class Administrator(Actor):
             await self._clerk.join({gid: self._groups[gid] for gid in chosen}, timeout=self._timeout)
         elif drawn < 0.75:
             leaving = [gid for gid in joined if self._random.random() < 0.4] or [one_of(self._random, joined)]
+            if self.keeps_a_group and leaving == joined:
+                return
             await self._clerk.leave(leaving, timeout=self._timeout)
         else:
             shard = one_of(self._random, range(self._shards))

@@ -164,7 +164,20 @@ MEMORY_EVENTS: Final[Mapping[str, str]] = {
 }
 """Likewise, of the plan "memory"."""
 
-COUNTED_EVENTS: Final = frozenset({*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS, *OUTAGE_EVENTS, *MEMORY_EVENTS})
+DESTINATION_EVENTS: Final[Mapping[str, str]] = {
+    "destination lost while ordered": "A new group died for good when a source had applied a move to it.",
+    "destination lost while copying": "A new group died for good after some chunks of a shard.",
+    "destination lost while frozen": "A new group died for good between the freeze and the last chunk.",
+    "destination lost while serving": "A new group died for good when it had begun to serve a shard.",
+    "shard served for a lost destination": "The availability of a shard was checked whose destination was dead.",
+    "frozen copy rescued": "A group received the copy that was frozen for an abandoned one.",
+    "abandoned group returned": "The servers of an abandoned group were started again.",
+}
+"""Likewise, of the plan "destinations"."""
+
+COUNTED_EVENTS: Final = frozenset(
+    {*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS, *OUTAGE_EVENTS, *MEMORY_EVENTS, *DESTINATION_EVENTS}
+)
 
 LIKELY_PLANS: Final[Mapping[str, str]] = {
     "leader with a hung disk": "clocks",

@@ -55,7 +55,7 @@ from twisted_kv.state_machine.shards.migration import (
 )
 from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged, phase_events
-from twisted_kv.state_machine.slices import KEY_WORK, Work
+from twisted_kv.state_machine.slices import KEY_WORK, Work, finish
 
 APPLIED: Final = Done(True)
 IGNORED: Final = Done(False)
@@ -230,6 +230,9 @@ class ShardMoves:
         if command.last:
             copy.contents.finish_install()
             self.arrivals += 1
+            if pulling.is_rescue:
+                # The revision has jumped. Watches begin again, since they may have seen writes that are lost.
+                finish(copy.contents.keep_history(False))
             if self._recoveries:
                 # The group was recovered. Lost servers may have served this copy already.
                 copy.contents.skip_numbers(self._recoveries)

@@ -1,0 +1,171 @@
+"""A destination dies for good during a move, and an operator removes it later, while configurations keep changing.
+
+In between, the other faults pause. Each shard that does not depend on the dead group must stay available.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final
+
+from twisted.internet.defer import ensureDeferred
+from twisted.internet.task import deferLater
+
+from twisted_kv.admin.lost_groups import find_lost_member
+from twisted_kv.client.controller_clerk import abandon_group
+from twisted_kv.errors import CommandRefused, KVError
+from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
+from twisted_kv.simulation.checkers.checkers import CALLS_RETURN, UNFROZEN_AVAILABLE
+from twisted_kv.simulation.checkers.history import CallHistory
+from twisted_kv.simulation.checkers.independent_rules import shard_of_key
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
+from twisted_kv.simulation.nemesis.nemesis import Nemesis
+from twisted_kv.simulation.workloads.administrators import Administrator
+from twisted_kv.simulation.workloads.operators import CALL_SECONDS, RETRY_SECONDS
+from twisted_kv.simulation.world.world import World, between, chance, one_of
+
+_PHASES: Final[Mapping[str, Callable[[Mapping[str, Any], int], bool]]] = {
+    "ordered": lambda copy, gid: copy["phase"] == "handing" and copy["taker"][0] == gid,
+    "copying": lambda copy, gid: copy["at"] == gid and copy["phase"] == "pulling" and copy["chunk"] > 0,
+    "frozen": lambda copy, gid: copy["phase"] == "leaving" and copy["taker"][0] == gid and not copy.get("is_offered"),
+    "serving": lambda copy, gid: copy["at"] == gid and copy["phase"] == "serving",
+}
+"""Phase → whether a copy at some member shows that a move to a group has reached it.
+
+Before it is serving, a new group has acknowledged nothing. So nothing may be lost, and all checkers apply.
+"""
+PHASE_SECONDS_MAX: Final = 8.0
+GRACE_SECONDS: Final = 1.0
+LAST_REQUEST_SECONDS: Final = 0.3
+"""The last request of the dead group can still commit a move."""
+REMOVAL_DELAYS: Final = (0.0, 0.0, 0.0, NEW_OWNER_TIMEOUT_SECONDS)
+"""The controllers wait some more seconds. A long outage shows that no source gives up and freezes its shards."""
+REMOVAL_SECONDS_MAX: Final = 90.0
+
+
+class LostDestination:
+    """Loses the last group, which has not joined at the beginning of the run.
+
+    Args:
+        phase: a key of ``_PHASES``.
+    """
+
+    def __init__(self, world: World, cluster: Cluster, history: CallHistory, phase: str) -> None:
+        self.gid = max(cluster.groups)
+        self._world = world
+        self._cluster = cluster
+        self._history = history
+        self._phase = phase
+        self._random = world.random_for("lost destination")
+        self._admin = cluster.controller_clerk("remover")
+        self._is_removed = False
+
+    def run(self, nemesis: Nemesis, administrators: Sequence[Administrator], seconds: float) -> None:
+        """Join the group, lose it and abandon it, while the other faults pause. Then they continue for ``seconds``."""
+        world, cluster, members = self._world, self._cluster, self._cluster.groups[self.gid]
+        world.run_for(between(self._random, 0.0, 1.5))
+        nemesis.calm()
+        world.run_for(GRACE_SECONDS)
+        ensureDeferred(self._join())
+        is_reached = world.run_until(self._has_reached_phase, PHASE_SECONDS_MAX)
+        for each in administrators:
+            each.start()
+        lost = cluster.checker.migrations.shards_held_by(self.gid)
+        is_lost = is_reached and (self._phase == "serving" or not lost)
+        if is_lost:
+            self._lose(lost, administrators)
+        nemesis.start()
+        if is_lost and not lost and chance(self._random, 0.5):
+            world.reach("abandoned group returned")
+            with cluster.returning(members):
+                world.run_for(seconds)
+        else:
+            world.run_for(seconds)
+
+    async def _join(self) -> None:
+        with suppress(KVError):
+            await self._admin.join({self.gid: self._cluster.endpoints(self.gid)}, timeout=PHASE_SECONDS_MAX)
+
+    def _lose(self, lost: Collection[int], administrators: Sequence[Administrator]) -> None:
+        """Kill the group, which has the only data of these shards, and check the others until it is abandoned."""
+        world, cluster = self._world, self._cluster
+        world.trace.record_notable("operator", "loses a destination", gid=self.gid, phase=self._phase)
+        world.reach(f"destination lost while {self._phase}")
+        cluster.lose_group(self.gid)
+        self._history.lose(lambda key: shard_of_key(key, cluster.shards) in lost, lambda call: True)
+        for each in administrators:
+            each.keeps_a_group = True
+        world.run_for(LAST_REQUEST_SECONDS)
+        probes = [self._probe(shard) for shard in range(cluster.shards) if self._is_independent(shard)]
+        self._wait_for([*probes, self._remove(one_of(self._random, REMOVAL_DELAYS))], REMOVAL_SECONDS_MAX)
+        for each in administrators:
+            each.keeps_a_group = False
+
+    def _has_reached_phase(self) -> bool:
+        cluster, is_reached = self._cluster, _PHASES[self._phase]
+        leaders = [(gid, name) for gid in cluster.groups if gid != CONTROLLERS and (name := cluster.leader(gid))]
+        copies = [copy | {"at": gid} for gid, name in leaders for copy in cluster.machine(name).shards_status()]
+        return any(is_reached(copy, self.gid) for copy in copies)
+
+    def _is_independent(self, shard: int) -> bool:
+        """Return whether a living group serves a shard, and no move of it to the dead one has been committed."""
+        cluster = self._cluster
+        leaders = {gid: name for gid in cluster.groups if (name := cluster.leader(gid))}
+        if CONTROLLERS not in leaders:
+            return False
+        controllers = cluster.machine(leaders.pop(CONTROLLERS))
+        holder, source = controllers.history[-1].holders[shard], controllers.history[-1].sources[shard]
+        copies = [cluster.machine(name).shard_table.serving.get(shard) for name in leaders.values()]
+        served = {copy.num for copy in copies if copy is not None}
+        if holder.num in served:
+            return True
+        is_independent = source is not None and source.num in served and controllers.is_move_open(shard)
+        if is_independent and holder.gid == self.gid:
+            self._world.reach("shard served for a lost destination")
+        return is_independent
+
+    async def _probe(self, shard: int) -> None:
+        """Read a key of a shard again and again, with a new Clerk now and then."""
+        cluster, random = self._cluster, self._world.random_for(f"probe-{shard}")
+        key = next(key for n in count() if shard_of_key(key := f"probe{n}", cluster.shards) == shard)
+        for number in count():
+            clerk = cluster.clerk(f"probe-{shard}~{number}")
+            try:
+                while not self._is_removed and chance(random, 0.8):
+                    await clerk.get(key)
+                    await deferLater(self._world.clock, between(random, 0.2, 1.0))
+            except KVError as error:
+                text = f"shard {shard} was not frozen for the lost group {self.gid}, but a call failed: {error!r}"
+                cluster.checker.add_violation(UNFROZEN_AVAILABLE, text)
+                return
+            finally:
+                await clerk.close()
+            if self._is_removed:
+                return
+
+    async def _remove(self, delay: float) -> None:
+        """Run ``twisted-kv abandon`` until it finds nothing to do: the gid may have joined several times."""
+        await deferLater(self._world.clock, delay)
+        while True:
+            with suppress(KVError):
+                newest = await self._admin.query(-1, timeout=CALL_SECONDS)
+                try:
+                    member = await find_lost_member(self._admin, newest, self.gid, CALL_SECONDS)
+                except CommandRefused:
+                    self._is_removed = True
+                    return
+                await abandon_group(self._admin, member, REMOVAL_SECONDS_MAX)
+                if self.gid in self._cluster.groups:
+                    self._cluster.forget_group(self.gid)
+            await deferLater(self._world.clock, RETRY_SECONDS)
+
+    def _wait_for(self, coroutines: Sequence[Any], seconds_max: float) -> None:
+        ended: list[Any] = []
+        for each in coroutines:
+            ensureDeferred(each).addBoth(ended.append)
+        if not self._world.run_until(lambda: len(ended) == len(coroutines), seconds_max):
+            self._cluster.checker.add_violation(CALLS_RETURN, f"calls about the lost group {self.gid} have not ended")
+        for failure in filter(None, ended):
+            failure.raiseException()
