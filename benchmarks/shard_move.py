@@ -9,7 +9,8 @@ import json
 import signal
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.our_cluster import Cluster
 from benchmarks.shared.report import Table
+from benchmarks.shared.trees import OWN, Tree, against_option, trees_of
 
 SOURCE, TARGET = 100, 200
 GIDS: Final = {"source": SOURCE, "target": TARGET}
@@ -36,6 +38,7 @@ class Plan:
 
     Attributes:
         kills: for each round, the group whose leader is killed: NO_KILL, "source" or "target".
+        rate: puts per second; 0: ``share`` of the highest rate.
     """
 
     kills: tuple[str, ...]
@@ -44,6 +47,7 @@ class Plan:
     share: float
     quiet_seconds: float
     saturation_seconds: float
+    rate: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -54,21 +58,23 @@ class Sample:
         moved: result of the load (``loads.shard_move.Moved``).
         status: status of the shard when a leader was killed.
         rss: server → highest resident memory in bytes.
+        version: the name of the tree.
     """
 
     killed: str
     moved: dict[str, Any]
     status: list[Any] = field(default_factory=list)
     rss: dict[str, int] = field(default_factory=dict)
+    version: str = ""
 
 
-def moving(measurement: Workspace, plan: Plan, killed: str, number: int) -> Sample:
+def moving(measurement: Workspace, plan: Plan, killed: str, number: int, tree: Tree = OWN) -> Sample:
     """Run one round with a new cluster.
 
     Raises:
         Failed: a process failed.
     """
-    cluster, children, status = Cluster([SOURCE, TARGET]), measurement.children, []
+    cluster, children, status = Cluster([SOURCE, TARGET], tree=tree), measurement.children, []
     directory = measurement.servers / f"round-{number}"
     try:
         cluster.start(children, directory)
@@ -83,8 +89,11 @@ def moving(measurement: Workspace, plan: Plan, killed: str, number: int) -> Samp
             plan.share,
             plan.saturation_seconds,
             plan.quiet_seconds,
+            plan.rate,
         )
-        load = children.start_with_output("load", python("benchmarks.loads.shard_move", move.as_argument()))
+        load = children.start_with_output(
+            "load", tree.command(*python("benchmarks.loads.shard_move", move.as_argument()))
+        )
         last = ""
         assert load.stdout is not None
         for line in load.stdout:
@@ -99,7 +108,7 @@ def moving(measurement: Workspace, plan: Plan, killed: str, number: int) -> Samp
         rss = {name: peak_bytes(pid) for name, pid in children.pids().items()}
     finally:
         children.stop()
-    return Sample(killed, json.loads(last), status, rss)
+    return Sample(killed, json.loads(last), status, rss, tree.name)
 
 
 def restart_leader(measurement: Workspace, cluster: Cluster, directory: Path, gid: int) -> None:
@@ -143,13 +152,18 @@ def table(samples: Sequence[Sample], megabytes: float) -> Table:
             )
         )
     rows += [
+        ("duration of a consistency check, s", [f"{each.moved['hash_seconds']:.1f}" for each in samples]),
+        (
+            "p99 of its group: before the move → during the check, ms",
+            [_p99(each.moved, "target", "hashing") for each in samples],
+        ),
         ("longest pause of a server, ms", [f"{max(each.moved['stalls_ms'].values()):.0f}" for each in samples]),
         ("most memory of a server, MB", [f"{max(each.rss.values()) / 1e6:.0f}" for each in samples]),
         ("keys checked, with a wrong value", [f"{each.moved['checked']:,}, {each.moved['lost']}" for each in samples]),
         ("appends, wrong", [f"{each.moved['appends']:,}, {each.moved['appends_wrong']}" for each in samples]),
         ("failed calls", [", ".join(f"{n} {k}" for k, n in each.moved["errors"].items()) or "0" for each in samples]),
     ]
-    head = ("a shard moves", *(f"leader killed: {each.killed}" for each in samples))
+    head = ("a shard moves", *(f"{each.version} leader killed: {each.killed}".strip() for each in samples))
     return Table(head, [(title, *cells) for title, cells in rows])
 
 
@@ -157,8 +171,8 @@ def _rate(moved: Any) -> str:
     return f"{moved['rate']:,.0f} ({moved['rate'] / moved['saturation']:.0%})"
 
 
-def _p99(moved: Any, stream: str) -> str:
-    return f"{moved['before'][stream]['p99_ms']:.1f} → {moved['during'][stream]['p99_ms']:.1f}"
+def _p99(moved: Any, stream: str, phase: str = "during") -> str:
+    return f"{moved['before'][stream]['p99_ms']:.1f} → {moved[phase][stream]['p99_ms']:.1f}"
 
 
 @click.command()
@@ -176,24 +190,36 @@ def _p99(moved: Any, stream: str) -> str:
 )
 @click.option("--quiet", default=10.0, type=click.FloatRange(1), help="Seconds of load before and after the move.")
 @click.option("--saturation", default=5.0, type=click.FloatRange(1), help="Seconds for measuring the highest rate.")
+@click.option("--rate", default=0.0, type=click.FloatRange(0), help="Puts per second, in place of --share.")
+@against_option
 @out_option
 def command(
-    kills: tuple[str, ...], keys: int, value: int, share: float, quiet: float, saturation: float, out: Path | None
+    kills: tuple[str, ...],
+    keys: int,
+    value: int,
+    share: float,
+    quiet: float,
+    saturation: float,
+    rate: float,
+    against: Sequence[str],
+    out: Path | None,
 ) -> int:
     """Move a large shard between two groups under load, and measure the effect.
 
-    Results go to a directory: moving.txt, moving.md, moving.json, and the logs of all processes.
+    All rounds have the rate of puts of the first one. Results go to a directory: moving.txt, moving.md, moving.json,
+    and the logs of all processes.
     """
-    plan = Plan(kills or (NO_KILL, *GIDS), keys, value, share, quiet, saturation)
+    plan = Plan(kills or (NO_KILL, *GIDS), keys, value, share, quiet, saturation, rate)
     samples: list[Sample] = []
 
     def measure(measurement: Workspace) -> None:
-        for number, killed in enumerate(plan.kills, 1):
-            samples.append(moving(measurement, plan, killed, number))
+        for number, (killed, tree) in enumerate(product(plan.kills, trees_of(against, measurement.servers)), 1):
+            same_rate = replace(plan, rate=samples[0].moved["rate"]) if samples else plan
+            samples.append(moving(measurement, same_rate, killed, number, tree))
             measurement.log(f"round {number}, {killed} killed: {samples[-1].moved['gap_ms']:.0f} ms")
 
     about = [
-        f"a shard of {keys:,} values of {value} bytes moves while puts go on at {share:.0%} of the highest rate, "
+        f"a shard of {keys:,} values of {value} bytes moves while puts go on at a fixed rate, "
         "a third of them to its keys"
     ]
 

@@ -2,10 +2,11 @@
 
 It fills one shard and measures the highest rate of puts. Then it puts at a share of that rate, evenly to three shards:
 the one that moves, another one of the source group, and one of the target group. It also appends to keys in the shard
-that moves. After the move, every key is read and compared with what was acknowledged.
+that moves. After the move, the target group hashes its keys as for a consistency check. Finally, every key is read and
+compared with what was acknowledged.
 
 It prints ``moving`` when the move is requested, ``half`` when half of the shard has been copied, ``moved`` when no
-migration is left, and finally a Moved as JSON.
+migration is left, ``hashing`` before the check, and finally a Moved as JSON.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ from benchmarks.shared.sample_statistics import percentile
 from twisted_kv import Clerk, ControllerClerk
 from twisted_kv.cluster_status.query import is_status, query_all
 from twisted_kv.errors import OutcomeUnknown
+from twisted_kv.replica.tasks.consistency_check import AGAIN_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.network import PBNetwork
+from twisted_kv.transport.protocol import ANSWERS, DIGESTS_REQUEST, PEER_DIGESTS, DigestsRequest
 
 AT_ONCE: Final = 256
 OTHER_KEYS: Final = 1_000
@@ -47,11 +50,12 @@ class Move(Argument):
     """The task.
 
     Attributes:
-        servers: endpoints of all servers of both groups.
+        servers: endpoints of the servers of the source group, then as many of the target group.
         keys: number of keys in the shard that moves, of ``value_bytes`` each.
         share: rate of puts, as a share of the highest.
         saturation_seconds: duration of the closed loop.
         quiet_seconds: duration of the load before and after the move.
+        rate: puts per second, in place of the share; 0: not given.
     """
 
     endpoints: tuple[str, ...]
@@ -63,6 +67,7 @@ class Move(Argument):
     share: float
     saturation_seconds: float
     quiet_seconds: float
+    rate: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -99,7 +104,8 @@ class Moved:
         rate: puts per second of the load.
         move_seconds: from the request until no migration was left.
         gap_ms: longest time without an answer for the shard that moved.
-        before, during, after: stream → latencies before, during and after the move.
+        hash_seconds: duration of the consistency check.
+        before, during, after, hashing: stream → latencies before, during and after the move, and during the check.
         stalls_ms: server → longest stall of its reactor during the move.
         checked, lost: number of keys read, and of those with a wrong value; ``first_lost`` is one of these.
         appends, appends_wrong: number of acknowledged appends, and of missing, repeated or reordered ones.
@@ -112,9 +118,11 @@ class Moved:
     rate: float = 0.0
     move_seconds: float = 0.0
     gap_ms: float = 0.0
+    hash_seconds: float = 0.0
     before: dict[str, Phase] = field(default_factory=dict)
     during: dict[str, Phase] = field(default_factory=dict)
     after: dict[str, Phase] = field(default_factory=dict)
+    hashing: dict[str, Phase] = field(default_factory=dict)
     snapshots: list[Snapshot] = field(default_factory=list)
     stalls_ms: dict[str, float] = field(default_factory=dict)
     checked: int = 0
@@ -245,7 +253,7 @@ class MoveLoad:
             self._values = Values(tags[0], move.keys, move.value_bytes)
             moved.fill_seconds = await self._fill()
             moved.saturation = await self._saturate()
-            moved.rate = move.share * moved.saturation
+            moved.rate = move.rate or move.share * moved.saturation
             await self._under_load(leaving)
             await self._check()
         finally:
@@ -317,6 +325,9 @@ class MoveLoad:
         print("moved", flush=True)
         await deferLater(self._reactor, move.quiet_seconds)
         finished = perf_counter()
+        print("hashing", flush=True)
+        await gather([self._hash_keys(endpoint) for endpoint in move.servers[len(move.servers) // 2 :]])
+        moved.hash_seconds = perf_counter() - finished
         open_loop.stop()
         stopped.append(True)
         await DeferredList(loads)
@@ -327,12 +338,21 @@ class MoveLoad:
             moved.before[stream] = phase_of(call_log.between(started, called))
             moved.during[stream] = phase_of(call_log.between(called, ended))
             moved.after[stream] = phase_of(call_log.between(ended, finished))
+            moved.hashing[stream] = phase_of(call_log.between(finished, finished + moved.hash_seconds))
             for name, count in call_log.errors.items():
                 moved.errors[f"{stream} {name}"] = count
                 moved.first_errors[f"{stream} {name}"] = call_log.first_errors[name]
         for chain in chains:
             moved.appends += len(chain.acknowledged)
             moved.appends_wrong += chain.count_errors(await self._clerk.get(chain.key, timeout=TIMEOUT_SECONDS))
+
+    async def _hash_keys(self, endpoint: str) -> None:
+        """Request the hashes of a server of the target group until it has them, as its leader does every hour."""
+        request = DIGESTS_REQUEST.encode(DigestsRequest(self._move.target, 0))
+        while (
+            ANSWERS.decode(await self._network.call(endpoint, PEER_DIGESTS, request, TIMEOUT_SECONDS)).state != "told"
+        ):
+            await deferLater(self._reactor, AGAIN_SECONDS)
 
     async def _wait_until_moved(self, called: float) -> None:
         """Poll the servers until no migration is left."""

@@ -136,8 +136,8 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         old_directories=hints.old_directories,
         is_short=hints.is_short,
     )
-    if hints.lost_phases:
-        shape = msgspec.structs.replace(shape, lost_phase=one_of(random, hints.lost_phases))
+    if hints.lost_phases and (phase := one_of(random, hints.lost_phases)):
+        shape = msgspec.structs.replace(shape, lost_phase=phase, single_writer_clients=1, random_clients=1)
     if shape.old_directories or shape.lost_phase == "serving":
         # With lost deletions, the linearizability check would take too long.
         simple = {"full_mix": False, "conditional": 0.0, "coordination": False}

@@ -219,7 +219,9 @@ class SingleRun(ClusterRun):
             self._operators.append(MISTAKES[shape.mistake](world, self._cluster, self._history))
         if shape.wipes_founder:
             wipe_founder(world, self._cluster)
-        self._loss = LostDestination(world, self._cluster, self._history, shape.lost_phase) if shape.lost_phase else None
+        self._loss = (
+            LostDestination(world, self._cluster, self._history, shape.lost_phase) if shape.lost_phase else None
+        )
         self._late_events: list[Event] = []
         self._hostile_clients = list(self._make_hostile_clients())
         watch = self._cluster.checker

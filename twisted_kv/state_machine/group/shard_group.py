@@ -258,7 +258,7 @@ class GroupMachine:
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether a source may still have the frozen copy of a shard that has arrived here, and could serve it again."""
+        """Whether a source may still have the frozen copy of a shard that is here, and could serve it again."""
         return self.level >= MOVES_LEVEL and bool(self.group_state.pending_drops)
 
     def has_shards_of(self, member: GroupEntry) -> bool:
