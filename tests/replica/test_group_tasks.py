@@ -30,6 +30,7 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, FollowUsers, HandOver, NextConfiguration
@@ -280,6 +281,17 @@ def test_a_pull_is_retried(state, logged_lines):
     assert 8 <= verbs.count(SHARD_PULL) <= 30
     assert 1 <= verbs.count(CTL_QUERY) <= 8, "the controllers are not queried each time"
     assert logged_lines == ["Shard {shard} is gone from group {gid}"] * (state == "gone"), "logged once"
+
+
+def test_a_shard_is_not_missing_if_a_later_configuration_cancels_its_move(logged_lines):
+    env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
+    env.machine.level = MOVES_LEVEL
+    env.reconciler.poke()
+    assert logged_lines == []
+    env.machine.configuration = msgspec.structs.replace(env.machine.configuration, num=8)
+    env.clock.advance(1.0)
+    env.reconciler.poke()
+    assert logged_lines == ["Shard {shard} is gone from group {gid}"]
 
 
 def test_a_missing_shard_is_logged_only_after_the_log_is_applied(logged_lines):

@@ -13,6 +13,7 @@ from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import CommandRefused
+from twisted_kv.replica.tasks.freeze_barrier import STALLED_SECONDS
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -137,6 +138,75 @@ def test_abandoning_serves_the_frozen_copy_again(change):
         store.transfer()
         assert cluster.run(store.clerk.entry(store.tag + "n")).revision > revision + (1 << 32)
         store.wait_until(lambda: sorted(store.phases(SOURCE) + store.phases(THIRD)) == ["serving"])
+
+
+def test_a_watch_begins_again_when_its_shard_is_rescued():
+    with opened() as store:
+        cluster, watch = store.cluster, store.clerk.watch(key=store.tag + "n")
+        cluster.run(watch.started)
+        store.transfer()
+        assert cluster.run(watch.next()).value == "1"
+        store.kill_destination_when("frozen")
+        store.abandon()
+        assert cluster.run(watch.next()).resync
+        for _ in range(3):
+            store.transfer()
+        while cluster.run(watch.next()).value != "4":
+            pass
+
+
+@pytest.mark.parametrize("answers", [0, 1])
+def test_an_abandoned_group_never_serves_a_rescued_shard(answers):
+    """Its server returns, and loses the controllers after so many answers. An old Clerk can reach only that server."""
+    with opened() as store:
+        cluster, old, key = store.cluster, store.cluster.clerk(), store.tag + "0"
+        inner, (server,) = cluster._open_cluster, cluster.groups[DESTINATION]
+        cluster.run(store.admin.move(0, DESTINATION))
+        store.wait_until(lambda: store.phases(SOURCE) == ["leaving"])
+        cluster.partition(cluster.groups[SOURCE], cluster.controllers)  # so the source keeps its frozen copy
+        assert cluster.run(old.get(key)) == store.values[key]
+        cluster.kill(server)
+        inner.hub.heal()
+        cluster.partition([old.name], {*cluster.servers} - {server})
+        store.abandon()
+        cluster.run(store.clerk.put(key, "new"))
+        inner.expect_removal(server)
+        inner.checker.excluded.add(server)  # its state may have the shard, as long as no client sees it
+        cluster.restart(server)
+        if answers:
+            store.wait_until(lambda: server in cluster.dead or inner.replica(server) is not None)
+        cluster.partition([server], {*cluster.servers} - {server})
+        with pytest.raises(Unavailable):
+            cluster.run(old.get(key, timeout=20))
+
+
+@pytest.mark.parametrize("share", [0.2, 0.5, 0.8])
+def test_a_new_group_that_dies_during_the_copy_of_many_shards_has_none_of_them(share):
+    with SimulatedCluster(1, groups=2, members=1, controllers=1, shards=64) as cluster:
+        clerk, admin, inner = cluster.clerk(), cluster.controller_clerk(), cluster._open_cluster
+        cluster.run(admin.leave([THIRD]))
+        values = {f"k{number}": "v" * 100 for number in range(640)}
+        cluster.run(clerk.put_many(values))
+        cluster.settle()
+        cluster.pass_time(5)  # until all have the feature level
+        cluster.run(admin.join({THIRD: cluster.endpoints[THIRD]}))
+        assert cluster._pass_until(lambda: inner.machine(cluster.leader(THIRD)).status()["keys"] > share * 320, 30)
+        cluster.kill(*cluster.groups[THIRD])
+        assert cluster.run(clerk.get_many(values)) == values
+        cluster.run(admin.leave([THIRD]))
+        cluster.run(clerk.put_many(values))
+
+
+def test_a_dead_source_delays_the_shards_of_another_one_only_briefly():
+    with opened() as store:
+        cluster = store.cluster
+        cluster.run(store.admin.leave([DESTINATION]))
+        cluster.settle()
+        cluster.kill(*cluster.groups[THIRD])
+        after = cluster.run(store.admin.join({DESTINATION: cluster.endpoints[DESTINATION]}))
+        arriving = {after.sources[shard].gid: shard for shard, gid in enumerate(after.shards) if gid == DESTINATION}
+        assert arriving.keys() == {SOURCE, THIRD}
+        store.wait_until(lambda: store.phases(DESTINATION, arriving[SOURCE]) == ["serving"], STALLED_SECONDS + 1)
 
 
 def test_a_shard_that_only_the_abandoned_group_had_starts_empty():

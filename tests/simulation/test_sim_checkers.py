@@ -17,6 +17,7 @@ from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.attempts import Attempt
 from twisted_kv.client.calls.leases import Lease
+from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.coordination import locks
@@ -452,6 +453,12 @@ def lock_keys_for_a_group_that_is_down(monkeypatch):
     return first_violations("outages")
 
 
+def never_ask_a_source(monkeypatch):
+    """A Clerk keeps trying the dead owner of a shard."""
+    monkeypatch.setattr(KeyRouter, "_ask_sources", lambda self: None)
+    return run(monkeypatch, "calm", groups={100: 1, 101: 1, 102: 1}, lost_phase="ordered")
+
+
 def do_work_in_one_slice(monkeypatch):
     knobs = msgspec.structs.replace(neighbours_run.DEFAULT_KNOBS, slice_work=1 << 60)
     monkeypatch.setattr(neighbours_run, "DEFAULT_KNOBS", knobs)
@@ -608,6 +615,7 @@ FAULTS = {
     checkers.SERIALIZABLE: read_keys_one_by_one,
     checkers.FAILURE_STAYS: lock_keys_for_a_group_that_is_down,
     checkers.LIGHT_CALLS: do_work_in_one_slice,
+    checkers.UNFROZEN_AVAILABLE: never_ask_a_source,
     checkers.LARGE_WORK_ENDS: never_send_a_snapshot,
     checkers.ALL_ADVANCE: give_permits_to_all,
     checkers.EXACTLY_ONCE: store_a_token_twice,

@@ -12,6 +12,7 @@ from twisted_kv.simulation.world import rare_events
 from twisted_kv.simulation.world.disk import InjectedError
 from twisted_kv.simulation.world.rare_events import (
     COUNTED_EVENTS,
+    DESTINATION_EVENTS,
     LIKELY_PLANS,
     MEMORY_EVENTS,
     OUTAGE_EVENTS,
@@ -53,7 +54,13 @@ def test_the_likely_plans_exist():
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("plan", "events"), [("transactions", TRANSACTION_EVENTS), ("outages", OUTAGE_EVENTS), ("memory", MEMORY_EVENTS)]
+    ("plan", "events"),
+    [
+        ("transactions", TRANSACTION_EVENTS),
+        ("outages", OUTAGE_EVENTS),
+        ("memory", MEMORY_EVENTS),
+        ("destinations", DESTINATION_EVENTS),
+    ],
 )
 def test_a_plan_reaches_its_own_events(plan, events):
     missing = set(events)

@@ -160,3 +160,21 @@ def test_keys_can_be_restored_together_or_one_by_one():
     assert (values_of(one.keys), one.bytes, one.digest()) == (values_of(other.keys), other.bytes, other.digest())
     other.keys.load(KEY_SPACE, {"a": "5 2 2\n22", "b": None, "never": None})
     assert values_of(other.keys) == {"a": "22", "é": "\N{EURO SIGN}"} and other.bytes == measured(other)
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_a_put_changes_a_moving_shard_in_the_same_way_on_both_paths(is_watched):
+    """Members of older versions use ``execute``, and a cursor must mean the same on all members."""
+    short, general = shards = opened(), opened()
+    for shard in shards:
+        shard.track_changes()
+        finish(shard.keep_history(is_watched))
+        shard.keys.change("k1", "expires", ttl_ms=1000)
+        shard.get_hash_job().advance(1 << 30)
+    for sequence in range(1, 400):
+        operation = Operation("p", f"k{sequence % 300}", str(sequence), 1, sequence, max(1, sequence - 3))
+        assert short.put_new(operation) and finish(general.execute(operation, LIMIT)) == Done()
+        if sequence < 5:
+            assert [*short.changes_after(0)] == [*general.changes_after(0)]
+    assert [*short.changes_after(0)] == [*general.changes_after(0)]
+    assert (short.digest(), short.content) == (general.digest(), general.content)

@@ -151,12 +151,10 @@ class RunningMember:
 
         That is a recovered group without the claim, or one that has just started, perhaps after it was recovered
         without these servers: its leader answers when the controllers have said who has the claim, or are silent.
-        Silence is not enough while a source has a frozen copy for it: that is served again if this group was abandoned.
         """
         claim, replica = self._tasks.claim, self.replica
         if claim is ClaimState.ASSUMED and replica.is_leader and self._led_since is not None:
-            is_early = self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS
-            return None if is_early or (self._group is not None and self._group.may_be_replaced) else replica
+            return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
         return None if claim is ClaimState.MISSING else replica
 
     def status(self) -> dict[str, Any]:

@@ -268,6 +268,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         is_successor: whether a backup of the cluster in the query was restored into this one.
         node_endpoint: from a kv-node, the endpoint that it advertises (transport/forwarded_node).
         lacks_level: whether the group that asks has a claim, and should report ``asks_after`` as soon as it can.
+        is_abandoned: whether an administrator has abandoned the group that asks.
     """
 
     cluster: str
@@ -282,6 +283,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     is_successor: bool = False
     node_endpoint: str = ""
     lacks_level: bool = False
+    is_abandoned: bool = False
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

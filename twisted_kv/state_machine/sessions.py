@@ -184,10 +184,10 @@ class Sessions:
             return Refused("Overloaded", f"session {number} has {len(results)} answers waiting")
         return None
 
-    def record_put(self, operation: Operation, caller: str) -> bool:
-        """Record a put in a session of this caller if it is certainly new, without computing its digest.
+    def accept_put(self, operation: Operation, caller: str) -> bool:
+        """Like ``recall``, for a put in a session of this caller that is certainly new. It needs no digest.
 
-        Returns False if nothing was recorded: then ``recall`` decides.
+        Returns True: execute it, then call ``record_put``. False: nothing was changed, and ``recall`` decides.
         """
         number, sequence, floor = operation.session, operation.sequence, operation.floor
         session = self._sessions.get(number)
@@ -196,8 +196,14 @@ class Sessions:
         if sequence < floor or sequence < session.floor or sequence in session.results:
             return False
         self._use_for_write(number, session, floor)
-        self._store_result(number, session, sequence, operation, 0)
         return True
+
+    def record_put(self, operation: Operation) -> None:
+        """Like ``record``, for a put that was just accepted."""
+        number = operation.session
+        if self._listener is not None:
+            self._mark(number)
+        self._store_result(number, self._sessions[number], operation.sequence, operation, 0)
 
     def has_room_for(self, number: int, result_bytes: int) -> bool:
         """Return whether the session can store a result of this size; to be checked before a write is executed."""
@@ -448,7 +454,7 @@ class _Session:
 
 
 def _session_name(number: int) -> str:
-    return f"{number:016d}"
+    return str(number).zfill(16)
 
 
 def _result_name(number: int, sequence: int) -> str:

@@ -23,6 +23,7 @@ from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.member_parts import AskControllers
+from twisted_kv.replica.membership.verdict import ABANDONED
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
@@ -56,7 +57,8 @@ class ReportCheck:
         """Return the last entry that the group has reported; Position() if there is none, None after ``stop``.
 
         Raises:
-            StartRefused: a copy of the directory of the only voter runs where clients look for it.
+            StartRefused: a copy of the directory of the only voter runs where clients look for it, or the group was
+                abandoned.
         """
         parts, restored = self._parts, self._restored
         if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
@@ -104,6 +106,8 @@ class ReportCheck:
         with suppress(KVError):
             answer = await ask_controllers(CTL_QUERY, CONFIGURATION_QUERIES.encode(query), READ_SECONDS)
         if isinstance(answer, ConfigurationAnswer):
+            if answer.is_abandoned:
+                raise StartRefused(ABANDONED)
             # No other member could tell the only voter where it has moved.
             expected = answer.configuration.groups.get(parts.gid, ())
             if len(self._record.members.voters) == 1 and (verdict := await self._greetings.find_copy(expected)):

@@ -30,6 +30,10 @@ COPIED: Final = (
     "this member already runs at {}, with a copy of this directory. If the member was moved there, delete this "
     "directory. To move it here, stop that server, and copy its directory again"
 )
+ABANDONED: Final = (
+    "this group was given up with twisted-kv abandon, so its servers cannot return with their directories. To use the "
+    "machines again, start a new group with empty directories"
+)
 EXCLUDED: Final = (
     "this group was recovered without this server (twisted-kv recover), so the server cannot return with this "
     "directory. To add the server again, start it with an empty directory, --join and a new --node. If this directory "

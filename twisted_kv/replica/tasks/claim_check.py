@@ -13,8 +13,9 @@ from typing import Final
 from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.membership.verdict import EXCLUDED
+from twisted_kv.replica.membership.verdict import ABANDONED, EXCLUDED
 from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady
+from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -118,7 +119,7 @@ class ClaimCheck:
                 )
             raise NotReady
         if has_served:
-            self._on_failed(StartRefused(EXCLUDED))
+            self._on_failed(StartRefused(ABANDONED if claimed_by == LOST else EXCLUDED))
             raise NotReady
 
     def _has_served_as(self, member: GroupEntry) -> bool:

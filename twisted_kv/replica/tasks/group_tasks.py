@@ -168,10 +168,8 @@ class GroupTasks(Tasks):
         return {name: value for name, value in found.items() if value} | self._memory_watch.status()
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
-        """Execute a task. A recovered group executes none before it has the claim of its gid, and a group
-        that may have been abandoned completes no shard."""
-        may_be_abandoned = self.claim is ClaimState.ASSUMED and self._machine.level >= MOVES_LEVEL
-        if self.claim is ClaimState.MISSING or (may_be_abandoned and isinstance(task, Pull)):
+        """Execute a task. A recovered group executes none before it has the claim of its gid."""
+        if self.claim is ClaimState.MISSING:
             await self._replica.read(Read(()))
             await self._claim.confirm()
         await function(task)

@@ -92,7 +92,7 @@ class LostDestination:
         """Kill the group, which has the only data of these shards, and check the others until it is abandoned."""
         world, cluster = self._world, self._cluster
         world.trace.record_notable("operator", "loses a destination", gid=self.gid, phase=self._phase)
-        world.reach(f"destination lost while {self._phase}")
+        world.reach("destination lost with its own shards" if lost else "destination lost without a whole shard")
         cluster.lose_group(self.gid)
         self._history.lose(lambda key: shard_of_key(key, cluster.shards) in lost, lambda call: True)
         for each in administrators:

@@ -165,10 +165,8 @@ MEMORY_EVENTS: Final[Mapping[str, str]] = {
 """Likewise, of the plan "memory"."""
 
 DESTINATION_EVENTS: Final[Mapping[str, str]] = {
-    "destination lost while ordered": "A new group died for good when a source had applied a move to it.",
-    "destination lost while copying": "A new group died for good after some chunks of a shard.",
-    "destination lost while frozen": "A new group died for good between the freeze and the last chunk.",
-    "destination lost while serving": "A new group died for good when it had begun to serve a shard.",
+    "destination lost without a whole shard": "A new group died for good before it had completed a move.",
+    "destination lost with its own shards": "A new group died for good when it had begun to serve.",
     "shard served for a lost destination": "The availability of a shard was checked whose destination was dead.",
     "frozen copy rescued": "A group received the copy that was frozen for an abandoned one.",
     "abandoned group returned": "The servers of an abandoned group were started again.",

@@ -162,6 +162,7 @@ class ControllerMachine:
             recoveries=recoveries,
             is_successor=query.cluster in self._origins,
             lacks_level=has_claim and self.level >= MOVES_LEVEL and not self._moves.is_asking(claimed_by),
+            is_abandoned=self._moves.is_abandoned(query.identity),
         )
 
     def tasks(self) -> Sequence[InitCluster]:
@@ -349,7 +350,7 @@ class ControllerMachine:
             assert isinstance(following, Configuration)
             self._append(following)
             self._claims.claim(gid, present.joined, LOST)
-        self._claims.replace(gid, self._claims.claim(gid, joined, LOST), LOST)
+        self._moves.abandon(gid, joined, self._newest.num)
         return Done(self._newest.num)
 
     def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | Refused:

@@ -17,7 +17,8 @@ from twisted_kv.state_machine.controller_commands import CommitMove
 
 COMMITTED_SPACE: Final = "move"  # shard, or _ALL_SHARDS → the moves up to this configuration are not open
 ASKING_SPACE: Final = "asking"  # identity of a group → it asks before it freezes for a move after this configuration
-SPACES: Final = (ASKING_SPACE, COMMITTED_SPACE)
+ABANDONED_SPACE: Final = "abandoned"  # identity of a group → the newest configuration when it was abandoned
+SPACES: Final = (ABANDONED_SPACE, ASKING_SPACE, COMMITTED_SPACE)
 _ALL_SHARDS: Final = "all"
 
 
@@ -42,6 +43,17 @@ class Moves:
         """Store that a group has had the feature level since this configuration."""
         if not self.is_asking(identity):
             self._set(ASKING_SPACE, identity, applied)
+
+    def is_abandoned(self, identity: str) -> bool:
+        """Return whether a group was abandoned."""
+        return identity in self._rows[ABANDONED_SPACE]
+
+    def abandon(self, gid: int, joined: int, num: int) -> None:
+        """Take all claims away from the group that has the claim of a member."""
+        identity = self._claims.claim(gid, joined, LOST)
+        if identity != LOST:
+            self._claims.replace(gid, identity, LOST)
+            self._set(ABANDONED_SPACE, identity, num)
 
     def is_open(self, newest: Configuration, shard: int) -> bool:
         """Return whether the move of a shard to its holder can still be cancelled."""

@@ -41,7 +41,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.feature_level import EVICTION_LEVEL, MOVES_LEVEL
+from twisted_kv.state_machine.feature_level import EVICTION_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.extents import Extent
@@ -255,11 +255,6 @@ class GroupMachine:
     def may_be_lost(self, num: int) -> bool:
         """Return whether servers without which the group was recovered may have applied this configuration."""
         return self.group_state.may_be_lost(num)
-
-    @property
-    def may_be_replaced(self) -> bool:
-        """Whether a source may still have the frozen copy of a shard that is here, and could serve it again."""
-        return self.level >= MOVES_LEVEL and bool(self.group_state.pending_drops)
 
     def has_shards_of(self, member: GroupEntry) -> bool:
         """Return whether this group has a shard that the applied configuration gives to this member."""

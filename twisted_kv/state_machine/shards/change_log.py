@@ -8,14 +8,16 @@ The index of an entry would not do as the number, because one entry can change m
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, MutableMapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Final
 
 from twisted_kv.state_machine.large_dict import discard, with_room
-from twisted_kv.state_machine.object_sizes import shrink
+from twisted_kv.state_machine.object_sizes import shrink_now
 from twisted_kv.state_machine.rows import Rows, Value
 
 _PAGE_NUMBERS: Final = 4096
+_RECENT_MAX: Final = 256
 
 
 class ChangeLog:
@@ -25,43 +27,47 @@ class ChangeLog:
         count: number of the newest change; 0 before the first.
     """
 
-    __slots__ = ("_changed", "_numbers", "_pages", "count")
+    __slots__ = ("_changed", "_numbers", "_pages", "_recent", "count")
 
     def __init__(self) -> None:
         self.count = 0
         # A row is named "space/name". Row → its number, and for each page of numbers, number → row.
         self._numbers: MutableMapping[str, int] = {}
-        self._pages: dict[int, dict[int, str]] = {}
+        self._pages: defaultdict[int, dict[int, str]] = defaultdict(dict)
         self._changed: MutableMapping[str, Value | None] = {}
+        # Row → number of the changes that are not in these tables yet. Most are of the same few rows.
+        self._recent: dict[str, int] = {}
 
     @property
     def row_count(self) -> int:
         """The number of different rows that have changed."""
+        self._file_recent()
         return len(self._numbers)
 
     @property
     def rows(self) -> Iterable[str]:
         """The names of the rows in which the change log itself is stored."""
+        self._file_recent()
         return self._numbers
 
     def record(self, space: str, name: str) -> None:
         """Record that a row was written or deleted."""
-        row = f"{space}/{name}"
-        self._add(row, self.count + 1)
-        self._changed = with_room(self._changed, 1)
-        self._changed[row] = str(self.count)
+        self.count = self._recent[f"{space}/{name}"] = self.count + 1
+        if len(self._recent) > _RECENT_MAX:
+            self._file_recent()
 
     def clear(self, count: int) -> None:
         """Forget all changes, which no checkpoint has written, and continue after this number."""
         self.count = count
         discard(self._pages.values())
-        self._numbers, self._pages, self._changed = {}, {}, {}
+        self._numbers, self._pages, self._changed, self._recent = {}, defaultdict(dict), {}, {}
 
     def changes_after(self, number: int) -> Iterator[tuple[int, str, str]]:
         """Yield (number, space, name) of each row whose last change has a higher number, in ascending order.
 
         The change log must not change during the iteration.
         """
+        self._file_recent()
         for page in sorted([page for page in self._pages if page >= number // _PAGE_NUMBERS]):
             for later, row in sorted(self._pages[page].items()):
                 if later > number:
@@ -70,23 +76,31 @@ class ChangeLog:
 
     def take_changes(self) -> Rows:
         """Return name → value of the rows of the change log itself that changed since the last call."""
+        self._file_recent()
         changed, self._changed = self._changed, {}
         return changed
 
     def load(self, name: str, value: str) -> None:
         """Restore a stored row of the change log itself."""
-        self._add(name, int(value))
+        self._add({name: int(value)})
+        self.count = max(self.count, int(value))
 
-    def _add(self, row: str, number: int) -> None:
-        superseded = self._numbers.get(row)
-        if superseded is None:
-            self._numbers = with_room(self._numbers, 1)
-        else:
-            page = self._pages[superseded // _PAGE_NUMBERS]
-            del page[superseded]
-            shrink(page)
-            if not page:
-                del self._pages[superseded // _PAGE_NUMBERS]
-        self._numbers[row] = number
-        self._pages.setdefault(number // _PAGE_NUMBERS, {})[number] = row
-        self.count = max(self.count, number)
+    def _file_recent(self) -> None:
+        numbers, self._recent = self._recent, {}
+        self._add(numbers)
+        self._changed = with_room(self._changed, len(numbers))
+        self._changed.update(zip(numbers, map(str, numbers.values()), strict=True))
+
+    def _add(self, numbers: Mapping[str, int]) -> None:
+        self._numbers = with_room(self._numbers, len(numbers))
+        pages, former, thinned = self._pages, self._numbers.get, set[int]()
+        for row, number in numbers.items():
+            pages[number // _PAGE_NUMBERS][number] = row
+            if (superseded := former(row)) is not None:
+                del pages[superseded // _PAGE_NUMBERS][superseded]
+                thinned.add(superseded // _PAGE_NUMBERS)
+        for index in thinned:
+            shrink_now(pages[index])
+            if not pages[index]:
+                del pages[index]
+        self._numbers.update(numbers)

@@ -159,19 +159,22 @@ class Shard:
     def put_new(self, operation: Operation, caller: str = "") -> bool:
         """Execute a put that is certainly no retry, in the shortest way; return False if ``execute`` must decide.
 
-        The value's size is limited, since the session refers to it until the client has the result.
+        The value's size is limited, since the session refers to it until the client has the result. The change log
+        gets the same numbers as from ``execute``, which members of older versions use for a moving shard.
 
         Args:
             caller: must have the right to write the key.
         """
-        value = operation.value
-        if self._change_log is not None or self._hash_job is not None or len(value) > PUT_VALUE_MAX:  # type: ignore[arg-type]
+        key, value, locks = operation.key, operation.value, self.keys.locks
+        if len(value) > PUT_VALUE_MAX or (locks.rows and key in locks.locked):  # type: ignore[arg-type]
             return False
-        locks = self.keys.locks
-        if (locks.rows and operation.key in locks.locked) or not self.sessions.record_put(operation, caller):
+        if not self.sessions.accept_put(operation, caller):
             return False
         self.writes += 1
-        self.keys.change(operation.key, value)
+        if self._change_log is not None or self._hash_job is not None:
+            self._record_change(key, None if self._hash_job is None else self.keys.get(key), value)
+        self.keys.change(key, value)
+        self.sessions.record_put(operation)
         return True
 
     def execute(
@@ -393,8 +396,8 @@ class Shard:
     def _record_change(self, key: str, old: Value | None, new: Value | None) -> None:
         """Update change log and hash, before a key changes."""
         if self._change_log is not None:
-            for row in self.keys.rows_of(key):
-                self._change_log.record(*row)
+            for space, name in self.keys.rows_of(key):
+                self._change_log.record(space, name)
         if self._hash_job is not None:
             self._hash_job.update(key, old, new)
 

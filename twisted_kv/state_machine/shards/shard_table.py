@@ -310,19 +310,27 @@ class ContentHashes:
         self.shard_table = shard_table
         self._idle_ticks = 0
         self._is_active = False
+        self._unhashed: list[tuple[int, int]] = []
         self.requests: dict[int, tuple[ContentHash, ...] | None] = {}
 
     def advance(self, work_max: int) -> bool:
         """Hash more keys, until so much work is done. Returns whether all keys are hashed."""
         self._idle_ticks, self._is_active = 0, True
         left = work_max
-        for copy in self.shard_table:
-            job = copy.contents.get_hash_job()
-            while job.content is None:
-                if left <= 0:
-                    return False
-                left -= job.advance(left)
-        return True
+        while True:
+            # With small slices, looking at all copies each time would take longer than the hashing.
+            self._unhashed = self._unhashed or [
+                (copy.shard, copy.num) for copy in self.shard_table if copy.contents.get_hash_job().content is None
+            ]
+            if not self._unhashed:
+                return True
+            copy = self.shard_table.find(*self._unhashed[-1])
+            if copy is None or copy.contents.content is not None:
+                self._unhashed.pop()
+            elif left <= 0:
+                return False
+            else:
+                left -= copy.contents.get_hash_job().advance(left)
 
     def current(self) -> tuple[ContentHash, ...] | None:
         """Return the present hashes in ascending order of shard, or None if not all keys are hashed.
