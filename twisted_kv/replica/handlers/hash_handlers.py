@@ -26,8 +26,12 @@ from twisted_kv.transport.protocol import (
     Digests,
 )
 
-PACE_SECONDS: Final = 0.02
+HASH_WORK: Final = SLICE_WORK // 8
+"""The size of a slice. It is small, because a write can wait for one slice at each of its steps."""
+PACE_SECONDS: Final = 0.015
 """Pause between two slices when only peers wait, so that requests of clients have most of the processor."""
+IDLE_SHARE: Final = 0.2
+"""The pause is so much shorter if no entry was applied during the last one."""
 COUNT_SECONDS: Final = 0.5
 WAIT_SECONDS: Final = 1.0
 
@@ -68,12 +72,13 @@ class HashHandlers(Handlers):
         replica = self._replica()
         if replica is None:
             return Busy(self._node, NOT_READY_SECONDS)
-        deadline = self._clock.seconds() + COUNT_SECONDS
+        deadline, applied = self._clock.seconds() + COUNT_SECONDS, 0
         # Each slice is a job of its own, so that entries are applied in between.
         while await replica.between_jobs():
-            if self._machine.content_hashes.advance(SLICE_WORK):
+            if self._machine.content_hashes.advance(HASH_WORK):
                 return await self._as_of(replica, at) if at else self._now(replica)
-            if self._clock.seconds() >= deadline or not await self._long_polls.wait_until(_never, pause):
+            seconds, applied = pause * (IDLE_SHARE if replica.applied == applied else 1), replica.applied
+            if self._clock.seconds() >= deadline or not await self._long_polls.wait_until(_never, seconds):
                 break
         return Digests(self._node, replica.applied, "counting")
 

@@ -50,7 +50,8 @@ FIRST_SECONDS: Final = 60.0
 """A new leader compares within about this time: it may have been stopped for wrong data, and restarted with them."""
 AGAIN_SECONDS: Final = 0.1
 ANSWER_SECONDS: Final = 5.0
-COUNTING_SECONDS_MAX: Final = 300.0
+COUNTING_SECONDS_MAX: Final = 1200.0
+"""Enough for about ten million keys while clients write."""
 ATTEMPTS: Final = 12
 Result = Literal["same", "differ", "undecided", "skipped"]
 
