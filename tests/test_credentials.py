@@ -16,11 +16,11 @@ from twisted.logger import formatEvent, globalLogPublisher
 
 from tests.support.certificates import Certificates, Chain
 from twisted_kv import Clerk, Credentials, credentials
-from twisted_kv.cli.commands.security import _write_credentials
+from twisted_kv.admin.credentials_files import make_file
 from twisted_kv.credentials import LOGIN, load_security, make_login
 from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.settings.client_environment import read_credentials_file
-from twisted_kv.transport import scram, tls
+from twisted_kv.transport import password_login, scram, tls
 from twisted_kv.transport.scram import Challenge
 
 SALT = b"s" * 16
@@ -232,6 +232,9 @@ class Server:
         self.answer: Any = None
         self.binding = BINDING
 
+    def getPeer(self) -> int:
+        return id(self)
+
     def call(self, name: str, *given: Any) -> Deferred[Any]:
         self.calls.append((name, *given))
         if name == LOGIN:
@@ -275,19 +278,19 @@ def test_the_hash_is_computed_once_for_all_clerks(monkeypatch: pytest.MonkeyPatc
     server, hashed = Server(), scram.hash_secret
     costs: list[int] = []
     monkeypatch.setattr(scram, "hash_secret", lambda *args: (costs.append(args[2]), hashed(*args))[1])
-    credentials._hash_once.cache_clear()
+    password_login._hash_once.cache_clear()
     for _ in range(3):
         assert log_in(server) is None
     login = make_login(Credentials("ca.pem", user="bob", secret="open sesame"))
     for _ in range(2):
         assert log_in(server, login=login) is None
-        credentials._hash_once.cache_clear()  # as the logins of many other users do
+        password_login._hash_once.cache_clear()  # as the logins of many other users do
     assert costs == [COST]
     assert len({nonce for name, _, nonce, _ in server.calls[::2]}) == 5, "each login has its own nonce"
 
 
 def stored_login(hashed_secret: str, secret: str = "open sesame") -> Any:
-    credentials._hash_once.cache_clear()
+    password_login._hash_once.cache_clear()
     return make_login(Credentials("ca.pem", user="bob", secret=secret, hashed_secret=hashed_secret))
 
 
@@ -295,8 +298,8 @@ def test_a_login_with_a_credentials_file_computes_no_hash(
     certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, file = Server(), tmp_path / "bob.toml"
-    _write_credentials(file, certificates.of("admin/alice"), ["tls:a:1"], "bob", "open sesame", server.verifier)
-    credentials._hash_once.cache_clear()
+    file.write_text(make_file(certificates.of("admin/alice"), ["tls:a:1"], "bob", "open sesame", server.verifier).text)
+    password_login._hash_once.cache_clear()
     monkeypatch.delattr(scram, "hash_secret")
     _, found = read_credentials_file(str(file))
     assert log_in(server, login=make_login(found)) is None

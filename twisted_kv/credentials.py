@@ -1,7 +1,8 @@
 """Credentials of clients, commands and servers: certificate files, or a user and a secret.
 
 Certificate files are checked for changes when a connection is made, at most once a second. If the new files cannot be
-used, an event is logged and the previous ones stay in use. TLS is in transport/tls.py, SCRAM in transport/scram.py.
+used, an event is logged and the previous ones stay in use. TLS is in transport/tls.py, the login in
+transport/password_login.py.
 """
 
 from __future__ import annotations
@@ -11,18 +12,18 @@ import stat
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import lru_cache
+from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import Logger
 
-from twisted_kv.errors import BadRequest, NotAuthorized
+from twisted_kv.errors import BadRequest
 from twisted_kv.storage.text_files import decode_text
-from twisted_kv.transport import scram
 from twisted_kv.transport.endpoints import TLS_MISSING
+from twisted_kv.transport.password_login import LOGIN as LOGIN
+from twisted_kv.transport.password_login import PROVE as PROVE
+from twisted_kv.transport.password_login import Password, PasswordLogin
 
 if TYPE_CHECKING:
     from twisted_kv.transport.connection import Login
@@ -31,8 +32,6 @@ if TYPE_CHECKING:
 CHECK_SECONDS: Final = 1.0
 REMINDER_SECONDS: Final = 600.0
 ROOT: Final = 0
-LOGIN: Final = "login"  # user, nonce, channel binding flag (default: UNBOUND) → nonce, salt, cost
-PROVE: Final = "login_prove"  # client proof → server proof
 
 
 @dataclass(frozen=True)
@@ -63,6 +62,8 @@ class Credentials:
     label: str | None = None
     bound: bool = True
     hashed_secret: str | None = None
+    # Not a field, so that dataclasses.replace returns credentials that keep their password.
+    _reread: ClassVar[Callable[[], Credentials | None] | None] = None
 
     def __post_init__(self) -> None:
         if self.key is not None and self.certificate is None:
@@ -105,69 +106,28 @@ def make_login(credentials: Credentials | None) -> Login | None:
     """Return the function that logs a new connection in, or None if no login is needed."""
     if credentials is None or credentials.user is None:
         return None
+
+    def reread() -> Password | None:
+        found = None if credentials._reread is None else credentials._reread()
+        return _password_in(found) if found is not None and found.user == credentials.user else None
+
+    return PasswordLogin(credentials.user, _password_in(credentials), credentials.bound, reread).log_in
+
+
+def _password_in(credentials: Credentials) -> Password:
     assert credentials.secret is not None
-    return _Login(credentials.user, credentials.secret, credentials.hashed_secret or "", credentials.bound).log_in
+    return Password(credentials.secret, credentials.hashed_secret or "")
 
 
-class _Login:
-    """Logs in with SCRAM."""
+def with_source(credentials: Credentials, reread: Callable[[], Credentials | None]) -> Credentials:
+    """Return a copy whose password is read again before each login.
 
-    def __init__(self, user: str, secret: str, hashed_secret: str, bound: bool) -> None:
-        self._user = user
-        self._secret = secret
-        self._hashed_secret = hashed_secret
-        self._bound = bound
-        self._hash = lru_cache(maxsize=1)(_hash_once)  # the shared hashes may be those of other users by now
-
-    def log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> Deferred[None]:
-        """Log in over ``transport``. Fires when the server has proved that it knows the user, too."""
-        return ensureDeferred(self._log_in(call, transport))
-
-    async def _log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> None:
-        nonce = os.urandom(scram.NONCE_BYTES)
-        flag, binding = self._binding(transport)
-        challenge = _challenge_in(await call(LOGIN, self._user, nonce, flag))
-        salted = self._salted(challenge)
-        transcript = scram.proof_data(self._user, nonce, challenge, flag, binding)
-        answer = await call(PROVE, scram.client_proof(salted, transcript))
-        if type(answer) is not bytes or not scram.check_server_proof(salted, transcript, answer):
-            raise NotAuthorized(
-                "the server could not prove that it knows this user: check that the address is that of your cluster"
-            )
-
-    def _binding(self, transport: Any) -> tuple[str, bytes]:
-        from twisted_kv.transport.tls import binding_of
-
-        if not self._bound:
-            return scram.UNBOUND, b""
-        binding = binding_of(transport)
-        if binding is None:
-            # Both sides support TLS 1.3, so an older version means a proxy or an attacker between them.
-            raise NotAuthorized("login refused: it needs TLS 1.3, else a proxy could use it; see Credentials.bound")
-        return scram.BOUND, binding
-
-    def _salted(self, challenge: scram.Challenge) -> bytes:
-        if challenge.cost < scram.COST_MIN:
-            raise NotAuthorized(
-                f"the server asks for a cost of {challenge.cost}, which is too low to protect the password"
-            )
-        stored = scram.load_hash(self._hashed_secret, self._secret, challenge.salt, challenge.cost)
-        try:
-            return stored or self._hash(self._secret, challenge.salt, challenge.cost)
-        except ValueError as error:
-            raise NotAuthorized(f"the server asks for {error}") from None
-
-
-@lru_cache(maxsize=16)
-def _hash_once(secret: str, salt: bytes, cost: int) -> bytes:
-    """All Clerks of a process share the hash, since it blocks their reactor for tens of milliseconds."""
-    return scram.hash_secret(secret, salt, cost)
-
-
-def _challenge_in(answer: Any) -> scram.Challenge:
-    if type(answer) is not tuple or [type(part) for part in answer] != [bytes, bytes, int]:
-        raise NotAuthorized("the server does not support logins: start it with certificates, or connect without a user")
-    return scram.Challenge(*answer)
+    Args:
+        reread: returns the current credentials, or None if they cannot be read. It must be possible to pickle it.
+    """
+    copied = replace(credentials)
+    object.__setattr__(copied, "_reread", reread)
+    return copied
 
 
 class _FileReader:

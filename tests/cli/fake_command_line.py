@@ -53,7 +53,7 @@ class CommandLine:
             self.calls.append((name, *args, kwargs))
             if name in ("items", "keys", "watch"):
                 return iterate(self.answer)
-            if name == "users" and self.answer is None:
+            if name in ("users", "_users") and self.answer is None:
                 return succeed(Users())
             return fail(self.answer) if isinstance(self.answer, Exception) else succeed(self.answer)
 

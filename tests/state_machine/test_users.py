@@ -20,7 +20,7 @@ from twisted_kv.state_machine.commands import (
     Scanned,
     Write,
 )
-from twisted_kv.state_machine.controller import config_changes, config_controller
+from twisted_kv.state_machine.controller import config_controller, user_changes
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Configured,
@@ -239,7 +239,7 @@ def test_impossible_changes_are_refused() -> None:
 
 
 def test_the_number_of_users_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(config_changes, "USERS_MAX", 2)
+    monkeypatch.setattr(user_changes, "USERS_MAX", 2)
     cluster = Cluster()
     cluster.administer(SetUser(BOB))
     cluster.administer(SetUser(ROOT))

@@ -200,13 +200,14 @@ class ConnectionPermissions:
             raise self._refuse(NotAuthorized(self._refusal or "a proof must follow a login"), refusals.LOGIN)
         user, seen, users = self._started_login
         self._count_login(user)
-        login, refusal = self._access.check_proof(user, seen, proof), users.refusal(LOGIN_FAILED)
+        login, refusal = self._access.match_proof(user, seen, proof), users.refusal(LOGIN_FAILED)
         if login is not None or not isinstance(refusal, NotAuthorized):
             self._access.throttle.forgive(self._place, user)
-        if login is None or login.verifier is None:
+        if login is None or login.verifier is None or not self._access.is_valid(login):
             self._refusal = refusal.text
             raise self._refuse(refusal, refusals.LOGIN)
         self._accepted_login = login
+        self._access.remember(login)
         self._permissions = self._authenticator.permissions_of(CallerRole.USER, None, user)
         self._connection.on_authenticated()
         return scram.server_proof(login.verifier, seen)

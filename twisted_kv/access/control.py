@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hmac
 import os
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -26,7 +27,9 @@ from twisted_kv.state_machine.users import (
     ANONYMOUS,
     NAME_PATTERN,
     PEPPER_BYTES,
+    PREVIOUS_SECRETS_MAX,
     USER_PREFIX,
+    USERS_MAX,
     OutdatedUsers,
     Users,
     Verifier,
@@ -40,6 +43,8 @@ if TYPE_CHECKING:  # it needs the extra tls
 
 SECRET_CHARACTERS_MAX: Final = 1024
 WAIT_SECONDS_MIN: Final = 0.001
+REMEMBERED_MAX: Final = 1 + PREVIOUS_SECRETS_MAX
+"""The number of passwords of one user that a server remembers as accepted."""
 LOGIN_FAILED: Final = "the name or the password is wrong"
 NOT_ADMINISTRATOR: Final = ", or the user is not an administrator"
 UNKNOWN_USER_COST: Final = scram.COST
@@ -77,6 +82,7 @@ class AccessControl:
 
     Attributes:
         users: returns the current table of users. The server sets it.
+        wall_time: returns the Unix time, for grace periods.
     """
 
     def __init__(
@@ -84,6 +90,7 @@ class AccessControl:
     ) -> None:
         self.clock = reactor
         self.users: Callable[[], Users] = OutdatedUsers
+        self.wall_time: Callable[[], float] = time.time
         self.refusal_counters = refusals.RefusalCounters(security)
         self.throttle = LoginThrottle(reactor)
         self.logger = RateLimitedLogger(reactor)
@@ -94,7 +101,8 @@ class AccessControl:
         # A pool opens many connections at once, and each sends the secret. So equal logins share one check, and the
         # slow hash is computed only for the first one.
         self._waiting: dict[tuple[object, ...], Occurrence] = {}
-        self._accepted: dict[bytes, Login] = {}
+        # Name → the latest logins with different passwords, valid or not, and the digests of passwords that were sent.
+        self._accepted: dict[str, dict[Login, bytes]] = {}
 
     @property
     def is_enabled(self) -> bool:
@@ -155,9 +163,32 @@ class AccessControl:
         return Verifier(salt, UNKNOWN_USER_COST, bytes(32), bytes(32))
 
     def check_proof(self, name: str, text: bytes, proof: bytes) -> Login | None:
-        """Return the login of a client whose proof over a text shows that it knows the secret (transport/scram)."""
-        verifier = self.verifier_for(name)
-        return Login(USER_PREFIX + name, verifier) if scram.check_client_proof(verifier, text, proof) else None
+        """Return the login of a client whose proof over a text shows that it knows a valid secret (transport/scram)."""
+        login = self.match_proof(name, text, proof)
+        return login if login is not None and self.is_valid(login) else None
+
+    def match_proof(self, name: str, text: bytes, proof: bytes) -> Login | None:
+        """As ``check_proof``, but the login is also returned if its secret is known to be revoked or expired."""
+        current = self.verifier_for(name)
+        verifiers = [current, *[each.verifier for each in self.users().previous_of(name)]]
+        verifiers += [each.verifier or current for each in self._accepted.get(name, ())]
+        # A wrong proof takes the same time for every name.
+        verifiers += [current] * (2 * REMEMBERED_MAX - len(verifiers))
+        for verifier in verifiers:
+            if scram.check_client_proof(verifier, text, proof):
+                return Login(USER_PREFIX + name, verifier)
+        return None
+
+    def remember(self, login: Login, digest: bytes = b"") -> None:
+        """Remember a valid login, so that its secret does not count as a guess after it is revoked."""
+        known = self._accepted.setdefault(login.name, {})
+        if digest or login not in known:
+            known.pop(login, None)
+            known[login] = digest
+        if len(known) > REMEMBERED_MAX:
+            del known[next(iter(known))]
+        if len(self._accepted) > USERS_MAX:
+            self._accepted = {name: each for name, each in self._accepted.items() if name in self.users().by_name}
 
     async def log_in(self, listener: str, peer: object, name: str, secret: str, admins_only: bool = False) -> Login:
         """Check a secret that a client has sent to the listener "console", "etcd" or "redis".
@@ -173,9 +204,13 @@ class AccessControl:
 
         async def check() -> Login:
             users, login = self.users(), await self._find_login(name, secret, digest)
-            if login is None or (admins_only and not users.has_all_rights(login.caller)):
-                raise users.refusal(LOGIN_FAILED + NOT_ADMINISTRATOR if admins_only else LOGIN_FAILED)
-            return login
+            is_stale = login is not None and not self.is_valid(login)
+            if login is not None and not is_stale and (not admins_only or users.has_all_rights(login.caller)):
+                return login
+            refusal = users.refusal(LOGIN_FAILED + NOT_ADMINISTRATOR if admins_only else LOGIN_FAILED)
+            if is_stale and isinstance(refusal, NotAuthorized):
+                self.throttle.forgive(place, name)
+            raise refusal
 
         def on_checked(result: Login | Failure) -> None:
             if isinstance(result, Failure) and isinstance(error := result.value, NotAuthorized | Overloaded):
@@ -202,29 +237,34 @@ class AccessControl:
             self.logger.warn(text % "--redis", event="redis_refused", peer=peer, name=name, why=why)
 
     async def _find_login(self, name: str, secret: str, digest: bytes) -> Login | None:
-        if (known := self._accepted.get(digest)) is not None and self.is_valid(known):
-            return known
+        """Return the login of a secret, which may be revoked or expired; None if the secret is unknown."""
+        known = [login for login, each in self._accepted.get(name, {}).items() if each == digest]
+        if known and self.is_valid(known[-1]):
+            return known[-1]
         # JSON can contain a lone surrogate, and UTF-8 cannot.
         is_possible = len(secret) <= SECRET_CHARACTERS_MAX and secret == secret.encode(errors="ignore").decode()
         if NAME_PATTERN.fullmatch(name) is None or not is_possible:
             return None
         verifier = self.verifier_for(name)
         hashed = await self.run_in_thread(lambda: scram.hash_secret(secret, verifier.salt, verifier.cost))
-        if (proven := self.check_proof(name, b"", scram.client_proof(hashed, b""))) is None:
-            return None
-        # One for each user that exists.
-        kept = [(key, each) for key, each in self._accepted.items() if each != proven and self.is_valid(each)]
-        self._accepted = dict(kept) | {digest: Login(proven.caller, proven.verifier, hashed)}
-        return self._accepted[digest]
+        if (proven := self.check_proof(name, b"", proof := scram.client_proof(hashed, b""))) is None:
+            return known[-1] if known else self.match_proof(name, b"", proof)
+        self.remember(login := Login(proven.caller, proven.verifier, hashed), digest)
+        return login
 
     # ── requests ───────────────────────────────────────────────────────────────────────────────────
 
     def is_valid(self, login: Login) -> bool:
-        """Return False if the user was removed or has a new secret."""
+        """Return False if the user was removed, or if the secret was replaced and has no grace period left."""
         if login.verifier is None:
             return True
-        user = self.users().find_user(login.caller)
-        return user is not None and user.verifier == login.verifier
+        users = self.users()
+        user = users.find_user(login.caller)
+        if user is not None and user.verifier == login.verifier:
+            return True
+        return any(
+            each.verifier == login.verifier and self.wall_time() < each.until for each in users.previous_of(login.name)
+        )
 
     def retry_after(self, caller: str) -> float:
         """Count a request. If the caller has made too many, return the seconds until the next one; otherwise 0.0."""

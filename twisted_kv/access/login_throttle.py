@@ -5,6 +5,9 @@ secret itself. For the others that takes time and memory in a thread, so few are
 Their number in progress is limited per address, and per name and address; a failed one counts for REFUSED_SECONDS more.
 Further logins from an address wait, since many users of one machine may start together.
 
+A password that a server recognizes as a user's former one is rejected, but not counted: it is no guess, and the
+programs that still have it would lock out those that have the new one.
+
 Accounts are never locked, because an attacker could then lock out their owner. Clients behind a proxy share one
 address.
 """
@@ -56,7 +59,7 @@ class LoginThrottle:
             raise Overloaded(text, wait)
 
     def forgive(self, place: str, name: str) -> None:
-        """Do not count a login that has succeeded, or that could not be checked."""
+        """Do not count a login that has succeeded, could not be checked, or had a former password."""
         self._logins.give_back(self._slots.of(place, name))
 
     async def run(self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:

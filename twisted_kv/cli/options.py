@@ -115,7 +115,7 @@ class ConnectionOptions:
             raise CommandRefused(str(error)) from None
         credentials = Credentials(files[0] or "", files[1], files[2], self.user, secret, self.tls_label)
         load_security(credentials)
-        return credentials
+        return client_environment.with_secret_file(credentials, self.secret_file)
 
     def network(self, reactor: Any) -> PBNetwork:
         """Return a network for requests to single servers."""

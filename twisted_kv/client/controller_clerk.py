@@ -54,9 +54,10 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
     RecordRestore,
     RemoveUser,
+    RotateSecret,
     SetUser,
 )
-from twisted_kv.state_machine.users import User, Users, Verifier
+from twisted_kv.state_machine.users import NAME_PATTERN, User, Users, Verifier
 from twisted_kv.transport.protocol import (
     ADMINISTER,
     CTL_AUDIT,
@@ -379,8 +380,8 @@ class ControllerClerk:
                     return found[-1]
         return found[0] if found else Owner(newest.cluster)
 
-    async def _users(self, timeout: float | None) -> Users:
-        users: Users = await self._read(CTL_USERS, USER_QUERIES, QueryUsers(), timeout)
+    async def _users(self, timeout: float | None, salt_of: str = "") -> Users:
+        users: Users = await self._read(CTL_USERS, USER_QUERIES, QueryUsers(salt_of=salt_of), timeout)
         return users
 
     async def _audit(self, first: int, count: int, timeout: float | None) -> Audited:
@@ -445,6 +446,16 @@ async def claim_of(clerk: ControllerClerk, member: GroupEntry, timeout: float) -
 def abandon_group(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> Deferred[Configuration]:
     """Give up a group that is permanently lost (admin/lost_groups)."""
     return clerk._change(lambda: Abandon(member.gid, member.joined), timeout)
+
+
+async def find_user(clerk: ControllerClerk, name: str, timeout: float) -> User | None:
+    """Return a user, or None. Its verifier has only the salt and cost; older controllers return no verifier."""
+    return (await clerk._users(timeout, name if NAME_PATTERN.fullmatch(name) else "")).by_name.get(name)
+
+
+def rotate_secret(clerk: ControllerClerk, change: RotateSecret, timeout: float) -> Deferred[Configuration]:
+    """Replace a user's password, with a grace period for the old one (admin/passwords)."""
+    return clerk._change(lambda: change, timeout)
 
 
 def redirect(clerk: ControllerClerk, controllers: Sequence[str]) -> None:

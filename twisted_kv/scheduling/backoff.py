@@ -31,6 +31,8 @@ ABORTED_TRANSACTION: Final = Backoff(0.15, 0.15)
 """Before a cross-group transaction is retried that its coordinator has aborted."""
 CONFLICT: Final = Backoff(0.004, 0.25)
 """Before an optimistic update is retried without a turn. Its jitter spans the whole delay."""
+REJECTED_PASSWORD: Final = Backoff(2.0, 300.0)
+"""Before a server is sent a password again that it has rejected."""
 
 
 def busy_leader(retry_after: float) -> Backoff:

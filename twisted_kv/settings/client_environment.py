@@ -7,13 +7,15 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from twisted_kv.constants import CONTROLLERS_VARIABLE, KIB, NODE_ENDPOINT, TLS_NODE_ENDPOINT
-from twisted_kv.credentials import Credentials
+from twisted_kv.credentials import Credentials, with_source
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.settings.default_store import stand_ins
 from twisted_kv.storage.home_paths import expand_home
@@ -61,7 +63,27 @@ def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]
     if not file.authority:
         return file.controllers, None
     login = file.user or None, file.secret or None, file.label or None
-    return file.controllers, Credentials(path, None, None, *login, hashed_secret=file.hashed_secret or None)
+    credentials = Credentials(path, None, None, *login, hashed_secret=file.hashed_secret or None)
+    return file.controllers, with_source(credentials, partial(_reread_credentials_file, os.path.abspath(path)))
+
+
+def with_secret_file(credentials: Credentials, path: str | None) -> Credentials:
+    """Return credentials that follow the file from which their password was read, if there is one."""
+    if path is None or path == "-":
+        return credentials
+    return with_source(credentials, partial(_reread_secret_file, credentials, os.path.abspath(expand_home(path))))
+
+
+def _reread_credentials_file(path: str) -> Credentials | None:
+    with suppress(BadRequest):
+        return read_credentials_file(path)[1] if os.path.isfile(path) else None  # to open a pipe would block
+    return None
+
+
+def _reread_secret_file(credentials: Credentials, path: str) -> Credentials | None:
+    with suppress(ValueError):
+        return replace(credentials, secret=read_secret(path)) if os.path.isfile(path) else None
+    return None
 
 
 def find_controllers(controllers: Endpoints | None, credentials: Credentials | None = None) -> Sequence[str]:
@@ -105,7 +127,7 @@ def find_credentials(controllers: Sequence[str]) -> Credentials | None:
         raise BadRequest("TWISTED_KV_USER and TWISTED_KV_TLS_CERT exclude each other: unset one")
     try:
         files = expand_home(authority), certificate and expand_home(certificate), key and expand_home(key)
-        return Credentials(*files, user, secret_file and read_secret(secret_file), label)
+        return with_secret_file(Credentials(*files, user, secret_file and read_secret(secret_file), label), secret_file)
     except ValueError as error:
         raise BadRequest(str(error)) from None
 

@@ -23,6 +23,7 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
     RecordRestore,
     RemoveUser,
+    RotateSecret,
     SetUser,
 )
 from twisted_kv.state_machine.quoting import quote
@@ -131,6 +132,8 @@ def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:
             )
             secret = "the secret stays" if keep else "a new secret" if user.verifier else "no secret"
             return f"set user {user.name}: {rights}, {secret}"
+        case RotateSecret(name=name, grace_seconds=seconds):
+            return f"rotate the password of user {quoted(name)}, with a grace period of {seconds} s"
         case RemoveUser(name=name):
             return f"remove user {quoted(name)}"
 

@@ -13,7 +13,7 @@ from twisted_kv.state_machine.commands import RaiseLevel, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.hosts import HostEvent, HostsChange
 from twisted_kv.state_machine.members import Membership
-from twisted_kv.state_machine.users import User, Users
+from twisted_kv.state_machine.users import User, Users, Verifier
 
 
 class CreateCluster(msgspec.Struct, frozen=True, array_like=True, tag="F"):
@@ -77,6 +77,18 @@ class SetUser(msgspec.Struct, frozen=True, array_like=True, tag="U"):
     keep_secret: bool = False
 
 
+class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag="P"):
+    """Replace a user's password, and accept the earlier ones for at most ``grace_seconds`` more.
+
+    The verifier must have the salt and cost of the current one. Needs the feature level ROTATION_LEVEL, in the
+    controllers and in all groups.
+    """
+
+    name: str
+    verifier: Verifier
+    grace_seconds: int
+
+
 class RemoveUser(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     """Remove a user, if there is one of this name."""
 
@@ -103,7 +115,8 @@ class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 
 ConfigurationChange = Join | Leave | Move | Exchange | Readdress
-Change = ConfigurationChange | SetUser | RemoveUser | RecordRestore | Abandon
+UserChange = SetUser | RotateSecret | RemoveUser
+Change = ConfigurationChange | UserChange | RecordRestore | Abandon
 
 
 class OpenAdminSession(msgspec.Struct, frozen=True, array_like=True, tag="E"):
@@ -119,7 +132,8 @@ class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     Attributes:
         session, sequence, floor: as in Operation.
         caller: the user who requests the change (state_machine/users).
-        at: time of the request in seconds since 1970, by the clock of the server that received it; for the audit log.
+        at: time of the request in seconds since 1970, by the clock of the server that received it; for the audit log
+            and for grace periods.
         pepper: random bytes from a server with authentication, kept if the table of users has none (``Users.pepper``).
         disclaimed: only with Readdress: identity of a group of another cluster that was joined by mistake. Its claim to
             the gid is deleted.
@@ -285,9 +299,10 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):
-    """Read the table of users. Result: Users without secrets."""
+    """Read the table of users. Result: Users without secrets; the user ``salt_of`` has its salt and cost."""
 
     cluster: str = ""
+    salt_of: str = ""
 
 
 class QueryAudit(msgspec.Struct, frozen=True, array_like=True, tag="qr"):

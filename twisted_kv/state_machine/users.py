@@ -28,6 +28,9 @@ TABLE_BYTES_MAX: Final = VALUE_BYTES_CEILING - 1 * MIB
 """The groups get the whole table in one command."""
 PREFIXES_MAX: Final = 64
 PREFIX_CHARACTERS_MAX: Final = 256
+PREVIOUS_SECRETS_MAX: Final = 3
+"""For one user."""
+GRACE_SECONDS_MAX: Final = 366 * 86400
 PEPPER_BYTES: Final = 32
 VERSIONS_SKIPPED: Final = 1 << 32
 """More changes than lost controllers can have made."""
@@ -71,6 +74,20 @@ class User(msgspec.Struct, frozen=True, array_like=True):
     verifier: Verifier | None = None
 
 
+class PreviousSecret(msgspec.Struct, frozen=True, array_like=True):
+    """A password that a rotation has replaced.
+
+    Attributes:
+        name: the username.
+        verifier: it has the salt and cost of the current password, so that one login challenge fits both.
+        until: the Unix time at which the grace period ends. Each server compares it with its own clock.
+    """
+
+    name: str
+    verifier: Verifier
+    until: float
+
+
 class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
     """The user table.
 
@@ -80,6 +97,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         pepper: a secret from which all servers derive the same fake salts for unknown usernames, so that they look like
             known ones. It is set when the first user is created, and never changes. It is empty in responses to
             clients.
+        previous: the passwords that rotations have replaced, oldest first. It is empty in responses to clients.
 
     >>> bob = User("bob", reads=("",), writes=("bob/",))
     >>> users = Users(1, (bob,))
@@ -92,6 +110,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
     version: int = 0
     users: tuple[User, ...] = ()
     pepper: bytes = b""
+    previous: tuple[PreviousSecret, ...] = ()
 
     @cached_property
     def by_name(self) -> Mapping[str, User]:
@@ -127,34 +146,50 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         """Return whether this caller may write the key."""
         return key.startswith(self.prefixes_to_write(caller))
 
-    def with_user(self, user: User) -> Users:
-        """Return the next version of the table, with this user added or replaced."""
-        others = [other for other in self.users if other.name != user.name]
-        return Users(self.version + 1, tuple(sorted([*others, user], key=_name_of)), self.pepper)
+    def previous_of(self, name: str) -> list[PreviousSecret]:
+        """Return the previous passwords of a user, oldest first. Their grace periods may have ended."""
+        return [each for each in self.previous if each.name == name]
+
+    def with_user(self, user: User, previous: Iterable[PreviousSecret] = ()) -> Users:
+        """Return the next version of the table, with this user added or replaced, and only these previous passwords."""
+        others = self.without_user(user.name)
+        users = tuple(sorted([*others.users, user], key=_name_of))
+        return Users(self.version + 1, users, self.pepper, (*others.previous, *previous))
 
     def without_user(self, name: str) -> Users:
         """Return the next version of the table, without this user; the same table if there is no such user."""
         if name not in self.by_name:
             return self
-        return Users(self.version + 1, tuple(user for user in self.users if user.name != name), self.pepper)
+        users = tuple(user for user in self.users if user.name != name)
+        return Users(self.version + 1, users, self.pepper, tuple(each for each in self.previous if each.name != name))
 
     def with_pepper(self, pepper: bytes) -> Users:
         """Return the table with this pepper if it has none yet. A pepper of the wrong length is ignored."""
         if self.pepper or len(pepper) != PEPPER_BYTES:
             return self
-        return Users(self.version, self.users, pepper)
+        return Users(self.version, self.users, pepper, self.previous)
 
     def after_loss(self) -> Users:
         """Return the same table with a version above all that lost controllers may have given to groups."""
-        return Users(self.version + VERSIONS_SKIPPED, self.users, self.pepper)
+        return Users(self.version + VERSIONS_SKIPPED, self.users, self.pepper, self.previous)
+
+    def to_json(self) -> str:
+        """Return the stored form. Without previous passwords it is that of version 0.3.0, so that digests agree."""
+        fields = ("us", self.version, self.users, self.pepper)
+        return msgspec.json.encode(self if self.previous else fields).decode()
 
     def readable(self, caller: str) -> Iterable[str]:
         """Return the prefixes of the keys that this caller may read, in ascending order; none covers another one."""
         return prefixes(self.prefixes_to_read(caller))
 
-    def without_secrets(self) -> Users:
-        """Return the table without verifiers and pepper, for clients."""
-        return Users(self.version, tuple(msgspec.structs.replace(user, verifier=None) for user in self.users))
+    def without_secrets(self, salt_of: str = "") -> Users:
+        """Return the table without verifiers and pepper, for clients. The user ``salt_of`` keeps its salt and cost."""
+
+        def public(user: User) -> Verifier | None:
+            verifier = user.verifier if user.name == salt_of else None
+            return None if verifier is None else Verifier(verifier.salt, verifier.cost, b"", b"")
+
+        return Users(self.version, tuple(msgspec.structs.replace(user, verifier=public(user)) for user in self.users))
 
     def refusal(self, text: str) -> KVError:
         """Return the error for a client that this table does not allow to log in, or to make a call."""

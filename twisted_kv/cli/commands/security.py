@@ -5,10 +5,8 @@ Secrets are not accepted on the command line, where other users could read them,
 
 from __future__ import annotations
 
-import os
-import secrets
 import shlex
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,24 +14,21 @@ from typing import Any
 import click
 import msgspec
 
-from twisted_kv.admin.atomic_file import write_durably
+from twisted_kv.admin import passwords
+from twisted_kv.admin.app_permissions import app_prefixes
+from twisted_kv.admin.credentials_files import endpoints_for_clients, make_file, read_replaced_file, replacing_file
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options, read_secret
-from twisted_kv.credentials import Credentials, load_security
-from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
+from twisted_kv.client.controller_clerk import find_user
+from twisted_kv.errors import BadRequest, CommandRefused
 from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.settings.client_environment import CredentialsFile, read_credentials_file
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
-from twisted_kv.state_machine.users import User, Verifier
-from twisted_kv.transport import scram
+from twisted_kv.state_machine.controller_commands import RotateSecret
+from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, User
 from twisted_kv.transport.endpoints import TLS_MISSING
-
-SECRET_BYTES = 24
-ENDPOINTS_MAX = 5
-
 
 USERS = cli.add_section("Users and certificates")
 
@@ -133,12 +128,20 @@ def user() -> None:
 
     \b
     twisted-kv user set bob --reads shared/ --writes bob/ --new-secret
+    twisted-kv user rotate bob --out bob.toml
     twisted-kv user list
     """
 
 
 @user.command("set")
 @click.argument("name")
+@click.option(
+    "--app",
+    "apps",
+    multiple=True,
+    metavar="APP",
+    help="Allow using the keys under APP/, and the locks, queues and other objects called APP or APP/ANYTHING.",
+)
 @click.option(
     "--reads", multiple=True, metavar="PREFIX", help='Allow reading keys with this prefix; "" matches all keys.'
 )
@@ -160,6 +163,7 @@ def user() -> None:
 def set_user(
     options: ConnectionOptions,
     name: str,
+    apps: tuple[str, ...],
     reads: tuple[str, ...],
     writes: tuple[str, ...],
     everything: bool,
@@ -170,52 +174,120 @@ def set_user(
 ) -> int:
     """Create a user, or replace a user's permissions.
 
-    The user gets only the permissions given here. An existing password is kept unless an option replaces or deletes it.
+    The user gets only the permissions given here. An existing password is kept unless an option replaces or deletes it,
+    which revokes it immediately. To avoid an outage, use 'user rotate'.
 
     \b
-    twisted-kv user set shop --reads shop/ --writes shop/ --out shop.toml
+    twisted-kv user set shop --app shop --out shop.toml
     twisted-kv user set web --reads "" --writes web/ --new-secret
     twisted-kv user set bob --reads shared/ --secret-from - < secret.txt
     twisted-kv user set carol --admin --no-secret
     """
     if sum((new_secret, secret_from is not None, no_secret)) > 1:
         raise click.UsageError("--new-secret, --secret-from and --no-secret exclude each other")
-    if everything and (reads or writes):
-        raise click.UsageError("--admin grants all rights: it excludes --reads and --writes")
+    if everything and (reads or writes or apps):
+        raise click.UsageError("--admin grants all rights: it excludes --reads and --writes, and --app")
     if out is not None and no_secret:
         raise click.UsageError("--out writes a password into the file: it excludes --no-secret")
-    if out is not None and not os.access(out.absolute().parent, os.W_OK):
-        raise CommandRefused(f"--out {out}: its directory is missing or not writable; nothing was changed")
-    if out is not None and out.exists():
-        _check_replaceable(out)
-    generated = secrets.token_urlsafe(SECRET_BYTES) if new_secret or (out and secret_from is None) else None
-    secret = generated if secret_from is None else read_secret(secret_from)
-    verifier = None if secret is None else _verifier(secret)
+    try:
+        owned = tuple(prefix for app in dict.fromkeys(apps) for prefix in app_prefixes(app))
+    except BadRequest as error:
+        raise click.UsageError(f"--app {error.text}") from None
+    if out is not None:
+        read_replaced_file(out)
+    given = None if secret_from is None else read_secret(secret_from)
+    generates = given is None and (new_secret or out is not None)
 
     async def work(clients: CommandClients) -> int:
-        endpoints = clients.endpoints
-        if out is not None:
-            endpoints = await _endpoints_for_clients(
-                HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
-            )
-        keep = secret is None and not no_secret
-        rights: dict[str, Any] = {"reads": reads, "writes": writes, "admin": everything}
-        before = (await clients.admin.users(timeout=options.timeout_seconds)).by_name.get(name)
-        await clients.admin.set_user(
-            name, **rights, verifier=verifier, keep_secret=keep, timeout=options.timeout_seconds
-        )
-        if before is not None and (lost := _lost_rights(before, User(name, **rights))):
-            write_error(f"warning: {name} has only the rights given here, and no longer {shlex.join(lost)}")
+        admin, timeout = clients.admin, options.timeout_seconds
+        before = await find_user(admin, name, timeout)
+        secret, verifier = given, None if given is None else passwords.salted_verifier(given)
+        if generates:
+            secret, verifier = passwords.generate_secret(before)
+        writing: AbstractContextManager[None] = nullcontext()
         if out is not None:
             assert secret is not None and verifier is not None
-            _write_credentials(out, options.credentials, endpoints, name, secret, verifier)
-        if options.as_json:
-            render.write_json({"user": name, "secret": None if out else generated})
-        elif out is not None or generated is not None:
-            click.echo(out or generated)
+            file = make_file(options.credentials, await _endpoints(options, clients), name, secret, verifier)
+            writing = replacing_file(out, file, False, _warn)
+        keep = secret is None and not no_secret
+        rights: dict[str, Any] = {"reads": owned + reads, "writes": owned + writes, "admin": everything}
+        with writing:
+            await admin.set_user(name, **rights, verifier=verifier, keep_secret=keep, timeout=timeout)
+        if before is not None and (lost := _lost_rights(before, User(name, **rights))):
+            _warn(f"{name} has only the rights given here, and no longer {shlex.join(lost)}")
+        _print_secret(options, name, out, secret if generates else None)
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
+
+
+@user.command("rotate")
+@click.argument("name")
+@click.option(
+    "--out",
+    type=PathParameter(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write a credentials file instead of printing the password. An existing file keeps its addresses, owner and "
+    "mode.",
+)
+@click.option(
+    "--grace",
+    default=passwords.GRACE_SECONDS_DEFAULT,
+    show_default=True,
+    type=IntegerRange(0, GRACE_SECONDS_MAX),
+    metavar="SECONDS",
+    help="How long the old password stays valid.",
+)
+@pass_connection_options
+def rotate_user(options: ConnectionOptions, name: str, out: Path | None, grace: int) -> int:
+    """Change a user's password without an outage.
+
+    Generates a new password, and keeps the permissions. The old password stays valid for the grace period. Running
+    Clerks switch to the new one if you replace their credentials file before that ends.
+
+    \b
+    twisted-kv user rotate shop --out shop.toml
+    twisted-kv user rotate web --grace 600 > web.secret
+    """
+    endpoints, replaced = ((), None) if out is None else read_replaced_file(out)
+
+    async def work(clients: CommandClients) -> int:
+        admin, timeout = clients.admin, options.timeout_seconds
+        secret, verifier = passwords.generate_secret(await find_user(admin, name, timeout))
+        writing: AbstractContextManager[None] = nullcontext()
+        if out is not None:
+            file = make_file(
+                options.credentials, endpoints or await _endpoints(options, clients), name, secret, verifier
+            )
+            if replaced is not None and (replaced.user, replaced.label or file.label) != (file.user, file.label):
+                raise CommandRefused(f"--out {out} belongs to another user or cluster; nothing was changed")
+            writing = replacing_file(out, file, True, _warn)
+        with writing:
+            await passwords.rotate(admin, RotateSecret(name, verifier, grace), timeout)
+            # Without a grace period, running programs need the file immediately.
+            if grace and not await passwords.wait_for_servers(admin, clients.network, clients.reactor, timeout):
+                _warn("some servers may not know the new password yet: check twisted-kv status")
+        _print_secret(options, name, out, secret)
+        return ExitStatus.DONE
+
+    return run_with_clients(options, work)
+
+
+async def _endpoints(options: ConnectionOptions, clients: CommandClients) -> list[str]:
+    return await endpoints_for_clients(
+        HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
+    )
+
+
+def _print_secret(options: ConnectionOptions, name: str, out: Path | None, generated: str | None) -> None:
+    if options.as_json:
+        render.write_json({"user": name, "secret": None if out else generated})
+    elif out is not None or generated is not None:
+        click.echo(out or generated)
+
+
+def _warn(text: str) -> None:
+    write_error(f"warning: {text}")
 
 
 def _lost_rights(before: User, after: User) -> list[str]:
@@ -224,36 +296,6 @@ def _lost_rights(before: User, after: User) -> list[str]:
         return [] if after.admin else ["--admin"]
     kinds = ("--reads", before.reads, after.reads), ("--writes", before.writes, after.writes)
     return [word for option, old, new in kinds for each in old if not each.startswith(new) for word in (option, each)]
-
-
-def _check_replaceable(path: Path) -> None:
-    try:
-        if path.stat().st_size or not path.is_file():
-            read_credentials_file(str(path))
-    except BadRequest:
-        raise CommandRefused(f"--out {path} is another file than one of credentials; nothing was changed") from None
-
-
-async def _endpoints_for_clients(admin: HostAdmin) -> list[str]:
-    """Return the endpoints of some hosts, or those of the controllers if the cluster has no hosts."""
-    # Older controllers do not answer this request.
-    with suppress(Unavailable):
-        hosts = [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
-        if hosts:
-            return hosts[:ENDPOINTS_MAX]
-    return [*admin.controllers]
-
-
-def _write_credentials(
-    path: Path, own: Credentials | None, endpoints: list[str], user: str, secret: str, verifier: Verifier
-) -> None:
-    file = CredentialsFile(tuple(endpoints))
-    if own is not None:
-        security: Any = load_security(own)
-        label = own.label or str(getattr(security.identity(), "label", ""))
-        hashed_secret = scram.store_hash(secret, verifier.salt, verifier.cost)
-        file = CredentialsFile(tuple(endpoints), user, secret, label, security.authorities(), hashed_secret)
-    write_durably(path.absolute(), file.text.encode())
 
 
 @user.command("remove")
@@ -314,10 +356,6 @@ async def audit(options: ConnectionOptions, clients: CommandClients, last: int) 
     if broken is not None:
         write_error(f"record {broken} does not have the hash of the one before it: the audit log was altered")
     return ExitStatus.DONE if broken is None else ExitStatus.NO
-
-
-def _verifier(secret: str) -> Verifier:
-    return scram.make_verifier(secret, os.urandom(scram.SALT_BYTES))
 
 
 def _user_fields(user: User) -> dict[str, Any]:

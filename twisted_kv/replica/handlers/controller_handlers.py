@@ -56,8 +56,9 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     QueryUsers,
     RecordRestore,
+    RotateSecret,
 )
-from twisted_kv.state_machine.feature_level import HOSTS_LEVEL, MOVES_LEVEL, RESTORES_LEVEL
+from twisted_kv.state_machine.feature_level import HOSTS_LEVEL, MOVES_LEVEL, RESTORES_LEVEL, ROTATION_LEVEL
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -85,7 +86,12 @@ MAJORITY_RUNS: Final = (
 NOT_LOST: Final = "the group is not lost: its servers still ask for configurations. Remove it with twisted-kv leave"
 FORWARDED: Final = "peer_"
 """Prefix of verbs for forwarded requests, which are not forwarded again."""
-_LEVELS: Final[Mapping[type, int]] = {RecordRestore: RESTORES_LEVEL, Exchange: HOSTS_LEVEL, Abandon: MOVES_LEVEL}
+_LEVELS: Final[Mapping[type, int]] = {
+    RecordRestore: RESTORES_LEVEL,
+    Exchange: HOSTS_LEVEL,
+    Abandon: MOVES_LEVEL,
+    RotateSecret: ROTATION_LEVEL,
+}
 
 
 class ControllerHandlers(Handlers):
@@ -93,7 +99,7 @@ class ControllerHandlers(Handlers):
 
     Args:
         peers: node → endpoint of every controller.
-        wall: returns the seconds since 1970, for the audit log.
+        wall: returns the seconds since 1970, for the audit log and for grace periods.
     """
 
     def __init__(

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-import msgspec
-
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.configuration import (
     SHARED_ADDRESS_ADVICE,
@@ -28,10 +26,7 @@ from twisted_kv.state_machine.controller_commands import (
     Leave,
     Move,
     Readdress,
-    RemoveUser,
-    SetUser,
 )
-from twisted_kv.state_machine.users import USERS_MAX, Users, user_error
 
 NOT_LOST_ADVICE: Final = (
     "If they are of an earlier recovery, take a backup, stop them, and repeat this. If this recovery was not needed, "
@@ -60,21 +55,6 @@ def apply_change(
             return _exchange(newest, change)
         case Readdress(gid=gid, endpoints=endpoints):
             return readdress(newest, gid, endpoints)
-
-
-def apply_user_change(users: Users, change: SetUser | RemoveUser) -> Users | Refused:
-    """Return the next table of users, or an equal one if nothing has to change."""
-    if isinstance(change, RemoveUser):
-        return users.without_user(change.name)
-    user, known = change.user, users.by_name.get(change.user.name)
-    trouble = user_error(user)
-    if trouble is None and known is None and len(users.users) >= USERS_MAX:
-        trouble = f"there are {USERS_MAX} users already"
-    if trouble is not None:
-        return Refused("BadRequest", trouble)
-    if change.keep_secret and known is not None:
-        user = msgspec.structs.replace(user, verifier=known.verifier)
-    return users if user == known else users.with_user(user)
 
 
 def _join(newest: Configuration, asked: Sequence[tuple[int, tuple[str, ...]]]) -> Configuration | Refused:

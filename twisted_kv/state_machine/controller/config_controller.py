@@ -21,7 +21,8 @@ from twisted_kv.state_machine.claims import LOST, Claims
 from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
 from twisted_kv.state_machine.controller import moves
-from twisted_kv.state_machine.controller.config_changes import apply_change, apply_user_change, readdress
+from twisted_kv.state_machine.controller.config_changes import apply_change, readdress
+from twisted_kv.state_machine.controller.user_changes import apply_user_change
 from twisted_kv.state_machine.controller.view_service import end_epoch
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
@@ -45,7 +46,8 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
     RecordRestore,
     RemoveUser,
-    SetUser,
+    RotateSecret,
+    UserChange,
 )
 from twisted_kv.state_machine.feature_level import LEVEL_SPACE, MOVES_LEVEL, LevelState
 from twisted_kv.state_machine.group.older_commands import (
@@ -126,7 +128,7 @@ class ControllerMachine:
 
     def query(self, query: Any) -> Any:
         if isinstance(query, QueryUsers):
-            return self._users.without_secrets()
+            return self._users.without_secrets(query.salt_of)
         if isinstance(query, QueryAudit):
             return self._query_audit(query)
         if isinstance(query, EndEpoch):
@@ -306,8 +308,8 @@ class ControllerMachine:
         change = command.change
         if not self._users.has_all_rights(command.caller):
             return Refused("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
-        if isinstance(change, SetUser | RemoveUser):
-            return self._change_users(change, command.pepper) or Done(self._newest.num)
+        if isinstance(change, UserChange):
+            return self._change_users(change, command) or Done(self._newest.num)
         if isinstance(change, RecordRestore):
             if CLUSTER_ID_PATTERN.fullmatch(change.origin) is None:
                 return Refused("BadRequest", "the id of a cluster has 1 to 64 printable ASCII characters")
@@ -370,21 +372,29 @@ class ControllerMachine:
             if member is not None and identities.get(gid):
                 self._claims.claim(gid, member.joined, identities[gid])
 
-    def _change_users(self, change: SetUser | RemoveUser, pepper: bytes) -> Refused | None:
-        users = apply_user_change(self._users, change)
+    def _change_users(self, change: UserChange, command: AdminCommand) -> Refused | None:
+        users = apply_user_change(self._users, change, command.at)
         if isinstance(users, Refused):
             return users
-        is_limited = isinstance(change, SetUser) and controller_rules(self._levels).limits_users
+        if isinstance(change, RotateSecret) and (gid := self._find_older_group()):
+            text = f"group {gid} would reject the old password: it is starting, or has servers of an older version"
+            return Refused("BadRequest", text)
+        is_limited = not isinstance(change, RemoveUser) and controller_rules(self._levels).limits_users
         # Rights can be taken away also if the table was too large before.
-        if is_limited and len(_encode_json(users)) > max(TABLE_BYTES_MAX, len(_encode_json(self._users))):
+        if is_limited and len(users.to_json().encode()) > max(TABLE_BYTES_MAX, len(self._users.to_json().encode())):
             return Refused("BadRequest", f"the table of users has at most {TABLE_BYTES_MAX >> 20} MiB")
         if users != self._users:
-            self._set_users(users.with_pepper(pepper))
+            self._set_users(users.with_pepper(command.pepper))
         return None
+
+    def _find_older_group(self) -> int:
+        """Return the gid of a group that has not reported ROTATION_LEVEL, which is MOVES_LEVEL too; 0 if all have."""
+        identities = {each.gid: self._claims.identity(each.gid, each.joined) for each in self._newest.members}
+        return next((gid for gid, identity in identities.items() if not self._moves.is_asking(identity)), 0)
 
     def _set_users(self, users: Users) -> None:
         self._users = users
-        self._store(USERS_SPACE, "table", _to_json(users))
+        self._store(USERS_SPACE, "table", users.to_json())
 
     def _add_audit_record(self, at: float, caller: str, text: str, outcome: Done | Refused) -> None:
         newest = self._newest_record
@@ -464,7 +474,7 @@ class ControllerMachine:
         if self._recoveries.count:
             yield RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries)
         if self._users.version:
-            yield USERS_SPACE, "table", _to_json(self._users)
+            yield USERS_SPACE, "table", self._users.to_json()
 
     def _load(self, space: str, name: str, value: Value) -> None:
         if space == SESSION_SPACE:

@@ -14,7 +14,7 @@ import msgspec
 
 from twisted_kv.state_machine.commands import SetFull
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, ROTATION_LEVEL, LevelState
 from twisted_kv.state_machine.fragments import FRAGMENT_SPACE, Fragments
 from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
@@ -145,9 +145,9 @@ class GroupState:
                 self.add_pending_drop(shard, num, PendingDrop(drop.source, endpoints))
 
     def set_users(self, users: Users) -> None:
-        """Replace the table of users."""
-        self.users = users
-        self._changed[_USERS_SPACE, "table"] = _to_json(users)
+        """Replace the table of users. Older members ignore previous passwords, so all do until the level is raised."""
+        self.users = users if self.levels.level >= ROTATION_LEVEL else Users(users.version, users.users, users.pepper)
+        self._changed[_USERS_SPACE, "table"] = self.users.to_json()
 
     def set_recoveries(self, recoveries: Recoveries) -> None:
         """Store that the group was recovered."""
@@ -257,7 +257,7 @@ class GroupState:
         if self.session_ages.began:
             total = zlib.crc32(_to_json(self.session_ages).encode(), total)
         if self.users.version:
-            total = zlib.crc32(_to_json(self.users).encode(), total)
+            total = zlib.crc32(self.users.to_json().encode(), total)
         for name, drop in sorted(self._pending_drops.items()):
             total = zlib.crc32(f"{name}{_to_json(drop)}".encode(), total)
         return (total + self.fragments.digest()) & 0xFFFFFFFF

@@ -1,0 +1,115 @@
+"""Writes the credentials file of a new password, without ever losing that password.
+
+The file is written under a temporary name before the password changes, so that a full disk changes nothing. It replaces
+the old file afterwards, and it is kept under the temporary name if the change may have happened but that step has not.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from twisted_kv.admin.atomic_file import sync_directory, sync_file
+from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.errors import BadRequest, CommandRefused, KVError, Unavailable
+from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.settings.client_environment import CredentialsFile, read_credentials_file
+from twisted_kv.state_machine.users import Verifier
+from twisted_kv.transport import scram
+
+ENDPOINTS_MAX: Final = 5
+PRIVATE_MODE: Final = 0o600
+
+
+def read_replaced_file(path: Path) -> tuple[Sequence[str], Credentials | None]:
+    """Return the controllers and credentials in the file to be replaced; none if it is missing or empty.
+
+    Raises:
+        CommandRefused: the file cannot be written, or is not a credentials file.
+    """
+    if not os.access(os.path.dirname(os.path.realpath(path)), os.W_OK):
+        raise CommandRefused(f"--out {path}: its directory is missing or not writable; nothing was changed")
+    if not path.exists() or (path.is_file() and not path.stat().st_size):
+        return (), None
+    with suppress(BadRequest):
+        if path.is_file():
+            return read_credentials_file(str(path))
+    raise CommandRefused(f"--out {path} is another file than one of credentials; nothing was changed")
+
+
+async def endpoints_for_clients(admin: HostAdmin) -> list[str]:
+    """Return the endpoints of some hosts, or those of the controllers if the cluster has no hosts."""
+    # Older controllers do not answer this request.
+    with suppress(Unavailable):
+        hosts = [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
+        if hosts:
+            return hosts[:ENDPOINTS_MAX]
+    return [*admin.controllers]
+
+
+def make_file(
+    own: Credentials | None, endpoints: Sequence[str], user: str, secret: str, verifier: Verifier
+) -> CredentialsFile:
+    """Return the credentials file of a user, for the cluster to which the administrator's credentials belong."""
+    if own is None:
+        return CredentialsFile(tuple(endpoints))
+    security: Any = load_security(own)
+    label = own.label or str(getattr(security.identity(), "label", ""))
+    hashed_secret = scram.store_hash(secret, verifier.salt, verifier.cost)
+    return CredentialsFile(tuple(endpoints), user, secret, label, security.authorities(), hashed_secret)
+
+
+@contextmanager
+def replacing_file(path: Path, file: CredentialsFile, keeps_mode: bool, warn: Callable[[str], None]) -> Iterator[None]:
+    """Replace ``path`` after the block, which changes the password. A definite KVError must mean that it has not.
+
+    Running programs must be able to read the new file, so it gets the owner of the old one, and links are followed.
+
+    Args:
+        keeps_mode: whether it also gets the old file's mode, instead of PRIVATE_MODE.
+    Raises:
+        CommandRefused: the file cannot be written or renamed.
+    """
+    target = Path(os.path.realpath(path))
+    staged = target.with_name(f"{target.name}.{secrets.token_hex(4)}.new")
+    try:
+        _write(staged, file, target, keeps_mode, warn)
+    except OSError as error:
+        with suppress(OSError):
+            staged.unlink()
+        raise CommandRefused(f"--out {path} cannot be written: {error.strerror}; nothing was changed") from None
+    try:
+        yield
+    except BaseException as error:
+        if isinstance(error, KVError) and error.definite:
+            staged.unlink()
+        else:
+            warn(f"the password may have changed: if {staged} works, rename it to {target}; otherwise delete it")
+        raise
+    try:
+        os.replace(staged, target)
+    except OSError as error:
+        text = f"the password has changed, but {path} cannot be replaced ({error.strerror}): copy {staged} there"
+        raise CommandRefused(text) from None
+    sync_directory(target.parent)
+
+
+def _write(staged: Path, file: CredentialsFile, target: Path, keeps_mode: bool, warn: Callable[[str], None]) -> None:
+    old = target.stat() if target.exists() else None
+    with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_MODE), "wb") as stream:
+        mode = PRIVATE_MODE
+        if old is not None:
+            try:
+                os.fchown(stream.fileno(), old.st_uid, old.st_gid)
+                mode = stat.S_IMODE(old.st_mode) if keeps_mode and old.st_size else mode
+            except PermissionError:
+                warn(f"{target} gets another owner or group: check that the application can still read it")
+        os.fchmod(stream.fileno(), mode)
+        stream.write(file.text.encode())
+        sync_file(stream)
+    sync_directory(staged.parent)

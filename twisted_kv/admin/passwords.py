@@ -1,0 +1,73 @@
+"""Generates passwords, and rotates them: the old password stays valid for a grace period."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from contextlib import suppress
+from typing import Any, Final
+
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.controller_clerk import ControllerClerk, rotate_secret
+from twisted_kv.cluster_status.query import RETRY_SECONDS, IPlainNetwork, is_status, member_status, query_all
+from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.state_machine.controller_commands import RotateSecret
+from twisted_kv.state_machine.users import User, Verifier
+from twisted_kv.transport import scram
+
+SECRET_BYTES: Final = 24
+GRACE_SECONDS_DEFAULT: Final = 86400
+SPREAD_SECONDS_MAX: Final = 10.0
+"""How long a rotation waits for the servers to learn the new password."""
+
+
+def generate_secret(user: User | None) -> tuple[str, Verifier]:
+    """Return a random password and its verifier, for a user as ``find_user`` returns it.
+
+    It keeps the salt of the current password, so that a server can recognize both in a login. The salt adds nothing to
+    the strength of a random password.
+    """
+    secret, old = secrets.token_urlsafe(SECRET_BYTES), None if user is None else user.verifier
+    if old is None:
+        return secret, salted_verifier(secret)
+    return secret, scram.make_verifier(secret, old.salt, max(old.cost, scram.COST))
+
+
+def salted_verifier(secret: str) -> Verifier:
+    """Return a verifier with a new salt."""
+    return scram.make_verifier(secret, os.urandom(scram.SALT_BYTES))
+
+
+async def rotate(admin: ControllerClerk, change: RotateSecret, timeout: float) -> None:
+    """Change the password in the controllers. Raises the errors of a ControllerClerk."""
+    try:
+        await rotate_secret(admin, change, timeout)
+    except BadRequest as error:
+        if "Invalid value" not in error.text:  # they do not know the command's tag
+            raise
+        raise BadRequest("the controllers run an older version, which cannot rotate passwords: upgrade them") from None
+
+
+async def wait_for_servers(admin: ControllerClerk, network: IPlainNetwork, clock: Any, timeout: float) -> bool:
+    """Wait until the responsive servers have the current user table; return False if that is not confirmed in time.
+
+    Until then, a program that starts with the new password could be rejected.
+    """
+    deadline = clock.seconds() + SPREAD_SECONDS_MAX
+    with suppress(KVError):
+        version = (await admin.users(timeout=timeout)).version
+        groups = (await admin.query(-1, timeout=timeout)).groups
+        behind = [*dict.fromkeys([*admin.controllers, *[at for endpoints in groups.values() for at in endpoints]])]
+        while clock.seconds() < deadline:
+            answers = await query_all(network, behind, "status")
+            behind = [at for at, each in answers.items() if is_status(each) and _version_in(each, version) < version]
+            if not behind:
+                return True
+            await deferLater(clock, RETRY_SECONDS)
+    return False
+
+
+def _version_in(status: Any, default: int) -> int:
+    """Return the version of a server's user table; ``default`` for a host, which does not report it."""
+    return int(member_status(status, "group").get("users", default))

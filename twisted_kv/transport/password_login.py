@@ -1,0 +1,148 @@
+"""Logs a client's connections in with SCRAM (transport/scram), and follows changes of the password.
+
+The password file is read again before each login. The password that last worked remains a fallback, since the file may
+be half-written, or a server may not know the new password yet. A rejected password is retried with backoff, because
+all programs of a user on one machine share a server's limit on failed logins. Asking for a challenge does not count
+against that limit, so a client notices immediately if the password was set again, with another salt.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import lru_cache
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from twisted.internet.defer import Deferred, ensureDeferred
+
+from twisted_kv.errors import KVError, NotAuthorized, Unavailable
+from twisted_kv.scheduling.backoff import REJECTED_PASSWORD
+from twisted_kv.transport import scram
+
+LOGIN: Final = "login"  # user, nonce, channel binding flag (default: UNBOUND) → nonce, salt, cost
+PROVE: Final = "login_prove"  # client proof → server proof
+
+
+@dataclass(frozen=True)
+class Password:
+    """A password, and its hash from ``scram.store_hash`` or ""."""
+
+    secret: str = field(repr=False)
+    hashed: str = field(repr=False, compare=False)
+
+
+class _Rejection(NamedTuple):
+    """A server's last rejection of a password.
+
+    Attributes:
+        salt: the salt in its challenge.
+        retries: the number of earlier rejections with this salt.
+        retry_at: the end of the backoff, by ``time.monotonic``.
+    """
+
+    salt: bytes
+    text: str
+    retries: int
+    retry_at: float
+
+
+class PasswordLogin:
+    """The logins of one client.
+
+    Args:
+        bound: as in ``Credentials``.
+        reread: returns the password that its file has now; None if there is no file, or it cannot be used.
+    """
+
+    def __init__(self, user: str, password: Password, bound: bool, reread: Callable[[], Password | None]) -> None:
+        self._user = user
+        self._newest = self._accepted = password
+        self._accepted_salt = b""
+        self._bound = bound
+        self._reread = reread
+        self._rejections: dict[tuple[str, Password], _Rejection] = {}
+        self._hash = lru_cache(maxsize=2)(_hash_once)  # the shared hashes may be those of other users by now
+
+    def log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> Deferred[None]:
+        """Log in over ``transport``. Fires when the server has proved that it knows the user, too.
+
+        Fails with NotAuthorized if no password is left to try, and with Unavailable if another connection may succeed.
+        """
+        return ensureDeferred(self._log_in(call, transport))
+
+    async def _log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> None:
+        nonce, server = os.urandom(scram.NONCE_BYTES), str(transport.getPeer())
+        flag, binding = self._binding(transport)
+        challenge = _challenge_in(await call(LOGIN, self._user, nonce, flag))
+        password = self._choose(server, challenge.salt)
+        salted = self._salted(password, challenge)
+        transcript = scram.proof_data(self._user, nonce, challenge, flag, binding)
+        try:
+            answer = await call(PROVE, scram.client_proof(salted, transcript))
+        except NotAuthorized as error:
+            raise self._on_rejected(server, password, challenge.salt, error) from None
+        if type(answer) is not bytes or not scram.check_server_proof(salted, transcript, answer):
+            raise NotAuthorized(
+                "the server could not prove that it knows this user: check that the address is that of your cluster"
+            )
+        self._accepted, self._accepted_salt = password, challenge.salt
+        self._rejections.pop((server, password), None)
+
+    def _choose(self, server: str, salt: bytes) -> Password:
+        """Return the password to try. Raises the last rejection if each one is in its backoff."""
+        self._newest = self._reread() or self._newest
+        passwords = self._newest, self._accepted
+        self._rejections = {key: each for key, each in self._rejections.items() if key[1] in passwords}
+        for password in passwords:
+            last = self._rejections.get((server, password))
+            if last is None or last.salt != salt or last.retry_at <= time.monotonic():
+                return password
+        raise NotAuthorized(self._rejections[server, self._newest].text)
+
+    def _on_rejected(self, server: str, password: Password, salt: bytes, error: NotAuthorized) -> KVError:
+        """Start the backoff of a password, and return the error of the login."""
+        last = self._rejections.get((server, password))
+        retries = last.retries + 1 if last is not None and last.salt == salt else 0
+        # If it has worked with another salt, it was replaced, and the server cannot tell it from a guess.
+        is_replaced = password == self._accepted and self._accepted_salt not in (b"", salt)
+        delay = REJECTED_PASSWORD.longest if is_replaced else REJECTED_PASSWORD.delay(retries, Random())
+        self._rejections[server, password] = _Rejection(salt, error.text, retries, time.monotonic() + delay)
+        self._choose(server, salt)  # raises the rejection if there is no other password
+        return Unavailable("the server has rejected one password, and the next login tries another one")
+
+    def _binding(self, transport: Any) -> tuple[str, bytes]:
+        from twisted_kv.transport.tls import binding_of
+
+        if not self._bound:
+            return scram.UNBOUND, b""
+        binding = binding_of(transport)
+        if binding is None:
+            # Both sides support TLS 1.3, so an older version means a proxy or an attacker between them.
+            raise NotAuthorized("login refused: it needs TLS 1.3, else a proxy could use it; see Credentials.bound")
+        return scram.BOUND, binding
+
+    def _salted(self, password: Password, challenge: scram.Challenge) -> bytes:
+        if challenge.cost < scram.COST_MIN:
+            raise NotAuthorized(
+                f"the server asks for a cost of {challenge.cost}, which is too low to protect the password"
+            )
+        stored = scram.load_hash(password.hashed, password.secret, challenge.salt, challenge.cost)
+        try:
+            return stored or self._hash(password.secret, challenge.salt, challenge.cost)
+        except ValueError as error:
+            raise NotAuthorized(f"the server asks for {error}") from None
+
+
+@lru_cache(maxsize=16)
+def _hash_once(secret: str, salt: bytes, cost: int) -> bytes:
+    """All Clerks of a process share the hash, since it blocks their reactor for tens of milliseconds."""
+    return scram.hash_secret(secret, salt, cost)
+
+
+def _challenge_in(answer: Any) -> scram.Challenge:
+    if type(answer) is not tuple or [type(part) for part in answer] != [bytes, bytes, int]:
+        raise NotAuthorized("the server does not support logins: start it with certificates, or connect without a user")
+    return scram.Challenge(*answer)
