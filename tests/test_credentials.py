@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import pickle
 import stat
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,8 +20,8 @@ from tests.support.certificates import Certificates, Chain
 from twisted_kv import Clerk, Credentials, credentials
 from twisted_kv.admin.credentials_files import make_file
 from twisted_kv.credentials import LOGIN, load_security, make_login
-from twisted_kv.errors import BadRequest, NotAuthorized
-from twisted_kv.settings.client_environment import read_credentials_file
+from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
+from twisted_kv.settings.client_environment import CredentialsFile, find_credentials, read_credentials_file
 from twisted_kv.transport import password_login, scram, tls
 from twisted_kv.transport.scram import Challenge
 
@@ -260,6 +262,90 @@ def test_a_login() -> None:
     assert log_in(server) is None
     assert "open sesame" not in repr(server.calls)
     assert isinstance(log_in(server, "wrong"), NotAuthorized)
+
+
+def changed(server: Server, secret: str, salt: bytes = SALT) -> Server:
+    server.verifier, server.challenge = scram.make_verifier(secret, salt, COST), Challenge(b"n" * 16, salt, COST)
+    return server
+
+
+def proofs(server: Server) -> int:
+    return len([call for call in server.calls if call[0] != LOGIN])
+
+
+class PasswordFile:
+    """A credentials file or a password file that the environment names, and a login that was made from it."""
+
+    def __init__(self, kind: str, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.kind, self.path = kind, path / "file"
+        self.write("open sesame")
+        monkeypatch.chdir(path)
+        for name, value in ({"USER": "bob", "TLS_CA": "ca.pem"} if kind == "SECRET_FILE" else {}).items():
+            monkeypatch.setenv(f"TWISTED_KV_{name}", value)
+        monkeypatch.setenv(f"TWISTED_KV_{kind}", "file")
+        self.credentials = pickle.loads(pickle.dumps(find_credentials(["tls:a:1"])))
+        self.login = make_login(self.credentials)
+        monkeypatch.chdir("/")
+
+    def write(self, secret: str, user: str = "bob") -> None:
+        file = CredentialsFile(("tls:a:1",), user, secret, authority="PEM")
+        self.path.write_text(secret if self.kind == "SECRET_FILE" else file.text)
+
+
+@pytest.fixture(params=["CREDENTIALS", "SECRET_FILE"])
+def file(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PasswordFile:
+    return PasswordFile(request.param, tmp_path, monkeypatch)
+
+
+def test_a_login_uses_the_rewritten_file_without_a_failed_attempt(file: PasswordFile) -> None:
+    server = Server()
+    assert log_in(server, login=file.login) is None
+    file.write("new")
+    assert log_in(changed(server, "new"), login=file.login) is None and proofs(server) == 2
+    assert log_in(Server(), login=make_login(replace(file.credentials, secret="open sesame"))) is None
+
+
+def test_a_rejected_password_does_not_delay_the_new_one(file: PasswordFile) -> None:
+    server = changed(Server(), "new")
+    assert isinstance(log_in(server, login=file.login), NotAuthorized)
+    file.write("new")
+    assert log_in(server, login=file.login) is None
+
+
+def test_the_old_password_is_used_at_a_server_that_does_not_know_the_new_one(file: PasswordFile) -> None:
+    file.write("new")
+    behind = Server()
+    assert isinstance(log_in(behind, login=file.login), Unavailable), "calls retry this"
+    assert log_in(behind, login=file.login) is None
+    assert log_in(changed(Server(), "new"), login=file.login) is None
+
+
+def test_an_unusable_file_leaves_the_password_in_use(file: PasswordFile) -> None:
+    for damage in (lambda: file.path.write_text(""), file.path.unlink, lambda: os.mkfifo(file.path)):
+        damage()
+        assert log_in(Server(), login=file.login) is None
+
+
+def test_the_file_of_another_user_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = PasswordFile("CREDENTIALS", tmp_path, monkeypatch)
+    file.write("other", user="eve")
+    assert log_in(Server(), login=file.login) is None
+
+
+@pytest.mark.parametrize(("salt", "proofs_min", "proofs_max"), [(SALT, 5, 7), (b"t" * 16, 1, 1)])
+def test_a_rejected_password_is_retried_with_backoff(
+    monkeypatch: pytest.MonkeyPatch, salt: bytes, proofs_min: int, proofs_max: int
+) -> None:
+    server, clock = Server(), Clock()
+    monkeypatch.setattr(password_login, "time", SimpleNamespace(monotonic=clock.seconds))
+    login = make_login(Credentials("ca.pem", user="bob", secret="open sesame"))
+    assert log_in(server, login=login) is None
+    changed(server, "new", salt).calls.clear()
+    for _ in range(100):
+        assert isinstance(log_in(server, login=login), NotAuthorized)
+        clock.advance(1)
+    assert proofs_min <= proofs(server) <= proofs_max
+    assert log_in(changed(server, "open sesame", b"u" * 16), login=login) is None, "the password was set again"
 
 
 def test_a_server_must_prove_that_it_has_the_verifier() -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
 
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 CHECK_SECONDS: Final = 1.0
 REMINDER_SECONDS: Final = 600.0
 ROOT: Final = 0
+_SOURCE: Final = "_reread"
+"""An attribute and not a field, so that a password given to ``dataclasses.replace`` is not overridden by the file."""
 
 
 @dataclass(frozen=True)
@@ -62,8 +64,6 @@ class Credentials:
     label: str | None = None
     bound: bool = True
     hashed_secret: str | None = None
-    # Not a field, so that dataclasses.replace returns credentials that keep their password.
-    _reread: ClassVar[Callable[[], Credentials | None] | None] = None
 
     def __post_init__(self) -> None:
         if self.key is not None and self.certificate is None:
@@ -106,9 +106,10 @@ def make_login(credentials: Credentials | None) -> Login | None:
     """Return the function that logs a new connection in, or None if no login is needed."""
     if credentials is None or credentials.user is None:
         return None
+    source: Callable[[], Credentials | None] | None = getattr(credentials, _SOURCE, None)
 
     def reread() -> Password | None:
-        found = None if credentials._reread is None else credentials._reread()
+        found = None if source is None else source()
         return _password_in(found) if found is not None and found.user == credentials.user else None
 
     return PasswordLogin(credentials.user, _password_in(credentials), credentials.bound, reread).log_in
@@ -126,7 +127,7 @@ def with_source(credentials: Credentials, reread: Callable[[], Credentials | Non
         reread: returns the current credentials, or None if they cannot be read. It must be possible to pickle it.
     """
     copied = replace(credentials)
-    object.__setattr__(copied, "_reread", reread)
+    object.__setattr__(copied, _SOURCE, reread)
     return copied
 
 

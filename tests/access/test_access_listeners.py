@@ -19,7 +19,7 @@ from twisted_kv.access.control import AccessControl
 from twisted_kv.access.login_throttle import LOGINS_AT_ONCE, LOGINS_PER_SECOND
 from twisted_kv.credentials import Credentials
 from twisted_kv.server import common_setup
-from twisted_kv.state_machine.users import OutdatedUsers, User, Users
+from twisted_kv.state_machine.users import OutdatedUsers, PreviousSecret, User, Users
 from twisted_kv.transport.scram import make_verifier
 
 DONE, REFUSED, TOO_MANY, TRY_AGAIN = Answer
@@ -27,6 +27,12 @@ RATE = 5
 CHEAP = 2
 BOB, EVE = (User(name, verifier=make_verifier("right", bytes(16), CHEAP)) for name in ("bob", "eve"))
 USERS = Users(1, (BOB, User("dave"), EVE))
+ROTATED = Users(
+    2,
+    (User("bob", verifier=make_verifier("new", bytes(16), CHEAP)), EVE),
+    b"",
+    (PreviousSecret("bob", BOB.verifier, 100.0),),
+)
 
 pytestmark = pytest.mark.parametrize("kind", CLIENTS)
 
@@ -154,6 +160,39 @@ async def test_a_login_ends_with_its_user_or_secret(trial: Trial, users: tuple[U
     trial.server.users = Users(2, users)
     assert await client.request() is await trial.log_in("bob", "right") is REFUSED
     assert await trial.log_in("bob", "new") is (DONE if users else REFUSED)
+
+
+@pytest.mark.slow
+@pytest_twisted.ensureDeferred
+async def test_a_rotated_password_is_valid_until_its_grace_period_ends(trial: Trial) -> None:
+    access, before = trial.server.setup.access, await trial.connect()
+    assert await before.log_in("bob", "right") is DONE
+    trial.server.users, access.wall_time = ROTATED, lambda: 99.0
+    old, new = await trial.connect(), await trial.connect()
+    assert await old.log_in("bob", "right") is await new.log_in("bob", "new") is DONE
+    assert await before.request() is await old.request() is await new.request() is DONE
+    assert await trial.log_in("bob", "guess") is await trial.log_in("eve", "new") is REFUSED
+    access.wall_time = lambda: 100.0
+    assert await before.request() is await old.request() is await trial.log_in("bob", "right") is REFUSED
+    assert await new.request() is DONE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["rotated", "replaced", "replaced with another salt"])
+@pytest_twisted.ensureDeferred
+async def test_a_former_password_is_rejected_without_locking_out_the_new_one(trial: Trial, change: str) -> None:
+    """Guesses still count. A SCRAM proof with another salt cannot be told from one, so there the client backs off."""
+    if change != "rotated":
+        assert await trial.log_in("bob", "right") is DONE
+    bob = User("bob", verifier=make_verifier("new", b"x" * 16 if "salt" in change else bytes(16), CHEAP))
+    trial.server.users = ROTATED if change == "rotated" else Users(2, (bob,))
+    throttle = trial.server.setup.access.throttle
+    for _ in range(LOGINS_AT_ONCE - 1):
+        throttle.begin("127.0.0.1", "bob")
+    if "salt" not in change or trial.kind != "broker":
+        assert await trial.log_in("bob", "right") is await trial.log_in("bob", "right") is REFUSED
+    assert await trial.log_in("bob", "new") is DONE
+    assert [await trial.log_in("bob", "guess") for _ in range(2)] == [REFUSED, TOO_MANY]
 
 
 @pytest.mark.slow

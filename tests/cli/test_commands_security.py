@@ -9,9 +9,11 @@ import pytest
 
 from tests.cli.fake_command_line import CommandLine
 from tests.support.certificates import Certificates
+from twisted_kv.admin.app_permissions import app_prefixes
+from twisted_kv.settings.client_environment import CredentialsFile
 from twisted_kv.state_machine.audit import Record, encode_record, record_hash
 from twisted_kv.state_machine.controller_commands import Audited
-from twisted_kv.state_machine.users import User, Users
+from twisted_kv.state_machine.users import User, Users, Verifier
 from twisted_kv.transport import scram
 
 
@@ -143,6 +145,36 @@ def test_a_secret_from_a_file(command_line: CommandLine, tmp_path: Path) -> None
     assert status == 1 and "holds no valid password" in errors
     assert command_line.run("user", "set", "bob", "--secret-from", str(tmp_path / "nowhere"))[0] == 1
     assert command_line.run("user", "set", "bob", "--secret-from", str(path), "--no-secret")[0] == 2
+
+
+def test_an_application_gets_its_prefixes_in_addition_to_others(command_line: CommandLine) -> None:
+    assert command_line.run("user", "set", "bob", "--app", "007", "--reads", "shared/")[0] == 0
+    call = user_call(command_line)
+    assert call["writes"] == app_prefixes("007") and call["reads"] == (*app_prefixes("007"), "shared/")
+
+
+@pytest.mark.parametrize("words", [[""], ["a/b"], ["a}"], ["lock"], ["mapreduce"], ["shop", "--admin"]])
+def test_an_application_name_that_could_grant_more_is_rejected(command_line: CommandLine, words: list[str]) -> None:
+    status, _, errors = command_line.run("user", "set", "bob", "--app", *words)
+    assert (status, errors.count("\n"), command_line.calls) == (2, 1, [])
+
+
+@pytest.mark.slow
+def test_only_a_generated_password_keeps_the_salt(command_line: CommandLine, tmp_path: Path) -> None:
+    command_line.answer = Users(1, (User("bob", verifier=Verifier(b"s" * 16, 2, b"", b"")),))
+    (tmp_path / "secret").write_text("chosen")
+    for words, is_kept in ((["--new-secret"], True), (["--secret-from", str(tmp_path / "secret")], False)):
+        assert command_line.run("user", "set", "bob", *words)[0] == 0
+        assert (user_call(command_line)["verifier"].salt == b"s" * 16) == is_kept  # type: ignore[attr-defined]
+
+
+@pytest.mark.slow
+def test_a_rotation_does_not_replace_the_file_of_another_user(command_line: CommandLine, tmp_path: Path) -> None:
+    file, text = tmp_path / "root.toml", CredentialsFile(("tls:a:1",), "root", "secret", authority="PEM").text
+    file.write_text(text)
+    status, _, errors = command_line.run("user", "rotate", "bob", "--out", str(file))
+    assert status == 1 and "belongs to another user" in errors and file.read_text() == text
+    assert [call[0] for call in command_line.calls] == ["_users"]
 
 
 def test_list_users(command_line: CommandLine) -> None:

@@ -17,6 +17,7 @@ from twisted_kv.client.coordination.watched_changes import (
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import ShardChange, ShardPosition
+from twisted_kv.state_machine.readable_ranges import WHOLE_RANGE
 
 KNOWN = {1: ShardPosition(1, 5), 2: ShardPosition(2, 7)}
 
@@ -29,9 +30,21 @@ def test_each_position_contains_the_changes_before_it() -> None:
     changes = [change(1, 5, "a"), change(1, 5, "b"), change(2, 7, "c")]
     first, second, third = convert("prod", [KNOWN], changes)
     assert (first.key, first.value, first.previous, first.revision) == ("a", "new", "old", 5)
-    assert parse_position(first.position) == ("prod", {1: ShardPosition(1, 5, "a"), 2: ShardPosition(2, 7)})
-    assert parse_position(second.position) == ("prod", {1: ShardPosition(1, 5, "b"), 2: ShardPosition(2, 7)})
-    assert parse_position(third.position) == ("prod", {1: ShardPosition(1, 5, "b"), 2: ShardPosition(2, 7, "c")})
+    assert parse_position(first.position) == (
+        "prod",
+        {1: ShardPosition(1, 5, "a"), 2: ShardPosition(2, 7)},
+        WHOLE_RANGE,
+    )
+    assert parse_position(second.position) == (
+        "prod",
+        {1: ShardPosition(1, 5, "b"), 2: ShardPosition(2, 7)},
+        WHOLE_RANGE,
+    )
+    assert parse_position(third.position) == (
+        "prod",
+        {1: ShardPosition(1, 5, "b"), 2: ShardPosition(2, 7, "c")},
+        WHOLE_RANGE,
+    )
 
 
 class CountedChanges(list[ShardChange]):
@@ -52,7 +65,11 @@ def test_a_position_continues_from_that_of_an_earlier_change() -> None:
     positions = [each.position for each in found]
     assert changes.read == 50
     assert positions[::-1] == [each.position for each in found[::-1]]
-    assert parse_position(positions[48]) == ("prod", {1: ShardPosition(1, 58, "a"), 2: ShardPosition(2, 57, "a")})
+    assert parse_position(positions[48]) == (
+        "prod",
+        {1: ShardPosition(1, 58, "a"), 2: ShardPosition(2, 57, "a")},
+        WHOLE_RANGE,
+    )
 
 
 def test_another_watch_continues_only_after_the_whole_state() -> None:
@@ -72,8 +89,8 @@ def test_the_highest_position_of_each_shard_counts() -> None:
 
 
 def test_positions_are_checked() -> None:
-    assert parse_position(None) == parse_position("") == ("", {})
-    assert parse_position(encode_position("prod", KNOWN.values())) == ("prod", KNOWN)
+    assert parse_position(None) == parse_position("") == ("", {}, WHOLE_RANGE)
+    assert parse_position(encode_position("prod", KNOWN.values())) == ("prod", KNOWN, WHOLE_RANGE)
     with pytest.raises(BadRequest):
         parse_position("{}")
     with pytest.raises(WrongType):

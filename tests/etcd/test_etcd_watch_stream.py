@@ -112,7 +112,7 @@ def test_a_compacted_watch_ends_alone(server: EtcdTestServer, client: GrpcClient
     assert changes(stream) == [(1, []), (-1, [])]
 
 
-def test_a_watch_gets_no_changes_after_its_right_is_revoked() -> None:
+def test_a_watch_is_cancelled_when_its_permission_is_revoked() -> None:
     verifier = scram.make_verifier("right", bytes(16), 2)
     server = EtcdTestServer(User("ann", reads=("",), verifier=verifier), is_closed=True)
     token = GrpcClient(server).ask("Authenticate", name="ann", password="right")["token"]
@@ -121,5 +121,7 @@ def test_a_watch_gets_no_changes_after_its_right_is_revoked() -> None:
     server.group.change(AdoptUsers(CLUSTER, Users(2, (User("ann", reads=("{etcd:default}b",)),))))
     for key in "ab":
         server.clerk_of("").put(f"{{etcd:default}}{key}", "")
-    assert changes(stream) == [(1, [3])]
+    cancelled, other = stream.take()
+    assert cancelled["canceled"] and "permission denied" in cancelled["cancel_reason"] and "events" not in cancelled
+    assert (other["watch_id"], [each["kv"]["mod_revision"] for each in other["events"]]) == (1, [3])
     server.close()

@@ -28,6 +28,7 @@ from twisted_kv.state_machine.commands import (
     ShardPosition,
 )
 from twisted_kv.state_machine.keys.history import History
+from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading, Rejected, WrongCluster
 
 
@@ -36,6 +37,7 @@ class FakeMachine:
 
     cluster = "ours"
     serving = (1, 2)
+    users = Users()
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
         return tuple([5 for _ in shards])

@@ -14,6 +14,7 @@ from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLi
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
 from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
 from twisted_kv.state_machine.slices import finish, returning
+from twisted_kv.state_machine.users import Users
 
 
 class FakeGroup:
@@ -24,6 +25,7 @@ class FakeGroup:
         self.present = {1: 5, 2: 5}
         self.beginning = 0
         self.leads = True
+        self.users = Users()
         self.read: list[ShardPosition] = []
         self.stopped: list[tuple[int, ...]] = []
         self.polls = WatchPolls(

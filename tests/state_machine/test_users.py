@@ -293,6 +293,6 @@ def test_a_retry_at_another_server_is_the_same_request() -> None:
 
 
 def test_a_stored_table_without_a_pepper_can_be_read() -> None:
-    old = msgspec.json.encode(Users(3, (BOB,)))
+    old = Users(3, (BOB,)).to_json().encode()
     assert old.endswith(b',""]')
     assert msgspec.json.decode(old.removesuffix(b',""]') + b"]", type=Users) == Users(3, (BOB,))

@@ -22,7 +22,7 @@ class LiveDict(live_dict.LiveMapping):
     """A live, read-only view of the keys under a prefix: ``async with clerk.live_dict("config/") as settings``.
 
     It keeps its last contents while the servers are unresponsive, and after ``close``. After a non-retryable error,
-    such as a revoked permission, every access raises that error.
+    every access raises that error. A revoked read permission raises NotAuthorized until it is granted again.
     """
 
     def __init__(self, wrapped: live_dict.LiveDict, clerk: object) -> None:

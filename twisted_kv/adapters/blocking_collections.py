@@ -32,7 +32,8 @@ class LiveDict(OfClient, live_dict.LiveMapping):
         make: a function that takes a Deferred client and returns its dictionary.
 
     It keeps its last contents while the servers are unresponsive, and after ``close``. After a non-retryable error,
-    such as a revoked permission, every access raises that error. The first access after a fork reloads the keys.
+    every access raises that error. A revoked read permission raises NotAuthorized until it is granted again. The
+    first access after a fork reloads the keys.
 
     A key can be deleted between two accesses. ``items()`` and ``copy()`` return a snapshot of the keys and values.
     """

@@ -17,7 +17,7 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.codec import Codec
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB
-from twisted_kv.errors import BadRequest, Closed, GroupFull, Unavailable, by_name
+from twisted_kv.errors import BadRequest, Closed, GroupFull, NotAuthorized, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.etcd.older_reads import read_from_older_server
@@ -29,6 +29,7 @@ from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
+from twisted_kv.state_machine.readable_ranges import WHOLE_RANGE, is_expected
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 from twisted_kv.state_machine.transactions import (
     READ_STEP,
@@ -38,7 +39,7 @@ from twisted_kv.state_machine.transactions import (
     Transaction,
     TransactionResult,
 )
-from twisted_kv.state_machine.users import ANONYMOUS, Users
+from twisted_kv.state_machine.users import ANONYMOUS, Users, missing_right_text
 
 READ_BYTES_MAX: Final = 32 * KIB
 """A longer transaction is executed through the log, even if it only reads."""
@@ -171,7 +172,16 @@ class EtcdStore:
         """Return the next changes from a revision on; of this one only those of keys after ``key``.
 
         ``waits``: whether to wait for changes if there are none, also while there is no leader.
+
+        Raises:
+            NotAuthorized: the caller may no longer read all of these keys, so changes would be missing.
         """
+        page = await self._next_page(caller, bounds, revision, key, waits)
+        if not is_expected(WHOLE_RANGE, page.readable, [bounds]):
+            raise NotAuthorized(missing_right_text(caller, "read these keys"))
+        return page
+
+    async def _next_page(self, caller: str, bounds: KeyRange, revision: int, key: str, waits: bool) -> ChangesPage:
         clerk = self._clerk_of(caller)
         shards = await clerk.router.count_shards(self.clock.seconds() + CALL_TIMEOUT_SECONDS)
         shard = shard_of(self.space.prefix, shards)
@@ -180,14 +190,15 @@ class EtcdStore:
         while waits:
             try:
                 # All watches of a caller share a request.
-                answer = await self._clerk_of(caller).watch_requests.next({shard: position}, bounds)
+                answer = await self._clerk_of(caller).watch_requests.next({shard: position}, bounds, WHOLE_RANGE)
             except Unavailable as error:
                 if isinstance(error, Closed) or cluster != self.cluster:
                     raise
                 await deferLater(self.clock, PROBE_SECONDS)
                 continue
             if not answer.lost:
-                return ChangesPage(tuple(answer.changes), tuple(answer.positions.values()))
+                readable = None if answer.readable is None else tuple(answer.readable)
+                return ChangesPage(tuple(answer.changes), tuple(answer.positions.values()), readable=readable)
             waits = False  # perhaps only changes for other watches are lost
         # A request for present positions is always answered at once.
         return await next_changes(clerk.router, self.clock, bounds, (position, ShardPosition(shard, FROM_NOW_ON)))

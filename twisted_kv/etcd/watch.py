@@ -82,7 +82,9 @@ class EtcdWatch:
         return not refused
 
     async def run(self, last: int | None = None) -> bool:
-        """Send the changes up to a revision, or without an end; return False if the history begins later.
+        """Send the changes up to a revision, or without an end; return False if the watch is cancelled.
+
+        That happens if the history begins later, or the caller may no longer read all of the keys.
 
         Raises:
             KVError: no server has answered for a while.
@@ -90,7 +92,11 @@ class EtcdWatch:
         while last is None or self._revision <= last:
             # The rest of a revision may have no change of these keys, for which the watch would wait.
             waits = last is None and not self._key
-            page = await self._store.next_changes(self._caller, self._bounds, self._revision, self._key, waits)
+            try:
+                page = await self._store.next_changes(self._caller, self._bounds, self._revision, self._key, waits)
+            except NotAuthorized:
+                await self.send(self._revision - 1, canceled=True, cancel_reason=NOT_PERMITTED)
+                return False
             if page.lost:
                 space = await self._store.read_at(ANONYMOUS, ReadAt(self._bounds[0], self._bounds[0]))
                 # Clients continue with this revision.

@@ -382,6 +382,8 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
         others: the pages of the other ranges, in the same order. The last ones are left out if the answer is long
             enough; request these ranges again. None: there were no other ranges, or the server does not know the field.
         is_locked: a transaction has locked a key of the page, so all shards are ``missing``.
+        permissions: the fingerprint of the prefixes that the caller may read (readable_ranges), from each group that
+            has contributed to the page. It is empty if there is no caller, or the server does not know the field.
     """
 
     keys: tuple[str, ...]
@@ -391,6 +393,7 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
     missing: tuple[int, ...] = ()
     others: tuple[RangePage, ...] | None = None
     is_locked: bool = False
+    permissions: tuple[int, ...] = ()
 
 
 class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
@@ -470,6 +473,7 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
         ranges: only the keys in these, in ascending order and without overlap (key_ranges.merge_ranges); none: all. A
             server that does not know this field returns other changes, too.
         seconds: the answer waits at most so long, if this is above 0 and below what the server allows.
+        expectation: the answer does not wait if the caller's permissions differ from it (readable_ranges).
     """
 
     positions: Annotated[tuple[ShardPosition, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -479,6 +483,7 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
     cluster: str = ""
     ranges: tuple[KeyRange, ...] = ()
     seconds: float = 0.0
+    expectation: int = 0
 
 
 class ShardChange(msgspec.Struct, frozen=True, array_like=True):
@@ -499,6 +504,8 @@ class ChangesPage(msgspec.Struct, frozen=True, array_like=True, tag="cp"):
         lost: shards whose history begins after the requested position.
         missing: shards that this group does not serve.
         revisions: present revision of each shard in ``positions``, in the same order.
+        readable: the prefixes that the caller may read; the page has all their changes after the requested positions.
+            None if there is no caller, or the server does not know the field.
     """
 
     changes: tuple[ShardChange, ...]
@@ -506,6 +513,7 @@ class ChangesPage(msgspec.Struct, frozen=True, array_like=True, tag="cp"):
     lost: tuple[int, ...] = ()
     missing: tuple[int, ...] = ()
     revisions: tuple[int, ...] = ()
+    readable: tuple[str, ...] | None = None
 
 
 # ── codecs of requests from the network ────────────────────────────────────────────────────────────

@@ -182,6 +182,10 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         """Return the prefixes of the keys that this caller may read, in ascending order; none covers another one."""
         return prefixes(self.prefixes_to_read(caller))
 
+    def readable_in_pages(self, caller: str) -> tuple[str, ...] | None:
+        """Return ``ChangesPage.readable`` for this caller."""
+        return None if caller == ANONYMOUS else tuple(self.readable(caller))
+
     def without_secrets(self, salt_of: str = "") -> Users:
         """Return the table without verifiers and pepper, for clients. The user ``salt_of`` keeps its salt and cost."""
 

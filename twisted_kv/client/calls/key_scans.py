@@ -142,7 +142,9 @@ def merge_pages(pages: Sequence[RangePage], request: PageRequest) -> RangePage:
         items = items[: request.keys_max]
         rest = rest_after(items[-1][0], request.bounds, reverse)
     keys = tuple([key for key, _ in items])
-    return RangePage(keys, tuple([value for _, value in items]) if request.what != "keys" else (), len(keys), rest)
+    values = tuple([value for _, value in items]) if request.what != "keys" else ()
+    permissions = tuple([each for page in pages for each in page.permissions])
+    return RangePage(keys, values, len(keys), rest, permissions=permissions)
 
 
 def _widest(rests: Sequence[KeyRange], reverse: bool) -> KeyRange:

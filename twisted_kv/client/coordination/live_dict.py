@@ -99,7 +99,8 @@ class LiveDict(LiveMapping):
     All changes in one revision of a shard appear together, even if they arrive in several responses.
 
     The dictionary keeps its last contents while the servers are unresponsive, and after ``close``. After a
-    non-retryable error, such as a revoked permission, every access raises that error.
+    non-retryable error, every access raises that error. If the read permission is revoked, every access raises
+    NotAuthorized until it is granted again.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class LiveDict(LiveMapping):
         self._changes = 0
         self._changes_seen: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self._error: BaseException | None = None
+        self._is_revoked = False  # whether that error ends when the permission is granted again
         self._change = Occurrence()
         watch.on_progress = self._publish
         ensureDeferred(self._follow()).addErrback(lambda failure: self._end(failure.value))
@@ -196,6 +198,15 @@ class LiveDict(LiveMapping):
         return True
 
     async def _follow(self) -> None:
+        while True:
+            try:
+                return await self._apply_changes()
+            except NotAuthorized as error:
+                if not self._is_complete or error is not self._watch.permissions.revocation:
+                    raise
+                self._end(error, is_revoked=True)
+
+    async def _apply_changes(self) -> None:
         async for change in self._watch:
             if not change.resync:
                 self._held.setdefault(self._watch.revision_of(change), {})[change.key] = change.value
@@ -209,6 +220,8 @@ class LiveDict(LiveMapping):
         """Show the program all revisions whose changes have arrived completely."""
         if not self._watch.is_drained or (self._next is None and not self._held):
             return
+        if self._is_revoked and (self._next is None or self._watch.permissions.is_blind):
+            return
         partial = self._watch.partial_revisions()
         whole: dict[str, Any] = {}
         for revision in [each for each in self._held if each not in partial]:
@@ -217,6 +230,8 @@ class LiveDict(LiveMapping):
             present = PresentValues()
             present.change(self._next | whole)
             self._present, self._next = present, None
+            if self._is_revoked:
+                self._error, self._is_revoked = None, False
         elif whole:
             self._present.change(whole)
         else:
@@ -225,6 +240,7 @@ class LiveDict(LiveMapping):
         self._is_complete = True
         self._change.happen()
 
-    def _end(self, error: BaseException | None) -> None:
-        self._error = self._error or error
+    def _end(self, error: BaseException | None, is_revoked: bool = False) -> None:
+        if self._error is None or self._is_revoked:
+            self._error, self._is_revoked = error, is_revoked
         self._change.happen()

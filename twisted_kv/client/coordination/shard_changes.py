@@ -14,6 +14,7 @@ from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.routing.failed_attempts import RETRYABLE
 from twisted_kv.errors import Unavailable, by_name
 from twisted_kv.state_machine.commands import WATCHES, ChangesPage, KeyRange, ReadChanges, ShardPosition
+from twisted_kv.state_machine.readable_ranges import ANY
 from twisted_kv.transport.protocol import KV_WATCH, Rejected
 
 UNAVAILABLE_SECONDS: Final = 10.0
@@ -29,13 +30,14 @@ async def next_changes(
     positions: Sequence[ShardPosition],
     ranges: Sequence[KeyRange] = (),
     seconds: float = 0.0,
+    expectation: int = ANY,
 ) -> ChangesPage:
     """Return the next changes after these positions; there are none if nothing has changed for a while.
 
     Args:
         positions: of shards that probably belong to one group. If one has the revision FROM_NOW_ON, the answer comes at
             once, with or without changes.
-        ranges, seconds: as in Watch.
+        ranges, seconds, expectation: as in ReadChanges.
     Returns:
         a page that contains at least one of the shards.
     Raises:
@@ -49,7 +51,8 @@ async def next_changes(
         answer = None
         if leader is not None and await leader.wait_for_route(deadline - clock.seconds()):
             asked_at = clock.seconds()
-            query = ReadChanges(tuple(positions), *bounds, router.caller, router.cluster, tuple(ranges), seconds)
+            names = router.caller, router.cluster
+            query = ReadChanges(tuple(positions), *bounds, *names, tuple(ranges), seconds, expectation)
             answer = await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
             if clock.seconds() - asked_at > HELD_SECONDS_MIN:
                 deadline, retries = clock.seconds() + UNAVAILABLE_SECONDS, 0

@@ -5,7 +5,7 @@ the next request, which continues where the answer ended.
 
 A watch that begins to wait while a request is under way needs another one, unless the first covers its keys. All
 requests of a Clerk end at about the same time, and then become one. Only very many ranges are divided among several
-requests.
+requests, and watches that expect different permissions (state_machine/readable_ranges).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.range_index import RangeIndex
+from twisted_kv.state_machine.readable_ranges import ANY, is_expected
 
 HELD_SECONDS_MIN: Final = 1.0
 AT_ONCE_SECONDS: Final = 0.001
@@ -56,7 +57,8 @@ class WatchAnswer:
         changes: in their range, after these positions; those of a shard are in order. There may be none.
         positions: after these changes, of the shards that the group serves.
         revisions: present revisions of these shards, as in ChangesPage.
-        lost, missing: as in ChangesPage.
+        lost, missing, readable: as in ChangesPage.
+        is_unexpected: whether the permissions differ from what these watches, or others in their request, expect.
         converted: the changes as the watches return them, if one of them has converted them for all.
     """
 
@@ -66,11 +68,18 @@ class WatchAnswer:
     revisions: Sequence[int]
     lost: Collection[int] = ()
     missing: Collection[int] = ()
+    readable: Sequence[str] | None = None
+    is_unexpected: bool = False
     converted: Sequence[Any] | None = None
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the watch must ask anew for the next changes."""
+        return bool(self.lost or self.missing or self.is_unexpected)
 
 
 Receive = Callable[[WatchAnswer | Failure], bool]
-"""Returns whether the watch waits for the next changes, too; not after a Failure, or if shards are lost or missing."""
+"""Returns whether the watch waits for the next changes, too; not after a Failure, or an answer that ``is_last``."""
 
 
 class Waiting:
@@ -79,12 +88,14 @@ class Waiting:
     Attributes:
         known: the positions up to which it had all changes when it began to wait, or with the last answer.
         receive: is called with each answer.
+        expectation: as in ReadChanges.
         request: the one that is sent for it; None: it does not wait any more.
     """
 
-    __slots__ = ("bounds", "known", "receive", "request")
+    __slots__ = ("bounds", "expectation", "known", "receive", "request")
 
-    def __init__(self, bounds: KeyRange, known: Positions, receive: Receive) -> None:
+    def __init__(self, bounds: KeyRange, known: Positions, receive: Receive, expectation: int) -> None:
+        self.expectation = expectation
         self.bounds = bounds
         self.known = known
         self.receive = receive
@@ -129,19 +140,20 @@ class WatchRequests:
         """
         return max(RANGES_MIN, isqrt(len(self.awaited)))
 
-    def wait(self, positions: Positions, bounds: KeyRange, receive: Receive) -> Waiting:
+    def wait(self, positions: Positions, bounds: KeyRange, receive: Receive, expectation: int = ANY) -> Waiting:
         """Wait for the next changes after these positions.
 
         Args:
             positions: of shards that probably belong to one group. If all revisions are FROM_NOW_ON, the answer has the
                 present positions, and no changes.
             receive: called also if nothing has changed for a while; or with a Failure, as of ``next_changes``.
+            expectation: the answer comes immediately if the caller's permissions differ from it.
         """
-        waiting = Waiting(bounds, positions, receive)
+        waiting = Waiting(bounds, positions, receive, expectation)
         self.add(waiting)
         return waiting
 
-    async def next(self, positions: Positions, bounds: KeyRange) -> WatchAnswer:
+    async def next(self, positions: Positions, bounds: KeyRange, expectation: int = ANY) -> WatchAnswer:
         """Return the next answer for a watch, as ``wait`` does. Can be cancelled; raises the error of a Failure."""
         answered: Deferred[Any] = Deferred(lambda _: waiting.cancel())
 
@@ -151,7 +163,7 @@ class WatchRequests:
                 answered.callback(answer)
             return False
 
-        waiting = self.wait(positions, bounds, receive)
+        waiting = self.wait(positions, bounds, receive, expectation)
         answer: WatchAnswer = await answered
         return answer
 
@@ -162,7 +174,7 @@ class WatchRequests:
             if request.accepts(waiting):
                 break
         else:
-            request = _Request(self, waiting.known)
+            request = _Request(self, waiting.known, waiting.expectation)
             requests[request] = None
         request.join(waiting)
 
@@ -189,7 +201,7 @@ class WatchRequests:
     def requests_with(self, request: _Request) -> Sequence[_Request]:
         """Return the other requests for the same shards that can be joined."""
         last = islice(reversed(self._requests.get(request.shards, {})), NEIGHBOURS_MAX)
-        return [other for other in last if other is not request]
+        return [other for other in last if other is not request and other.expectation == request.expectation]
 
     def is_ending(self) -> bool:
         """Whether the requests that are under way will end soon."""
@@ -208,9 +220,11 @@ class _Request:
 
     Attributes:
         positions: those after which it asks for changes.
+        expectation: that of all its watches.
     """
 
-    def __init__(self, owner: WatchRequests, positions: Positions) -> None:
+    def __init__(self, owner: WatchRequests, positions: Positions, expectation: int) -> None:
+        self.expectation = expectation
         self.shards = tuple(positions)
         self.positions = positions
         self._owner = owner
@@ -230,6 +244,8 @@ class _Request:
 
     def accepts(self, waiting: Waiting) -> bool:
         """Return whether the answer will contain what this watch waits for."""
+        if waiting.expectation != self.expectation:
+            return False
         if self._page is None:
             is_full = len(self._waiting) >= self._owner.ranges_max and not _is_start(self.positions)
             if is_full and waiting.bounds not in self._waiting:
@@ -284,16 +300,16 @@ class _Request:
 
     def _send(self) -> None:
         ranges: Sequence[KeyRange] = merge_ranges(self._waiting)
-        bounds = ranges[0][0], ranges[-1][1]
+        bounds, expectation = (ranges[0][0], ranges[-1][1]), self.expectation
         if sum(len(start) + len(end or "") for start, end in ranges) > RANGES_CHARACTERS_MAX:
-            ranges = (bounds,)
+            ranges, expectation = (bounds,), ANY  # the keys between the ranges need not be readable
         self._ranges = ranges
         needed = ranges if len(ranges) > 1 and not _is_start(self.positions) else ()
         owner, positions = self._owner, [*self.positions.values()]
         # A live dictionary waits to learn that a revision is complete, also if no further change concerns it.
         is_urgent = _is_within_revision(self.positions) and self.positions != self._asked
         self._asked, seconds = self.positions, AT_ONCE_SECONDS if is_urgent else owner.held_seconds()
-        page = next_changes(owner.router, owner.clock, bounds, positions, needed, seconds)
+        page = next_changes(owner.router, owner.clock, bounds, positions, needed, seconds, expectation)
         self._page = ensureDeferred(page)
         self._page.addCallbacks(self._on_page, self._on_failed)
 
@@ -319,19 +335,23 @@ class _Request:
                 changed.setdefault(bounds, []).append(change)
         now = self._owner.clock.seconds()
         is_due = now - self._answered_all_at > WATCH_HELD_SECONDS or _is_within_revision(asked)
-        if not page.changes or page.lost or page.missing or is_due:
+        is_unexpected = not is_expected(self.expectation, page.readable, self._waiting)
+        is_last = page.lost or page.missing or is_unexpected
+        if not page.changes or is_last or is_due:
             # Each watch needs a recent position, in case that its next request is sent to another group.
             self._answered_all_at = now
             changed = {bounds: changed.get(bounds, []) for bounds in self._waiting}
         answers = {
-            bounds: WatchAnswer(asked, some, reached, page.revisions, page.lost, page.missing)
+            bounds: WatchAnswer(
+                asked, some, reached, page.revisions, page.lost, page.missing, page.readable, is_unexpected
+            )
             for bounds, some in changed.items()
         }
-        if page.lost or page.missing:
+        if is_last:
             self._owner.forget(self)
             for waiting in self._take_all():
                 answer = _unknown_of(answers[waiting.bounds], waiting, asked)
-                if answer.lost or answer.missing:
+                if answer.is_last:
                     waiting.receive(answer)
                 elif waiting.receive is not _ignore:
                     # Only changes that it has got before are lost.
@@ -379,7 +399,9 @@ def _unknown_of(answer: WatchAnswer, waiting: Waiting, asked: Positions) -> Watc
     positions = _later(answer.positions, known)
     # The watches that have come equally far share this object, and are compared faster.
     reached = answer.positions if positions == answer.positions else positions
-    return WatchAnswer(known, changes, reached, answer.revisions, lost, answer.missing)
+    return WatchAnswer(
+        known, changes, reached, answer.revisions, lost, answer.missing, answer.readable, answer.is_unexpected
+    )
 
 
 def _order(position: ShardPosition) -> tuple[int, str]:

@@ -12,13 +12,15 @@ from twisted_kv.client.coordination.watch_requests import Positions
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import ShardChange, ShardPosition
+from twisted_kv.state_machine.readable_ranges import WHOLE_RANGE
 
 
 class _Positions(msgspec.Struct, frozen=True, array_like=True):
-    """How far a watch has come. ``Change.position`` is its JSON."""
+    """How far a watch has come. ``Change.position`` is its JSON; the last field is left out if it is the default."""
 
     cluster: str
     shards: tuple[ShardPosition, ...]
+    readable_part: int = WHOLE_RANGE
 
 
 class _Page:
@@ -26,9 +28,11 @@ class _Page:
 
     Args:
         known: as ``KeyWatch._known_positions``.
+        part: as ``WatchPermissions.part``.
     """
 
-    def __init__(self, cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange]) -> None:
+    def __init__(self, cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], part: int) -> None:
+        self._part = part
         self._cluster = cluster
         self._known = known
         self._changes = changes
@@ -43,7 +47,7 @@ class _Page:
         for change in self._changes[known:count]:
             reached[change.shard] = ShardPosition(change.shard, change.revision, change.key)
         self._reached = count, reached
-        return encode_position(self._cluster, reached.values())
+        return encode_position(self._cluster, reached.values(), self._part)
 
 
 class _PresentState:
@@ -88,9 +92,11 @@ class Change:
         return "" if self._page is None else self._page.position_after(self._count)
 
 
-def convert(cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange]) -> Sequence[Change]:
+def convert(
+    cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], part: int = WHOLE_RANGE
+) -> Sequence[Change]:
     """Return changes for the program."""
-    page = _Page(cluster, known, changes)
+    page = _Page(cluster, known, changes, part)
     return [
         Change(change.key, _value(change.new), change.revision, _value(change.old), False, False, page, count)
         for count, change in enumerate(changes, 1)
@@ -120,22 +126,23 @@ def _order(position: ShardPosition) -> tuple[int, str]:
     return position.revision, position.key
 
 
-def encode_position(cluster: str, shards: Iterable[ShardPosition]) -> str:
+def encode_position(cluster: str, shards: Iterable[ShardPosition], part: int = WHOLE_RANGE) -> str:
     """Return the text for ``watch(after=)``."""
-    return msgspec.json.encode(_Positions(cluster, tuple(shards))).decode()
+    fields = cluster, tuple(shards)
+    return msgspec.json.encode(fields if part == WHOLE_RANGE else _Positions(*fields, part)).decode()
 
 
-def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition]]:
-    """Return the cluster and the positions of the shards in the text for ``watch(after=)``; none for "" and None."""
+def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition], int]:
+    """Return the cluster, the positions and the readable part in a text for ``watch(after=)``, which may be empty."""
     if after in (None, ""):
-        return "", {}
+        return "", {}, WHOLE_RANGE
     if not isinstance(after, str):
         raise WrongType(f"a position is text, not {type(after).__name__}")
     try:
         position = msgspec.json.decode(str.__str__(after), type=_Positions)
     except (msgspec.DecodeError, UnicodeEncodeError):
         raise BadRequest("this is not the position of a change: give the position that a watch has returned") from None
-    return position.cluster, {each.shard: each for each in position.shards}
+    return position.cluster, {each.shard: each for each in position.shards}, position.readable_part
 
 
 def _value(entry: Entry | None) -> Any:

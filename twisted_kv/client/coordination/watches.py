@@ -2,7 +2,8 @@
 
 The positions belong to the watch, not to a connection, so it continues with another leader or after a move of a shard.
 It asks for changes only while the program waits for one, so what the program does not read uses little memory here. A
-server keeps a limited history; if that does not reach back far enough, the watch reads the present state.
+server keeps a limited history; if that does not reach back far enough, the watch reads the present state. It also
+does so if a permission change hides or reveals keys of its range.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
 from twisted_kv.client.calls.leases import Seconds, in_seconds
 from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.coordination.shard_changes import next_changes
+from twisted_kv.client.coordination.watch_permissions import WatchPermissions
 from twisted_kv.client.coordination.watch_requests import (
     AT_ONCE_SECONDS,
     Positions,
@@ -47,6 +49,7 @@ from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.readable_ranges import is_expected
 
 PAGE_SECONDS: Final = 10.0
 CONFIRM_PAUSE_SECONDS: Final = 0.05
@@ -72,6 +75,7 @@ class KeyWatch:
 
     Attributes:
         on_progress: a callback for responses that contain no change to return but may complete a revision.
+        permissions: the permissions under which it has received its changes.
     """
 
     def __init__(
@@ -100,7 +104,9 @@ class KeyWatch:
         self._present: PresentKeys | None = None
         self._found: deque[Change] = deque()
         # The positions of the shards of each group, and what waits for their changes.
-        self._cluster, known = parse_position(after)
+        self._cluster, known, part = parse_position(after)
+        self.permissions = WatchPermissions(self._bounds, known, part)
+        self._expectations: dict[tuple[int, ...], int] = {}
         self._positions: dict[tuple[int, ...], Positions] = {}
         self._unwatched: Positions = known
         self._waits: dict[tuple[int, ...], Waiting] = {}
@@ -270,6 +276,8 @@ class KeyWatch:
         page = present if {*present.positions} == {*known.values()} else await ask([*known.values()])
         reached = {position.shard: position.revision for position in page.positions}
         is_complete = all(reached.get(position.shard, 0) >= position.revision for position in present.positions)
+        if not is_expected(self.permissions.expectation(known), present.readable, [self._bounds]):
+            return False
         return is_complete and not (page.changes or page.lost or page.missing or present.missing)
 
     def give_back(self, changes: Iterable[Change]) -> None:
@@ -332,11 +340,11 @@ class KeyWatch:
         for shards, positions in self._positions.items():
             if shards not in self._waits:
                 receive = _receiver(ref(self), shards)
-                self._waits[shards] = self._requests.wait(positions, self._bounds, receive)
+                self._waits[shards] = self._requests.wait(positions, self._bounds, receive, self._expectations[shards])
 
     def _on_answer(self, shards: tuple[int, ...], answer: WatchAnswer | Failure) -> bool:
         """Take an answer; return whether the next one is wanted already."""
-        if isinstance(answer, Failure) or answer.lost or answer.missing:
+        if isinstance(answer, Failure) or answer.is_last:
             self._on_interrupted(shards, answer)
             return False
         waiting = self._waits[shards]
@@ -357,7 +365,7 @@ class KeyWatch:
         if isinstance(answer, Failure):
             if answer.check(Closed) or not answer.check(Unavailable):
                 self._fail(answer.value)
-        elif answer.lost:
+        elif self.permissions.update(answer.positions, answer.readable) or answer.lost:
             self._is_outdated = True
         else:
             self._take(shards, answer)
@@ -370,10 +378,10 @@ class KeyWatch:
     def _take(self, shards: tuple[int, ...], answer: WatchAnswer) -> None:
         known = self._positions[shards]
         if known is not answer.known or self._unwatched or len(self._positions) > 1:
-            self._found += convert(self._cluster, self._known_positions(), answer.changes)
+            self._found += convert(self._cluster, self._known_positions(), answer.changes, self.permissions.part)
             return
         if answer.converted is None:
-            answer.converted = convert(self._cluster, [known], answer.changes)
+            answer.converted = convert(self._cluster, [known], answer.changes, self.permissions.part)
         self._found += answer.converted
 
     def _known_positions(self) -> list[Positions]:
@@ -382,7 +390,8 @@ class KeyWatch:
 
     def _last_position(self) -> str:
         """Return the position after all changes that were found."""
-        return encode_position(self._cluster or self._router.cluster, highest(self._known_positions()).values())
+        positions = highest(self._known_positions()).values()
+        return encode_position(self._cluster or self._router.cluster, positions, self.permissions.part)
 
     def _stop_waiting(self) -> None:
         waits, self._waits = self._waits, {}
@@ -431,6 +440,7 @@ class KeyWatch:
         self._cluster = self._router.cluster
         start, end = self._bounds
         watched = [shard_of(start, shards)] if end == start + "\0" else [*shards_of_prefix(self._prefix, shards)]
+        self.permissions.restrict(watched)
         known = self._gather_positions()
         # Until all shards have a position, no changes are requested: they would come before the present state, and
         # could not be continued in another process.
@@ -441,11 +451,16 @@ class KeyWatch:
             self._end_start(None)
         if self._is_closed:
             return  # the program has closed it at once
+        if self.permissions.is_revoked:
+            if self._waiting is None:
+                return  # the next call gets the error
+            raise self.permissions.report_revocation()
         if self._present is not None:
             await self._read_present(self._present, watched)
             return
         groups = self._by_leader(watched)
         self._positions = {tuple(some): {shard: known[shard] for shard in some} for some in groups}
+        self._expectations = {some: self.permissions.expectation(some) for some in self._positions}
         self._unwatched = {shard: position for shard, position in known.items() if shard not in watched}
         self._is_ready = True
 
@@ -478,15 +493,17 @@ class KeyWatch:
 
     async def _find_positions(self, shards: Sequence[int]) -> None:
         """Ask a group for the present positions of its shards."""
-        self._positions[tuple(shards)] = await self._present_positions(shards)
+        answer = await self._present_positions(shards)
+        self.permissions.start(answer.positions, answer.readable)
+        self._positions[tuple(shards)] = answer.positions
 
-    async def _present_positions(self, shards: Sequence[int]) -> Positions:
+    async def _present_positions(self, shards: Sequence[int]) -> WatchAnswer:
         if self._router.is_closed:
             raise closed_error()
         from_now_on = {shard: ShardPosition(shard, FROM_NOW_ON) for shard in shards}
         answer = await self._requests.next(from_now_on, self._bounds)
         self._missing = (*self._missing, *answer.missing)
-        return answer.positions
+        return answer
 
     # ── the present state, if changes may have been missed ─────────────────────────────────────────
 
@@ -505,7 +522,11 @@ class KeyWatch:
             if self._is_outdated:
                 return
         if present.scan.request is not None:
-            self._found += present.take(await self._router.read_page(present.scan.request, timeout=PAGE_SECONDS))
+            page = await self._router.read_page(present.scan.request, timeout=PAGE_SECONDS)
+            if self.permissions.were_used_for(page.permissions):
+                self._found += present.take(page)
+            else:
+                self._is_outdated = True
         else:
             self._found += present.finish(self._last_position(), self.partial_revisions())
             self._present = None
@@ -515,13 +536,13 @@ class KeyWatch:
 
         That page may come from a follower that has applied more than the leader, which sends the changes.
         """
-        newest = await self._present_positions(shards)
+        newest = (await self._present_positions(shards)).positions
         if self._missing:
             return
         positions = [self._unwatched[shard] for shard in shards]
         while True:
             page = await next_changes(self._router, self._clock, self._bounds, positions, (), AT_ONCE_SECONDS)
-            if page.lost:
+            if self.permissions.update([each.shard for each in page.positions], page.readable) or page.lost:
                 self._is_outdated = True
                 return
             present.add(page.changes)

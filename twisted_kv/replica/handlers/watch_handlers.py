@@ -34,6 +34,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.range_index import RangeIndex
+from twisted_kv.state_machine.readable_ranges import is_expected
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, returning
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
@@ -113,12 +114,14 @@ class _Poll:
     Attributes:
         held: contains it, while it waits for changes.
         ahead: positions that this member has not reached: a former leader may have answered with later changes.
+        readable: the caller's permissions when it began to wait, as in ChangesPage.
     """
 
     def __init__(self, query: ReadChanges, answer: Deferred[ChangesPage | None]) -> None:
         self.query = query
         self.answer = answer
         self.ahead: tuple[ShardPosition, ...] = ()
+        self.readable: tuple[str, ...] | None = None
         self.held: _Held | None = None
         self.timeout: IDelayedCall | None = None
 
@@ -177,6 +180,8 @@ class WatchPolls:
         # Shard → the held requests that it concerns.
         self._by_shard: dict[int, dict[_Held, None]] = {}
         self._count = 0
+        # The version of the user table up to which no held request has other permissions.
+        self._users_version = 0
         # Shard → the revision up to which no held request has changes to return.
         self._revisions: dict[int, int] = {}
         self._watched_at: dict[int, float] = {}
@@ -204,8 +209,11 @@ class WatchPolls:
         shards = tuple([position.shard for position in query.positions])
         self._watched_at.update(dict.fromkeys(shards, self._clock.seconds()))
         page = yield from self._read(query)
-        if _has_news(page) or self._count >= HELD_MAX:
+        if page is None or _has_news(page) or self._count >= HELD_MAX:
             return page
+        if not is_expected(query.expectation, page.readable, poll.ranges):
+            return page
+        poll.readable = page.readable
         yield from self._check_shards({shard: self._revisions[shard] for shard in shards if shard in self._revisions})
         self._clean_regularly()
         if poll.answer.called:  # it was cancelled meanwhile
@@ -245,10 +253,29 @@ class WatchPolls:
 
     def _check_shards(self, known: Mapping[int, int]) -> Work[None]:
         """Answer those for whom there are changes in some shards, given as in ``_revisions``."""
+        yield from self._check_permissions()
         present = self._machine.revisions(known)
         if present != tuple(known.values()):
             revisions = zip(known.items(), present, strict=True)
             yield from self._check_changed({shard: now for (shard, before), now in revisions if now != before})
+
+    def _check_permissions(self) -> Work[None]:
+        """Answer the requests whose callers have other permissions now.
+
+        They are read again from their own positions, since changes may have been skipped under the old permissions.
+        """
+        users = self._machine.users
+        if users.version == self._users_version:
+            return
+        for poll in [poll for held in self._held.values() for poll in held.polls]:
+            yield KEY_WORK
+            if users.readable_in_pages(poll.query.caller) != poll.readable:
+                page = yield from self._read(poll.query)
+                self._forget(poll)
+                self._unsent.append((poll, page))
+        self._users_version = users.version
+        if not self._sending.is_running:
+            self._send(ANSWERS_PER_TURN)
 
     def _check_changed(self, present: dict[int, int]) -> Work[None]:
         """Find the requests that the new changes concern. All others wait for what follows these changes.
@@ -319,6 +346,7 @@ class WatchPolls:
         """The time of a request is over. It stays held until its job begins, so that it misses no change."""
 
         def read() -> Work[ChangesPage | None]:
+            yield from self._check_permissions()
             return None if poll.held is None else (yield from self._read_new(poll.held, poll))
 
         def answer(page: ChangesPage | None) -> None:

@@ -11,6 +11,8 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+from msgspec.structs import replace
+
 from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
@@ -50,6 +52,7 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.keys.records import entry_of
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, PUT, WRITE_BULK
+from twisted_kv.state_machine.readable_ranges import fingerprint
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
@@ -245,7 +248,12 @@ class ClientRequests:
         page = read_range(query, self.shard_table, len(self.group_state.applied.configuration.shards), visible)
         for each in (page, *(page.others or ())):
             yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)
-        return page
+        readable = users.readable_in_pages(query.caller)
+        if readable is None:
+            return page
+        permissions = (fingerprint(readable),)
+        others = page.others and tuple([replace(other, permissions=permissions) for other in page.others])
+        return replace(page, others=others, permissions=permissions)
 
     def read_steps(self, query: ReadSteps) -> Work[Outcome]:
         """Execute a transaction that only reads."""
@@ -305,7 +313,8 @@ class ClientRequests:
                 position, left = yield from _read_changes(query, keys, position, left, is_visible, changes)
             positions.append(position)
             revisions.append(keys.revision)
-        return ChangesPage(tuple(changes), tuple(positions), tuple(lost), tuple(missing), tuple(revisions))
+        readable = users.readable_in_pages(query.caller)
+        return ChangesPage(tuple(changes), tuple(positions), tuple(lost), tuple(missing), tuple(revisions), readable)
 
     def sort_some(self, shards: Iterable[int]) -> bool:
         """Sort some keys of these shards, so that a later scan need not do it; return whether all are sorted."""

@@ -1,0 +1,123 @@
+"""Password rotations in the controllers and in a group."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from tests.state_machine.scripted_groups import CLUSTER, Group
+from tests.state_machine.test_config_controller import Cluster, join
+from twisted_kv.state_machine.commands import AdoptUsers, RaiseLevel, Refused
+from twisted_kv.state_machine.controller_commands import (
+    Claim,
+    Configured,
+    QueryAudit,
+    QueryUsers,
+    RemoveUser,
+    RotateSecret,
+    SetUser,
+)
+from twisted_kv.state_machine.feature_level import ROTATION_LEVEL
+from twisted_kv.state_machine.users import PreviousSecret, User, Users, Verifier
+
+
+def verifier(number: int, salt: bytes = b"s") -> Verifier:
+    return Verifier(salt, 2, bytes([number]), bytes([number]))
+
+
+BOB = User("bob", reads=("a/",), writes=("b/",), verifier=verifier(0))
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    made = Cluster()
+    made.apply(RaiseLevel(ROTATION_LEVEL, "test"))
+    made.administer(SetUser(BOB))
+    return made
+
+
+def rotate(cluster: Cluster, number: int, grace: int, at: float = 1000.0) -> Any:
+    return cluster.administer(RotateSecret("bob", verifier(number), grace), at=at)
+
+
+def ends(cluster: Cluster) -> dict[int, float]:
+    return {each.verifier.stored_key[0]: each.until for each in cluster.machine.users.previous}
+
+
+def test_a_rotation_keeps_the_permissions_and_the_old_password(cluster: Cluster) -> None:
+    assert isinstance(rotate(cluster, 1, 60), Configured)
+    assert cluster.machine.users.users == (User("bob", False, BOB.reads, BOB.writes, verifier(1)),)
+    assert ends(cluster) == {0: 1060}
+    assert "rotate the password of user 'bob'" in cluster.machine.query(QueryAudit(-1, 1)).records[0]
+    shown = cluster.machine.query(QueryUsers(salt_of="bob"))
+    assert (shown.previous, shown.users[0].verifier) == ((), Verifier(b"s", 2, b"", b""))
+
+
+def test_a_later_rotation_can_shorten_a_grace_period_but_not_extend_it(cluster: Cluster) -> None:
+    rotate(cluster, 1, 60)
+    rotate(cluster, 2, 600)
+    assert ends(cluster) == {0: 1060, 1: 1600}
+    rotate(cluster, 3, 100)
+    assert ends(cluster) == {0: 1060, 1: 1100, 2: 1100}
+    assert "still valid" in rotate(cluster, 4, 100).text
+    rotate(cluster, 4, 100, at=1070)
+    assert ends(cluster) == {1: 1100, 2: 1100, 3: 1170}
+    rotate(cluster, 5, 0, at=1070)
+    assert ends(cluster) == {2: 0, 3: 0, 4: 0}
+
+
+@pytest.mark.parametrize(
+    ("change", "left"),
+    [
+        (SetUser(User("bob"), keep_secret=True), {0: 1060}),
+        (SetUser(User("eve")), {0: 1060}),
+        (SetUser(User("bob", verifier=verifier(2))), {}),
+        (SetUser(msgspec.structs.replace(BOB, verifier=verifier(1))), {}),
+        (SetUser(User("bob")), {}),
+        (RemoveUser("bob"), {}),
+    ],
+)
+def test_setting_a_password_or_removing_the_user_ends_the_grace_period(
+    cluster: Cluster, change: Any, left: Any
+) -> None:
+    rotate(cluster, 1, 60)
+    cluster.administer(change)
+    assert ends(cluster) == left
+
+
+@pytest.mark.parametrize(
+    ("name", "new", "grace", "caller"),
+    [
+        ("eve", verifier(1), 1, ""),
+        ("bob", verifier(1, b"other"), 1, ""),
+        ("bob", verifier(1), -1, ""),
+        ("bob", verifier(1), 1, "user:bob"),
+    ],
+)
+def test_an_invalid_rotation_changes_nothing(cluster: Cluster, name: str, new: Any, grace: int, caller: str) -> None:
+    assert isinstance(cluster.administer(RotateSecret(name, new, grace), caller), Refused)
+    assert cluster.machine.users == Users(1, (BOB,))
+
+
+def test_a_rotation_needs_the_level_in_every_group(cluster: Cluster) -> None:
+    cluster.administer(join(7))
+    cluster.apply(Claim(7, 1, "seven"))
+    assert "group 7 would reject the old password" in rotate(cluster, 1, 60).text
+    cluster.apply(Claim(7, 1, "seven", asks_after=1))
+    assert isinstance(rotate(cluster, 1, 60), Configured)
+
+
+@pytest.mark.parametrize("level", [ROTATION_LEVEL - 1, ROTATION_LEVEL])
+def test_a_group_stores_previous_passwords_only_when_all_members_do(level: int) -> None:
+    group, users = Group(1), Users(2, (BOB,), b"", (PreviousSecret("bob", verifier(1), 5.0),))
+    group.apply(RaiseLevel(level, "test"))
+    group.apply(AdoptUsers(CLUSTER, users))
+    group.checkpoint()
+    group.restart()
+    assert group.machine.users == (users if level == ROTATION_LEVEL else Users(2, (BOB,)))
+
+
+def test_a_table_without_previous_passwords_is_stored_as_by_older_versions() -> None:
+    assert Users(3, (User("ä"),), b"p").to_json() == '["us",3,[["ä",false,[],[],null]],"cA=="]'
