@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
+from random import SystemRandom
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
@@ -112,7 +113,8 @@ def make_login(credentials: Credentials | None) -> Login | None:
         found = None if source is None else source()
         return _password_in(found) if found is not None and found.user == credentials.user else None
 
-    return PasswordLogin(credentials.user, _password_in(credentials), credentials.bound, reread).log_in
+    password = _password_in(credentials)
+    return PasswordLogin(credentials.user, password, credentials.bound, reread, time.monotonic, SystemRandom()).log_in
 
 
 def _password_in(credentials: Credentials) -> Password:

@@ -18,21 +18,19 @@ START_SECONDS = 0.2
 
 
 def work(number: int) -> dict[str, object]:
-    errors, calls, longest, key = [], 0, 0.0, f"shop/calls/{number}"
+    errors, calls, key = [], 0, f"shop/calls/{number}"
     with Clerk() as clerk, clerk.lock(f"shop/{number}") as lock, clerk.live_dict(key) as own:
         while not os.path.exists("stop"):
-            began = time.monotonic()
             try:
                 calls += 1
                 assert clerk.increment(key) == calls or errors
                 own.copy()
             except KVError as error:
                 errors.append(repr(error))
-            longest = max(longest, time.monotonic() - began)
             time.sleep(PAUSE_SECONDS)
         while not errors and int(own.get(key, 0)) != calls:
             assert own.changed(wait=60)
-        return {"calls": calls, "errors": errors, "is_lost": lock.lost.is_set(), "longest": round(longest, 2)}
+        return {"calls": calls, "errors": errors, "is_lost": lock.lost.is_set()}
 
 
 def main(count: int) -> None:
@@ -43,7 +41,7 @@ def main(count: int) -> None:
             os._exit(0)
         workers.append(pid)
         time.sleep(START_SECONDS)
-    sys.exit(any([os.waitpid(pid, 0)[1] for pid in workers]))
+    sys.exit(sum(os.waitpid(pid, 0)[1] != 0 for pid in workers))
 
 
 if __name__ == "__main__":

@@ -73,5 +73,4 @@ def test_a_rotation_under_load_causes_no_failed_call_and_no_lost_lock(tmp_path, 
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(workers.pid, signal.SIGKILL)
-    print(sum(each["calls"] for each in reports), "calls; the longest took", max(each["longest"] for each in reports))
     assert [(each["errors"], each["is_lost"]) for each in reports] == [([], False)] * WORKERS

@@ -16,13 +16,11 @@ from typing import Any, Final
 
 from twisted_kv.admin.atomic_file import sync_directory, sync_file
 from twisted_kv.credentials import Credentials, load_security
-from twisted_kv.errors import BadRequest, CommandRefused, KVError, Unavailable
-from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.errors import BadRequest, CommandRefused, KVError
 from twisted_kv.settings.client_environment import CredentialsFile, read_credentials_file
 from twisted_kv.state_machine.users import Verifier
 from twisted_kv.transport import scram
 
-ENDPOINTS_MAX: Final = 5
 PRIVATE_MODE: Final = 0o600
 
 
@@ -40,16 +38,6 @@ def read_replaced_file(path: Path) -> tuple[Sequence[str], Credentials | None]:
         if path.is_file():
             return read_credentials_file(str(path))
     raise CommandRefused(f"--out {path} is another file than one of credentials; nothing was changed")
-
-
-async def endpoints_for_clients(admin: HostAdmin) -> list[str]:
-    """Return the endpoints of some hosts, or those of the controllers if the cluster has no hosts."""
-    # Older controllers do not answer this request.
-    with suppress(Unavailable):
-        hosts = [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
-        if hosts:
-            return hosts[:ENDPOINTS_MAX]
-    return [*admin.controllers]
 
 
 def make_file(

@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk, rotate_secret
 from twisted_kv.cluster_status.query import RETRY_SECONDS, IPlainNetwork, is_status, member_status, query_all
-from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.errors import BadRequest, KVError, Reason, reason_of
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.users import User, Verifier
 from twisted_kv.transport import scram
@@ -19,7 +19,9 @@ from twisted_kv.transport import scram
 SECRET_BYTES: Final = 24
 GRACE_SECONDS_DEFAULT: Final = 86400
 SPREAD_SECONDS_MAX: Final = 10.0
-"""How long a rotation waits for the servers to learn the new password."""
+"""How long a rotation waits for the servers' feature level, and then for them to learn the new password."""
+LEVEL_RETRY_SECONDS: Final = 2.0
+"""Each attempt adds a record to the audit log."""
 
 
 def generate_secret(user: User | None) -> tuple[str, Verifier]:
@@ -39,14 +41,23 @@ def salted_verifier(secret: str) -> Verifier:
     return scram.make_verifier(secret, os.urandom(scram.SALT_BYTES))
 
 
-async def rotate(admin: ControllerClerk, change: RotateSecret, timeout: float) -> None:
-    """Change the password in the controllers. Raises the errors of a ControllerClerk."""
-    try:
-        await rotate_secret(admin, change, timeout)
-    except BadRequest as error:
-        if "Invalid value" not in error.text:  # they do not know the command's tag
-            raise
-        raise BadRequest("the controllers run an older version, which cannot rotate passwords: upgrade them") from None
+async def rotate(admin: ControllerClerk, change: RotateSecret, clock: Any, timeout: float) -> None:
+    """Change the password in the controllers. Raises the errors of a ControllerClerk.
+
+    Servers raise and report their feature level a few seconds after they start, so the call waits for that.
+    """
+    deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
+    while True:
+        try:
+            await rotate_secret(admin, change, timeout)
+            return
+        except KVError as error:
+            if isinstance(error, BadRequest) and "Invalid value" in error.text:  # they do not know the command's tag
+                text = "the controllers run an older version, which cannot rotate passwords: upgrade them"
+                raise BadRequest(text) from None
+            if reason_of(error) is not Reason.OLD_SERVERS or clock.seconds() >= deadline:
+                raise
+        await deferLater(clock, LEVEL_RETRY_SECONDS)
 
 
 async def wait_for_servers(admin: ControllerClerk, network: IPlainNetwork, clock: Any, timeout: float) -> bool:

@@ -8,8 +8,6 @@ against that limit, so a client notices immediately if the password was set agai
 
 from __future__ import annotations
 
-import os
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -40,7 +38,7 @@ class _Rejection(NamedTuple):
     Attributes:
         salt: the salt in its challenge.
         retries: the number of earlier rejections with this salt.
-        retry_at: the end of the backoff, by ``time.monotonic``.
+        retry_at: the end of the backoff, on the login's clock.
     """
 
     salt: bytes
@@ -55,9 +53,21 @@ class PasswordLogin:
     Args:
         bound: as in ``Credentials``.
         reread: returns the password that its file has now; None if there is no file, or it cannot be used.
+        now: returns the time of a monotonic clock.
+        random: a cryptographic source, for nonces and jitter.
     """
 
-    def __init__(self, user: str, password: Password, bound: bool, reread: Callable[[], Password | None]) -> None:
+    def __init__(
+        self,
+        user: str,
+        password: Password,
+        bound: bool,
+        reread: Callable[[], Password | None],
+        now: Callable[[], float],
+        random: Random,
+    ) -> None:
+        self._now = now
+        self._random = random
         self._user = user
         self._newest = self._accepted = password
         self._accepted_salt = b""
@@ -74,7 +84,7 @@ class PasswordLogin:
         return ensureDeferred(self._log_in(call, transport))
 
     async def _log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> None:
-        nonce, server = os.urandom(scram.NONCE_BYTES), str(transport.getPeer())
+        nonce, server = self._random.randbytes(scram.NONCE_BYTES), str(transport.getPeer())
         flag, binding = self._binding(transport)
         challenge = _challenge_in(await call(LOGIN, self._user, nonce, flag))
         password = self._choose(server, challenge.salt)
@@ -98,7 +108,7 @@ class PasswordLogin:
         self._rejections = {key: each for key, each in self._rejections.items() if key[1] in passwords}
         for password in passwords:
             last = self._rejections.get((server, password))
-            if last is None or last.salt != salt or last.retry_at <= time.monotonic():
+            if last is None or last.salt != salt or last.retry_at <= self._now():
                 return password
         raise NotAuthorized(self._rejections[server, self._newest].text)
 
@@ -108,8 +118,8 @@ class PasswordLogin:
         retries = last.retries + 1 if last is not None and last.salt == salt else 0
         # If it has worked with another salt, it was replaced, and the server cannot tell it from a guess.
         is_replaced = password == self._accepted and self._accepted_salt not in (b"", salt)
-        delay = REJECTED_PASSWORD.longest if is_replaced else REJECTED_PASSWORD.delay(retries, Random())
-        self._rejections[server, password] = _Rejection(salt, error.text, retries, time.monotonic() + delay)
+        delay = REJECTED_PASSWORD.longest if is_replaced else REJECTED_PASSWORD.delay(retries, self._random)
+        self._rejections[server, password] = _Rejection(salt, error.text, retries, self._now() + delay)
         self._choose(server, salt)  # raises the rejection if there is no other password
         return Unavailable("the server has rejected one password, and the next login tries another one")
 

@@ -6,7 +6,7 @@ Secrets are not accepted on the command line, where other users could read them,
 from __future__ import annotations
 
 import shlex
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,19 +16,21 @@ import msgspec
 
 from twisted_kv.admin import passwords
 from twisted_kv.admin.app_permissions import app_prefixes
-from twisted_kv.admin.credentials_files import endpoints_for_clients, make_file, read_replaced_file, replacing_file
+from twisted_kv.admin.credentials_files import make_file, read_replaced_file, replacing_file
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options, read_secret
 from twisted_kv.client.controller_clerk import find_user
-from twisted_kv.errors import BadRequest, CommandRefused
+from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, User
 from twisted_kv.transport.endpoints import TLS_MISSING
+
+ENDPOINTS_MAX = 5
 
 USERS = cli.add_section("Users and certificates")
 
@@ -263,7 +265,7 @@ def rotate_user(options: ConnectionOptions, name: str, out: Path | None, grace: 
                 raise CommandRefused(f"--out {out} belongs to another user or cluster; nothing was changed")
             writing = replacing_file(out, file, True, _warn)
         with writing:
-            await passwords.rotate(admin, RotateSecret(name, verifier, grace), timeout)
+            await passwords.rotate(admin, RotateSecret(name, verifier, grace), clients.reactor, timeout)
             # Without a grace period, running programs need the file immediately.
             if grace and not await passwords.wait_for_servers(admin, clients.network, clients.reactor, timeout):
                 _warn("some servers may not know the new password yet: check twisted-kv status")
@@ -274,9 +276,14 @@ def rotate_user(options: ConnectionOptions, name: str, out: Path | None, grace: 
 
 
 async def _endpoints(options: ConnectionOptions, clients: CommandClients) -> list[str]:
-    return await endpoints_for_clients(
-        HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
-    )
+    """Return the endpoints of some hosts, or those of the controllers if the cluster has no hosts."""
+    admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
+    # Older controllers do not answer this request.
+    with suppress(Unavailable):
+        hosts = [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
+        if hosts:
+            return hosts[:ENDPOINTS_MAX]
+    return [*admin.controllers]
 
 
 def _print_secret(options: ConnectionOptions, name: str, out: Path | None, generated: str | None) -> None:

@@ -16,6 +16,7 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
+from twisted_kv.errors import Reason
 from twisted_kv.state_machine import audit, claims, hosts
 from twisted_kv.state_machine.claims import LOST, Claims
 from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
@@ -377,8 +378,7 @@ class ControllerMachine:
         if isinstance(users, Refused):
             return users
         if isinstance(change, RotateSecret) and (gid := self._find_older_group()):
-            text = f"group {gid} would reject the old password: it is starting, or has servers of an older version"
-            return Refused("BadRequest", text)
+            return Refused("BadRequest", f"group {gid} would reject the old password: {Reason.OLD_SERVERS.value}")
         is_limited = not isinstance(change, RemoveUser) and controller_rules(self._levels).limits_users
         # Rights can be taken away also if the table was too large before.
         if is_limited and len(users.to_json().encode()) > max(TABLE_BYTES_MAX, len(self._users.to_json().encode())):

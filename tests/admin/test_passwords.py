@@ -1,0 +1,75 @@
+"""A rotation needs the feature level, and waits for the servers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from twisted.internet.defer import ensureDeferred, fail, succeed
+from twisted.internet.task import Clock
+
+from twisted_kv.admin import passwords
+from twisted_kv.client.controller_clerk import find_user
+from twisted_kv.errors import BadRequest, Reason, Unavailable
+from twisted_kv.interfaces import NotSent
+from twisted_kv.replica.handlers import controller_handlers
+from twisted_kv.state_machine.controller_commands import RotateSecret
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.users import Users, Verifier
+from twisted_kv.testing import SimulatedCluster
+
+OLD, NEW = Verifier(b"salt", 2, b"old", b"old"), Verifier(b"salt", 2, b"new", b"new")
+CHANGE = RotateSecret("bob", NEW, 60)
+
+
+@pytest.mark.slow
+def test_a_rotation_needs_the_feature_level_of_the_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
+        admin = cluster.controller_clerk()
+        cluster.run(admin.set_user("bob", verifier=OLD))
+        assert cluster.run(find_user(admin, "bob", 10)).verifier == Verifier(b"salt", 2, b"", b"")
+        assert controller_handlers._LEVELS[RotateSecret] == 4
+        monkeypatch.setitem(controller_handlers._LEVELS, RotateSecret, FEATURE_LEVEL + 1)
+        with pytest.raises(Unavailable, match="when all are upgraded"):
+            cluster.run(passwords.rotate(admin, CHANGE, admin._clock, 3))
+
+
+class Servers:
+    """A ControllerClerk and a network. Server "b" gets version 2 of the user table at ``learns_at``; "c" is down."""
+
+    controllers = ("a",)
+
+    def __init__(self, learns_at: float) -> None:
+        self.clock, self.learns_at, self.groups = Clock(), learns_at, {1: ("b", "c")}
+
+    def users(self, timeout: float) -> Any:
+        return succeed(Users(2))
+
+    def query(self, num: int, timeout: float) -> Any:
+        return succeed(self)
+
+    def ask(self, endpoint: str, name: str, timeout: float) -> Any:
+        is_behind = endpoint == "b" and self.clock.seconds() < self.learns_at
+        return fail(NotSent()) if endpoint == "c" else succeed({"users": 1 if is_behind else 2})
+
+    def _change(self, change: Any, timeout: float) -> Any:
+        return fail(BadRequest(Reason.OLD_SERVERS.value)) if self.clock.seconds() < self.learns_at else succeed(None)
+
+    def run(self, work: Any) -> tuple[Any, int]:
+        results: list[Any] = []
+        ensureDeferred(work).addBoth(results.append)
+        while not results:
+            self.clock.advance(0.25)
+        return getattr(results[0], "type", results[0]), round(self.clock.seconds())
+
+
+@pytest.mark.parametrize(("learns_at", "expected"), [(0, (True, 0)), (3, (True, 3)), (99, (False, 10))])
+def test_the_wait_ends_when_the_responsive_servers_know_the_password(learns_at: float, expected: Any) -> None:
+    servers: Any = Servers(learns_at)
+    assert servers.run(passwords.wait_for_servers(servers, servers, servers.clock, 10)) == expected
+
+
+@pytest.mark.parametrize(("learns_at", "expected"), [(3, (None, 4)), (99, (BadRequest, 10))])
+def test_a_rotation_waits_for_groups_that_have_just_started(learns_at: float, expected: Any) -> None:
+    servers: Any = Servers(learns_at)
+    assert servers.run(passwords.rotate(servers, CHANGE, servers.clock, 60)) == expected
