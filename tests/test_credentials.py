@@ -337,7 +337,7 @@ def test_a_rejected_password_is_retried_with_backoff(
     monkeypatch: pytest.MonkeyPatch, salt: bytes, proofs_min: int, proofs_max: int
 ) -> None:
     server, clock = Server(), Clock()
-    monkeypatch.setattr(password_login, "time", SimpleNamespace(monotonic=clock.seconds))
+    monkeypatch.setattr(credentials, "time", SimpleNamespace(monotonic=clock.seconds))
     login = make_login(Credentials("ca.pem", user="bob", secret="open sesame"))
     assert log_in(server, login=login) is None
     changed(server, "new", salt).calls.clear()

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
-from random import SystemRandom
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
@@ -114,7 +113,7 @@ def make_login(credentials: Credentials | None) -> Login | None:
         return _password_in(found) if found is not None and found.user == credentials.user else None
 
     password = _password_in(credentials)
-    return PasswordLogin(credentials.user, password, credentials.bound, reread, time.monotonic, SystemRandom()).log_in
+    return PasswordLogin(credentials.user, password, credentials.bound, reread, time.monotonic, os.urandom).log_in
 
 
 def _password_in(credentials: Credentials) -> Password:

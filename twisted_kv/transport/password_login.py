@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from random import Random
 from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -54,7 +53,7 @@ class PasswordLogin:
         bound: as in ``Credentials``.
         reread: returns the password that its file has now; None if there is no file, or it cannot be used.
         now: returns the time of a monotonic clock.
-        random: a cryptographic source, for nonces and jitter.
+        random_bytes: returns this many bytes from a cryptographic source.
     """
 
     def __init__(
@@ -64,10 +63,10 @@ class PasswordLogin:
         bound: bool,
         reread: Callable[[], Password | None],
         now: Callable[[], float],
-        random: Random,
+        random_bytes: Callable[[int], bytes],
     ) -> None:
         self._now = now
-        self._random = random
+        self._random_bytes = random_bytes
         self._user = user
         self._newest = self._accepted = password
         self._accepted_salt = b""
@@ -84,7 +83,7 @@ class PasswordLogin:
         return ensureDeferred(self._log_in(call, transport))
 
     async def _log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> None:
-        nonce, server = self._random.randbytes(scram.NONCE_BYTES), str(transport.getPeer())
+        nonce, server = self._random_bytes(scram.NONCE_BYTES), str(transport.getPeer())
         flag, binding = self._binding(transport)
         challenge = _challenge_in(await call(LOGIN, self._user, nonce, flag))
         password = self._choose(server, challenge.salt)
@@ -118,7 +117,8 @@ class PasswordLogin:
         retries = last.retries + 1 if last is not None and last.salt == salt else 0
         # If it has worked with another salt, it was replaced, and the server cannot tell it from a guess.
         is_replaced = password == self._accepted and self._accepted_salt not in (b"", salt)
-        delay = REJECTED_PASSWORD.longest if is_replaced else REJECTED_PASSWORD.delay(retries, self._random)
+        delay = REJECTED_PASSWORD.longest if is_replaced else REJECTED_PASSWORD.delay(retries, None)
+        delay *= 1 - self._random_bytes(1)[0] / 512  # jitter, as in Backoff
         self._rejections[server, password] = _Rejection(salt, error.text, retries, self._now() + delay)
         self._choose(server, salt)  # raises the rejection if there is no other password
         return Unavailable("the server has rejected one password, and the next login tries another one")
