@@ -137,7 +137,7 @@ except NotAuthorized:
 @pytest.mark.process
 @pytest.mark.long
 def test_the_shop_works_with_the_rights_in_the_page_on_security(tmp_path: Path) -> None:
-    [grant] = [block for block in blocks(page_text("security"), "sh") if "queue/{shop}/" in block]
+    [grant] = [block for block in blocks(page_text("security"), "sh") if "--app shop --new-secret" in block]
     files = "--tls-ca certs/ca.pem --tls-cert certs/node-1.pem --tls-key certs/node-1.key"
     as_administrator = (
         "export TWISTED_KV_TLS_CA=certs/ca.pem\n"
