@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from random import Random
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from tests.client.test_rights import plain_clerk
 from twisted_kv import NotAuthorized
 from twisted_kv.state_machine.group.client_requests import ClientRequests
+from twisted_kv.state_machine.users import Users
 from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.slow
@@ -192,3 +194,28 @@ def test_live_dicts_end_up_current_after_rapid_changes(seed: int) -> None:
                         assert found.copy() == expected != {}
                     except NotAuthorized:
                         assert not expected
+
+
+def as_in_older_versions(position: str) -> str:
+    return json.dumps(json.loads(position)[:2])
+
+
+@pytest.mark.parametrize("granted", ["app/", "app/a/", "other/"])
+@pytest.mark.parametrize("origin", ["older client", "older server", "wider watch"])
+def test_unchanged_permissions_cause_no_resync(
+    store: Store, monkeypatch: pytest.MonkeyPatch, origin: str, granted: str
+) -> None:
+    store.grant(granted)
+    if origin == "older server":
+        monkeypatch.setattr(Users, "readable_in_pages", lambda *_: None)
+        watch = store.watch()
+        monkeypatch.undo()
+    else:
+        position = store.watch("" if origin == "wider watch" else "app/").position
+        watch = store.watch(after=position if origin == "wider watch" else as_in_older_versions(position))
+    for value in "23":
+        store.run(store.admin.put("app/a/0", value))
+    expected = [] if granted == "other/" else [("2", False), ("3", False)]
+    assert [(change.value, change.resync) for change in store.drain(watch)] == expected
+    store.grant("app/b/")
+    assert state_after(store.drain(watch)) == {key: "1" for key in KEYS if "/b/" in key}

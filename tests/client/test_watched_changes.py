@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from twisted_kv.client.coordination.watch_permissions import UNREPORTED
 from twisted_kv.client.coordination.watched_changes import (
     Change,
     convert,
@@ -17,7 +18,6 @@ from twisted_kv.client.coordination.watched_changes import (
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import ShardChange, ShardPosition
-from twisted_kv.state_machine.readable_ranges import WHOLE_RANGE
 
 KNOWN = {1: ShardPosition(1, 5), 2: ShardPosition(2, 7)}
 
@@ -33,17 +33,17 @@ def test_each_position_contains_the_changes_before_it() -> None:
     assert parse_position(first.position) == (
         "prod",
         {1: ShardPosition(1, 5, "a"), 2: ShardPosition(2, 7)},
-        WHOLE_RANGE,
+        UNREPORTED,
     )
     assert parse_position(second.position) == (
         "prod",
         {1: ShardPosition(1, 5, "b"), 2: ShardPosition(2, 7)},
-        WHOLE_RANGE,
+        UNREPORTED,
     )
     assert parse_position(third.position) == (
         "prod",
         {1: ShardPosition(1, 5, "b"), 2: ShardPosition(2, 7, "c")},
-        WHOLE_RANGE,
+        UNREPORTED,
     )
 
 
@@ -68,7 +68,7 @@ def test_a_position_continues_from_that_of_an_earlier_change() -> None:
     assert parse_position(positions[48]) == (
         "prod",
         {1: ShardPosition(1, 58, "a"), 2: ShardPosition(2, 57, "a")},
-        WHOLE_RANGE,
+        UNREPORTED,
     )
 
 
@@ -89,8 +89,8 @@ def test_the_highest_position_of_each_shard_counts() -> None:
 
 
 def test_positions_are_checked() -> None:
-    assert parse_position(None) == parse_position("") == ("", {}, WHOLE_RANGE)
-    assert parse_position(encode_position("prod", KNOWN.values())) == ("prod", KNOWN, WHOLE_RANGE)
+    assert parse_position(None) == parse_position("") == ("", {}, UNREPORTED)
+    assert parse_position(encode_position("prod", KNOWN.values())) == ("prod", KNOWN, UNREPORTED)
     with pytest.raises(BadRequest):
         parse_position("{}")
     with pytest.raises(WrongType):

@@ -7,29 +7,45 @@ state_machine/readable_ranges.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
 
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.readable_ranges import ANY, NO_KEYS, UNKNOWN, WHOLE_RANGE, fingerprint, readable_part
 
 
+class Readable(NamedTuple):
+    """The permissions under which changes were read.
+
+    Attributes:
+        part: the readable part of the watch's range.
+        prefixes: the fingerprint of all readable prefixes, which also applies to a watch of another range.
+    """
+
+    part: int
+    prefixes: int
+
+
+UNREPORTED: Final = Readable(ANY, ANY)
+"""Versions up to 0.3.0 neither report nor store permissions. The next ones that are reported count as unchanged."""
+
+
 class WatchPermissions:
     """The permissions under which a watch has received its changes.
 
     Args:
-        shards, part: the shards in the position from which the watch resumes, and the ``part`` stored there.
+        shards, readable: the shards and the permissions in the position from which the watch resumes.
 
     Attributes:
-        part: the readable part of the range; UNKNOWN while the groups disagree.
+        readable: the permissions to store in positions. A field is UNKNOWN while the groups disagree on it.
         revocation: the last error that ``report_revocation`` has returned.
     """
 
-    def __init__(self, bounds: KeyRange, shards: Iterable[int], part: int) -> None:
-        self.part = part
+    def __init__(self, bounds: KeyRange, shards: Iterable[int], readable: Readable) -> None:
+        self.readable = readable
         self.revocation: NotAuthorized | None = None
         self._bounds = bounds
-        # Shard → the readable part, and the fingerprint of all readable prefixes.
-        self._known = dict.fromkeys(shards, (part, UNKNOWN))
+        self._known = dict.fromkeys(shards, readable)
         self._is_revoked = False
 
     @property
@@ -39,26 +55,28 @@ class WatchPermissions:
 
     def expectation(self, shards: Iterable[int]) -> int:
         """Return the expectation for a request for these shards."""
-        known = {self._known.get(shard, (WHOLE_RANGE, UNKNOWN)) for shard in shards}
+        known = {self._known.get(shard, UNREPORTED) for shard in shards}
         expectations = {WHOLE_RANGE if part == WHOLE_RANGE else prefixes for part, prefixes in known}
-        return expectations.pop() if len(expectations) == 1 else UNKNOWN
+        return UNKNOWN if UNREPORTED in known else _agreed(expectations)
 
     def update(self, shards: Collection[int], readable: Sequence[str] | None) -> bool:
         """Store the permissions in a response for these shards; return whether the readable part has changed."""
         if readable is None:
             return False
-        part = readable_part(readable, self._bounds)
-        has_changed = any(self._known[shard][0] != part for shard in shards if shard in self._known)
-        self._is_revoked |= has_changed and part == NO_KEYS
-        self._known.update(dict.fromkeys(shards, (part, fingerprint(readable))))
-        self.part = part if all(each == part for each, _ in self._known.values()) else UNKNOWN
+        new = Readable(readable_part(readable, self._bounds), fingerprint(readable))
+        before = {self._known.get(shard, UNREPORTED) for shard in shards} - {UNREPORTED}
+        has_changed = any(old.part != new.part and old.prefixes != new.prefixes for old in before)
+        self._is_revoked |= has_changed and new.part == NO_KEYS
+        self._known.update(dict.fromkeys(shards, new))
+        known = {new, *self._known.values()} - {UNREPORTED}
+        self.readable = Readable(_agreed({each.part for each in known}), _agreed({each.prefixes for each in known}))
         return has_changed
 
     def start(self, shards: Collection[int], readable: Sequence[str] | None) -> None:
-        """As ``update``, for new positions. An older server does not report permissions, and counts as allowing all."""
-        self.update(shards, ("",) if readable is None else readable)
+        """As ``update``, for new positions."""
+        self.update(shards, readable)
         if readable is None:
-            self._known.update(dict.fromkeys(shards, (WHOLE_RANGE, ANY)))
+            self._known.update(dict.fromkeys(shards, UNREPORTED))
 
     def restrict(self, shards: Iterable[int]) -> None:
         """Forget all other shards, which a position of a wider watch contains."""
@@ -79,3 +97,7 @@ class WatchPermissions:
         self._is_revoked = False
         self.revocation = NotAuthorized("the user may no longer read the watched keys; an administrator can grant it")
         return self.revocation
+
+
+def _agreed(values: set[int]) -> int:
+    return values.pop() if len(values) == 1 else UNKNOWN

@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
+from twisted_kv.client.coordination.watch_permissions import UNREPORTED, Readable
 from twisted_kv.client.coordination.watch_requests import Positions
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import ShardChange, ShardPosition
-from twisted_kv.state_machine.readable_ranges import WHOLE_RANGE
 
 
 class _Positions(msgspec.Struct, frozen=True, array_like=True):
@@ -20,7 +20,7 @@ class _Positions(msgspec.Struct, frozen=True, array_like=True):
 
     cluster: str
     shards: tuple[ShardPosition, ...]
-    readable_part: int = WHOLE_RANGE
+    readable: Readable = UNREPORTED
 
 
 class _Page:
@@ -28,11 +28,13 @@ class _Page:
 
     Args:
         known: as ``KeyWatch._known_positions``.
-        part: as ``WatchPermissions.part``.
+        readable: as ``WatchPermissions.readable``.
     """
 
-    def __init__(self, cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], part: int) -> None:
-        self._part = part
+    def __init__(
+        self, cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], readable: Readable
+    ) -> None:
+        self._readable = readable
         self._cluster = cluster
         self._known = known
         self._changes = changes
@@ -47,7 +49,7 @@ class _Page:
         for change in self._changes[known:count]:
             reached[change.shard] = ShardPosition(change.shard, change.revision, change.key)
         self._reached = count, reached
-        return encode_position(self._cluster, reached.values(), self._part)
+        return encode_position(self._cluster, reached.values(), self._readable)
 
 
 class _PresentState:
@@ -93,10 +95,10 @@ class Change:
 
 
 def convert(
-    cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], part: int = WHOLE_RANGE
+    cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], readable: Readable = UNREPORTED
 ) -> Sequence[Change]:
     """Return changes for the program."""
-    page = _Page(cluster, known, changes, part)
+    page = _Page(cluster, known, changes, readable)
     return [
         Change(change.key, _value(change.new), change.revision, _value(change.old), False, False, page, count)
         for count, change in enumerate(changes, 1)
@@ -126,23 +128,23 @@ def _order(position: ShardPosition) -> tuple[int, str]:
     return position.revision, position.key
 
 
-def encode_position(cluster: str, shards: Iterable[ShardPosition], part: int = WHOLE_RANGE) -> str:
+def encode_position(cluster: str, shards: Iterable[ShardPosition], readable: Readable = UNREPORTED) -> str:
     """Return the text for ``watch(after=)``."""
     fields = cluster, tuple(shards)
-    return msgspec.json.encode(fields if part == WHOLE_RANGE else _Positions(*fields, part)).decode()
+    return msgspec.json.encode(fields if readable == UNREPORTED else _Positions(*fields, readable)).decode()
 
 
-def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition], int]:
-    """Return the cluster, the positions and the readable part in a text for ``watch(after=)``, which may be empty."""
+def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition], Readable]:
+    """Return the cluster, the positions and the permissions in a text for ``watch(after=)``, which may be empty."""
     if after in (None, ""):
-        return "", {}, WHOLE_RANGE
+        return "", {}, UNREPORTED
     if not isinstance(after, str):
         raise WrongType(f"a position is text, not {type(after).__name__}")
     try:
         position = msgspec.json.decode(str.__str__(after), type=_Positions)
     except (msgspec.DecodeError, UnicodeEncodeError):
         raise BadRequest("this is not the position of a change: give the position that a watch has returned") from None
-    return position.cluster, {each.shard: each for each in position.shards}, position.readable_part
+    return position.cluster, {each.shard: each for each in position.shards}, position.readable
 
 
 def _value(entry: Entry | None) -> Any:

@@ -104,8 +104,8 @@ class KeyWatch:
         self._present: PresentKeys | None = None
         self._found: deque[Change] = deque()
         # The positions of the shards of each group, and what waits for their changes.
-        self._cluster, known, part = parse_position(after)
-        self.permissions = WatchPermissions(self._bounds, known, part)
+        self._cluster, known, readable = parse_position(after)
+        self.permissions = WatchPermissions(self._bounds, known, readable)
         self._expectations: dict[tuple[int, ...], int] = {}
         self._positions: dict[tuple[int, ...], Positions] = {}
         self._unwatched: Positions = known
@@ -378,10 +378,10 @@ class KeyWatch:
     def _take(self, shards: tuple[int, ...], answer: WatchAnswer) -> None:
         known = self._positions[shards]
         if known is not answer.known or self._unwatched or len(self._positions) > 1:
-            self._found += convert(self._cluster, self._known_positions(), answer.changes, self.permissions.part)
+            self._found += convert(self._cluster, self._known_positions(), answer.changes, self.permissions.readable)
             return
         if answer.converted is None:
-            answer.converted = convert(self._cluster, [known], answer.changes, self.permissions.part)
+            answer.converted = convert(self._cluster, [known], answer.changes, self.permissions.readable)
         self._found += answer.converted
 
     def _known_positions(self) -> list[Positions]:
@@ -391,7 +391,7 @@ class KeyWatch:
     def _last_position(self) -> str:
         """Return the position after all changes that were found."""
         positions = highest(self._known_positions()).values()
-        return encode_position(self._cluster or self._router.cluster, positions, self.permissions.part)
+        return encode_position(self._cluster or self._router.cluster, positions, self.permissions.readable)
 
     def _stop_waiting(self) -> None:
         waits, self._waits = self._waits, {}
