@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import urlsafe_b64encode
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,13 +11,14 @@ import msgspec
 import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
 
 from tests.etcd.etcd_server import CLUSTER, Connection, EtcdTestServer, b64
 from tests.etcd.grpc_client import GrpcClient
 from tests.support.fake_access import fake_access
 from twisted_kv.access import etcd_tokens
 from twisted_kv.access.etcd_tokens import TOKEN_SECONDS, EtcdTokens
-from twisted_kv.access.login_throttle import REFUSED_SECONDS
+from twisted_kv.access.login_throttle import LOGINS_AT_ONCE, LOGINS_PER_SECOND, REFUSED_SECONDS, LoginThrottle
 from twisted_kv.state_machine.commands import AdoptUsers
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users
 from twisted_kv.transport import scram
@@ -171,5 +173,46 @@ def test_the_number_of_remembered_tokens_is_limited(monkeypatch: pytest.MonkeyPa
     for _ in range(3):
         clock.advance(1)
         ensureDeferred(tokens.log_in("here", "ann", "right")).addCallback(made.append)
-        assert tokens.find(made[-1]).caller == "user:ann"
+        assert tokens.find(made[-1], StringTransport()).caller == "user:ann"
     assert [*tokens._last_uses] == made[1:]
+
+
+def token_of(secret: str, issued: float) -> str:
+    text, hashed = f"{issued:.0f}.ann", scram.hash_secret(secret, VERIFIER.salt, VERIFIER.cost)
+    return f"{text}.{urlsafe_b64encode(scram.client_proof(hashed, text.encode())).decode()}"
+
+
+def status_with(server: EtcdTestServer, token: str) -> int:
+    return server.post("/v3/kv/put", PUT, f"Authorization: {token}")[0]
+
+
+def test_wrong_tokens_are_limited_like_failed_logins(closed: EtcdTestServer) -> None:
+    """The salt is public, so each token can be a guess of the password, even one that is already in use."""
+    closed.http.access.throttle = LoginThrottle(clock := Clock())
+    token = log_in(closed)[1]["token"]
+    assert status_with(closed, token) == 200
+    assert {status_with(closed, token_of(f"wrong {number}", 0)) for number in range(LOGINS_AT_ONCE)} == {401}
+    for _ in range(2):
+        assert status_with(closed, token_of("wrong", 0)) == status_with(closed, token) == 429
+    clock.advance(1 / LOGINS_PER_SECOND)
+    assert status_with(closed, token) == 200
+
+
+def test_expired_and_repeated_tokens_and_failed_logins_do_not_block_a_token(closed: EtcdTestServer) -> None:
+    closed.http.access.throttle = LoginThrottle(Clock())
+    closed.clock.advance(2 * TOKEN_SECONDS)
+    token = log_in(closed)[1]["token"]
+    for number in range(2 * LOGINS_AT_ONCE):
+        assert status_with(closed, token) == 200
+        assert status_with(closed, token_of("right", number)) == status_with(closed, token_of("former", 0)) == 401
+    for _ in range(LOGINS_AT_ONCE):
+        closed.http.access.throttle.begin(StringTransport().getPeer().host, "ann")
+    assert log_in(closed)[0] == 429
+    assert status_with(closed, token) == 200
+
+
+def test_wrong_tokens_do_not_block_an_authenticated_connection(closed: EtcdTestServer) -> None:
+    client = GrpcClient(closed, token=log_in(closed)[1]["token"])
+    assert len(client.begin("LeaseKeepAlive").send({"ID": 7}).take()) == 1
+    assert [status_with(closed, token_of(f"wrong {number}", 0)) for number in range(2 * LOGINS_AT_ONCE)][-1] == 429
+    assert len(client.begin("LeaseKeepAlive").send({"ID": 7}).take()) == 1

@@ -3,6 +3,9 @@
 A token is valid at every server, since clients send it to all of them: it contains the time of the login, the name, and
 a proof over both that the client has known the secret (transport/scram). Who has the table of users can check it, and
 cannot make one.
+
+The salt is public, so a token can be a guess of the password. Wrong tokens are therefore limited like failed logins,
+but separately, so that a program with a wrong password does not block the tokens of others.
 """
 
 from __future__ import annotations
@@ -12,12 +15,15 @@ import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from functools import partial
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from twisted_kv.access.control import AccessControl, Login
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.transport import scram
+from twisted_kv.transport.rate_limit import client_network
 
 TOKENS_MAX: Final = 1000
 """For more, the last use is forgotten."""
@@ -35,6 +41,9 @@ class EtcdTokens:
         self.access = access
         self._wall_time = wall_time
         self._last_uses: OrderedDict[str, float] = OrderedDict()
+        # Neither is a new guess: a token that was counted as wrong, and the last right one on a connection.
+        self._counted: OrderedDict[str, None] = OrderedDict()
+        self._proven: WeakKeyDictionary[object, str] = WeakKeyDictionary()
 
     async def log_in(self, place: str, name: str, secret: str) -> str:
         """Return a new token. The errors are those of ``AccessControl.log_in``."""
@@ -42,16 +51,37 @@ class EtcdTokens:
         text = f"{self._wall_time():.0f}.{name}"
         return f"{text}.{urlsafe_b64encode(scram.client_proof(login.hashed_secret, text.encode())).decode()}"
 
-    def find(self, token: str) -> Login:
-        """Return the login of a token. Raises NotAuthorized, or Unavailable if the user may not be known yet."""
+    def find(self, token: str, transport: Any) -> Login:
+        """Return the login of a token that has arrived over ``transport``.
+
+        Raises:
+            NotAuthorized: it is wrong, or has expired.
+            Overloaded: too many tokens with this name from this address were wrong; it was not checked.
+            Unavailable: this server may not know the user yet.
+        """
         if (parts := _TOKEN.fullmatch(token)) is None:
             raise NotAuthorized("this is not a token")
         text, issued, name, proof = parts.groups()
-        if (login := self.access.check_proof(name, text.encode(), urlsafe_b64decode(proof))) is None:
+        check = partial(self.access.match_proof, name, text.encode(), urlsafe_b64decode(proof))
+        is_known = token in self._counted or self._proven.get(transport) == token
+        login = check() if is_known else self._check_guess(token, name, transport, check)
+        if login is None or not self.access.is_valid(login):
             raise self.access.users().refusal("the token is wrong")
         if (now := self._wall_time()) > self._last_uses.pop(token, int(issued)) + TOKEN_SECONDS:
             raise NotAuthorized("the token has expired")
         self._last_uses[token] = now
         if len(self._last_uses) > TOKENS_MAX:
             self._last_uses.popitem(last=False)
+        return login
+
+    def _check_guess(self, token: str, name: str, transport: Any, check: Callable[[], Login | None]) -> Login | None:
+        slot = client_network(transport.getPeer()), f"token of {name}"
+        self.access.throttle.begin(*slot)
+        if (login := check()) is not None:
+            self.access.throttle.forgive(*slot)
+            self._proven[transport] = token
+        else:
+            self._counted[token] = None
+            if len(self._counted) > TOKENS_MAX:
+                self._counted.popitem(last=False)
         return login

@@ -17,7 +17,7 @@ from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
-from twisted_kv.errors import NotAuthorized, Unavailable
+from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
 from twisted_kv.etcd.errors import INVALID_TOKEN, NO_LEADER, NO_USER, TOO_MANY_REQUESTS, EtcdError
 from twisted_kv.etcd.gateway import Gateway
 from twisted_kv.etcd.http_server import EtcdFactory
@@ -113,8 +113,11 @@ class EtcdServer:
             EtcdError: the client must authenticate first.
         """
         try:
-            uses_token = token and self.access.is_enabled
-            login = self._tokens.find(token.rpartition(" ")[2]) if uses_token else self.access.certified(transport)
+            if token and self.access.is_enabled:
+                return self._tokens.find(token.rpartition(" ")[2], transport).caller
+            login = self.access.certified(transport)
+        except Overloaded:
+            raise EtcdError(*TOO_MANY_REQUESTS) from None
         except (NotAuthorized, Unavailable) as error:
             raise EtcdError(*(INVALID_TOKEN if isinstance(error, NotAuthorized) else NO_LEADER)) from None
         if login is None:
