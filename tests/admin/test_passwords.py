@@ -13,8 +13,11 @@ from twisted_kv.client.controller_clerk import find_user
 from twisted_kv.errors import BadRequest, Reason, Unavailable
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.handlers import controller_handlers
+from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.users import Users, Verifier
 from twisted_kv.testing import SimulatedCluster
 
@@ -73,3 +76,25 @@ def test_the_wait_ends_when_the_responsive_servers_know_the_password(learns_at: 
 def test_a_rotation_waits_for_groups_that_have_just_started(learns_at: float, expected: Any) -> None:
     servers: Any = Servers(learns_at)
     assert servers.run(passwords.rotate(servers, CHANGE, servers.clock, 60)) == expected
+
+
+@pytest.mark.slow
+def test_a_group_that_starts_in_a_grace_period_gets_the_old_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new group adopts the user table at level 0, without the previous passwords."""
+    tables, set_users = [], GroupState.set_users
+    monkeypatch.setattr(
+        GroupState, "set_users", lambda self, users: (set_users(self, users), tables.append(self.users))
+    )
+    with monkeypatch.context() as at_level_0:
+        at_level_0.setattr(LevelRaiser, "_check", LevelRaiser.start)
+        at_level_0.setattr(ControllerMachine, "_find_older_group", lambda _: 0)
+        at_level_0.setitem(controller_handlers._LEVELS, RotateSecret, 0)
+        with SimulatedCluster(groups=1, members=1, controllers=1, shards=2) as cluster:
+            admin = cluster.controller_clerk()
+            cluster.run(admin.set_user("bob", verifier=OLD))
+            cluster.run(passwords.rotate(admin, CHANGE, admin._clock, 3))
+            cluster.pass_time(2)
+            assert (tables[-1].version, tables[-1].previous) == (2, ())
+            at_level_0.undo()
+            cluster.pass_time(10)
+            assert [each.verifier for each in tables[-1].previous] == [OLD]

@@ -124,7 +124,10 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
 
 class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):
-    """Replace the table of users. Ignored unless it is newer than the present one. ``cluster`` as in Configure."""
+    """Replace the table of users. ``cluster`` as in Configure.
+
+    Ignored unless it is newer than the present one, or adds the previous passwords that a lower level has dropped.
+    """
 
     cluster: str
     users: Users

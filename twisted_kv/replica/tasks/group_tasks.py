@@ -53,7 +53,7 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL, ROTATION_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Freeze, Install, PullAnswer, PullRows, Rescue
@@ -138,6 +138,7 @@ class GroupTasks(Tasks):
         self._next_check = 0.0
         self._controllers_answered_at = 0.0
         self._is_contradicted = False
+        self._has_whole_users = False
         self._announcements: Deferred[Any] = succeed(None)
 
     @property
@@ -254,11 +255,14 @@ class GroupTasks(Tasks):
     async def _fetch_configuration(self, num: int, users: int) -> ConfigurationAnswer:
         """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
         known = self._machine.controllers.num
+        # A new group adopts its first table at level 0, which drops previous passwords. So it is fetched once more.
+        has_level = self._machine.level >= ROTATION_LEVEL
+        refetches = has_level and users > 1 and not self._has_whole_users
         group = (self._identity, self._replica.members.epoch)
         query = QueryConfiguration(
             num,
             self._gid,
-            users,
+            users - 1 if refetches else users,
             self._machine.cluster,
             known,
             *group,
@@ -266,8 +270,9 @@ class GroupTasks(Tasks):
             self._machine.level,
         )
         answer = await self._query(CTL_NEXT, query, CONFIGURATION_HELD_SECONDS + ASK_SECONDS)
-        if answer.users is not None:
+        if answer.users is not None and (answer.users.version > users or answer.users.previous):
             await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
+        self._has_whole_users = has_level
         if answer.controllers_num > known:
             adopt = AdoptControllers(answer.cluster, answer.controllers_num, answer.controllers)
             await self._replica.submit(GROUP_COMMANDS.encode(adopt))
