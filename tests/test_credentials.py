@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import pickle
 import stat
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,11 +18,11 @@ from twisted.logger import formatEvent, globalLogPublisher
 
 from tests.support.certificates import Certificates, Chain
 from twisted_kv import Clerk, Credentials, credentials
-from twisted_kv.cli.commands.security import _write_credentials
+from twisted_kv.admin.credentials_files import make_file
 from twisted_kv.credentials import LOGIN, load_security, make_login
-from twisted_kv.errors import BadRequest, NotAuthorized
-from twisted_kv.settings.client_environment import read_credentials_file
-from twisted_kv.transport import scram, tls
+from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
+from twisted_kv.settings.client_environment import CredentialsFile, find_credentials, read_credentials_file
+from twisted_kv.transport import password_login, scram, tls
 from twisted_kv.transport.scram import Challenge
 
 SALT = b"s" * 16
@@ -232,6 +234,9 @@ class Server:
         self.answer: Any = None
         self.binding = BINDING
 
+    def getPeer(self) -> int:
+        return id(self)
+
     def call(self, name: str, *given: Any) -> Deferred[Any]:
         self.calls.append((name, *given))
         if name == LOGIN:
@@ -259,6 +264,90 @@ def test_a_login() -> None:
     assert isinstance(log_in(server, "wrong"), NotAuthorized)
 
 
+def changed(server: Server, secret: str, salt: bytes = SALT) -> Server:
+    server.verifier, server.challenge = scram.make_verifier(secret, salt, COST), Challenge(b"n" * 16, salt, COST)
+    return server
+
+
+def proofs(server: Server) -> int:
+    return len([call for call in server.calls if call[0] != LOGIN])
+
+
+class PasswordFile:
+    """A credentials file or a password file that the environment names, and a login that was made from it."""
+
+    def __init__(self, kind: str, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.kind, self.path = kind, path / "file"
+        self.write("open sesame")
+        monkeypatch.chdir(path)
+        for name, value in ({"USER": "bob", "TLS_CA": "ca.pem"} if kind == "SECRET_FILE" else {}).items():
+            monkeypatch.setenv(f"TWISTED_KV_{name}", value)
+        monkeypatch.setenv(f"TWISTED_KV_{kind}", "file")
+        self.credentials = pickle.loads(pickle.dumps(find_credentials(["tls:a:1"])))
+        self.login = make_login(self.credentials)
+        monkeypatch.chdir("/")
+
+    def write(self, secret: str, user: str = "bob") -> None:
+        file = CredentialsFile(("tls:a:1",), user, secret, authority="PEM")
+        self.path.write_text(secret if self.kind == "SECRET_FILE" else file.text)
+
+
+@pytest.fixture(params=["CREDENTIALS", "SECRET_FILE"])
+def file(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PasswordFile:
+    return PasswordFile(request.param, tmp_path, monkeypatch)
+
+
+def test_a_login_uses_the_rewritten_file_without_a_failed_attempt(file: PasswordFile) -> None:
+    server = Server()
+    assert log_in(server, login=file.login) is None
+    file.write("new")
+    assert log_in(changed(server, "new"), login=file.login) is None and proofs(server) == 2
+    assert log_in(Server(), login=make_login(replace(file.credentials, secret="open sesame"))) is None
+
+
+def test_a_rejected_password_does_not_delay_the_new_one(file: PasswordFile) -> None:
+    server = changed(Server(), "new")
+    assert isinstance(log_in(server, login=file.login), NotAuthorized)
+    file.write("new")
+    assert log_in(server, login=file.login) is None
+
+
+def test_the_old_password_is_used_at_a_server_that_does_not_know_the_new_one(file: PasswordFile) -> None:
+    file.write("new")
+    behind = Server()
+    assert isinstance(log_in(behind, login=file.login), Unavailable), "calls retry this"
+    assert log_in(behind, login=file.login) is None
+    assert log_in(changed(Server(), "new"), login=file.login) is None
+
+
+def test_an_unusable_file_leaves_the_password_in_use(file: PasswordFile) -> None:
+    for damage in (lambda: file.path.write_text(""), file.path.unlink, lambda: os.mkfifo(file.path)):
+        damage()
+        assert log_in(Server(), login=file.login) is None
+
+
+def test_the_file_of_another_user_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = PasswordFile("CREDENTIALS", tmp_path, monkeypatch)
+    file.write("other", user="eve")
+    assert log_in(Server(), login=file.login) is None
+
+
+@pytest.mark.parametrize(("salt", "proofs_min", "proofs_max"), [(SALT, 5, 7), (b"t" * 16, 1, 1)])
+def test_a_rejected_password_is_retried_with_backoff(
+    monkeypatch: pytest.MonkeyPatch, salt: bytes, proofs_min: int, proofs_max: int
+) -> None:
+    server, clock = Server(), Clock()
+    monkeypatch.setattr(credentials, "time", SimpleNamespace(monotonic=clock.seconds))
+    login = make_login(Credentials("ca.pem", user="bob", secret="open sesame"))
+    assert log_in(server, login=login) is None
+    changed(server, "new", salt).calls.clear()
+    for _ in range(100):
+        assert isinstance(log_in(server, login=login), NotAuthorized)
+        clock.advance(1)
+    assert proofs_min <= proofs(server) <= proofs_max
+    assert log_in(changed(server, "open sesame", b"u" * 16), login=login) is None, "the password was set again"
+
+
 def test_a_server_must_prove_that_it_has_the_verifier() -> None:
     """A server without the verifier cannot create the proof."""
     for answer in (b"", b"x" * 32, None, "yes", 1):
@@ -275,19 +364,19 @@ def test_the_hash_is_computed_once_for_all_clerks(monkeypatch: pytest.MonkeyPatc
     server, hashed = Server(), scram.hash_secret
     costs: list[int] = []
     monkeypatch.setattr(scram, "hash_secret", lambda *args: (costs.append(args[2]), hashed(*args))[1])
-    credentials._hash_once.cache_clear()
+    password_login._hash_once.cache_clear()
     for _ in range(3):
         assert log_in(server) is None
     login = make_login(Credentials("ca.pem", user="bob", secret="open sesame"))
     for _ in range(2):
         assert log_in(server, login=login) is None
-        credentials._hash_once.cache_clear()  # as the logins of many other users do
+        password_login._hash_once.cache_clear()  # as the logins of many other users do
     assert costs == [COST]
     assert len({nonce for name, _, nonce, _ in server.calls[::2]}) == 5, "each login has its own nonce"
 
 
 def stored_login(hashed_secret: str, secret: str = "open sesame") -> Any:
-    credentials._hash_once.cache_clear()
+    password_login._hash_once.cache_clear()
     return make_login(Credentials("ca.pem", user="bob", secret=secret, hashed_secret=hashed_secret))
 
 
@@ -295,8 +384,8 @@ def test_a_login_with_a_credentials_file_computes_no_hash(
     certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, file = Server(), tmp_path / "bob.toml"
-    _write_credentials(file, certificates.of("admin/alice"), ["tls:a:1"], "bob", "open sesame", server.verifier)
-    credentials._hash_once.cache_clear()
+    file.write_text(make_file(certificates.of("admin/alice"), ["tls:a:1"], "bob", "open sesame", server.verifier).text)
+    password_login._hash_once.cache_clear()
     monkeypatch.delattr(scram, "hash_secret")
     _, found = read_credentials_file(str(file))
     assert log_in(server, login=make_login(found)) is None

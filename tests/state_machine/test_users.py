@@ -20,7 +20,7 @@ from twisted_kv.state_machine.commands import (
     Scanned,
     Write,
 )
-from twisted_kv.state_machine.controller import config_changes, config_controller
+from twisted_kv.state_machine.controller import config_controller, user_changes
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Configured,
@@ -239,7 +239,7 @@ def test_impossible_changes_are_refused() -> None:
 
 
 def test_the_number_of_users_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(config_changes, "USERS_MAX", 2)
+    monkeypatch.setattr(user_changes, "USERS_MAX", 2)
     cluster = Cluster()
     cluster.administer(SetUser(BOB))
     cluster.administer(SetUser(ROOT))
@@ -293,6 +293,6 @@ def test_a_retry_at_another_server_is_the_same_request() -> None:
 
 
 def test_a_stored_table_without_a_pepper_can_be_read() -> None:
-    old = msgspec.json.encode(Users(3, (BOB,)))
+    old = Users(3, (BOB,)).to_json().encode()
     assert old.endswith(b',""]')
     assert msgspec.json.decode(old.removesuffix(b',""]') + b"]", type=Users) == Users(3, (BOB,))

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from twisted_kv.client.coordination.watch_permissions import UNREPORTED, Readable
 from twisted_kv.client.coordination.watch_requests import Positions
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
@@ -15,10 +16,11 @@ from twisted_kv.state_machine.commands import ShardChange, ShardPosition
 
 
 class _Positions(msgspec.Struct, frozen=True, array_like=True):
-    """How far a watch has come. ``Change.position`` is its JSON."""
+    """How far a watch has come. ``Change.position`` is its JSON; the last field is left out if it is the default."""
 
     cluster: str
     shards: tuple[ShardPosition, ...]
+    readable: Readable = UNREPORTED
 
 
 class _Page:
@@ -26,9 +28,13 @@ class _Page:
 
     Args:
         known: as ``KeyWatch._known_positions``.
+        readable: as ``WatchPermissions.readable``.
     """
 
-    def __init__(self, cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange]) -> None:
+    def __init__(
+        self, cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], readable: Readable
+    ) -> None:
+        self._readable = readable
         self._cluster = cluster
         self._known = known
         self._changes = changes
@@ -43,7 +49,7 @@ class _Page:
         for change in self._changes[known:count]:
             reached[change.shard] = ShardPosition(change.shard, change.revision, change.key)
         self._reached = count, reached
-        return encode_position(self._cluster, reached.values())
+        return encode_position(self._cluster, reached.values(), self._readable)
 
 
 class _PresentState:
@@ -88,9 +94,11 @@ class Change:
         return "" if self._page is None else self._page.position_after(self._count)
 
 
-def convert(cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange]) -> Sequence[Change]:
+def convert(
+    cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], readable: Readable = UNREPORTED
+) -> Sequence[Change]:
     """Return changes for the program."""
-    page = _Page(cluster, known, changes)
+    page = _Page(cluster, known, changes, readable)
     return [
         Change(change.key, _value(change.new), change.revision, _value(change.old), False, False, page, count)
         for count, change in enumerate(changes, 1)
@@ -120,22 +128,23 @@ def _order(position: ShardPosition) -> tuple[int, str]:
     return position.revision, position.key
 
 
-def encode_position(cluster: str, shards: Iterable[ShardPosition]) -> str:
+def encode_position(cluster: str, shards: Iterable[ShardPosition], readable: Readable = UNREPORTED) -> str:
     """Return the text for ``watch(after=)``."""
-    return msgspec.json.encode(_Positions(cluster, tuple(shards))).decode()
+    fields = cluster, tuple(shards)
+    return msgspec.json.encode(fields if readable == UNREPORTED else _Positions(*fields, readable)).decode()
 
 
-def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition]]:
-    """Return the cluster and the positions of the shards in the text for ``watch(after=)``; none for "" and None."""
+def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition], Readable]:
+    """Return the cluster, the positions and the permissions in a text for ``watch(after=)``, which may be empty."""
     if after in (None, ""):
-        return "", {}
+        return "", {}, UNREPORTED
     if not isinstance(after, str):
         raise WrongType(f"a position is text, not {type(after).__name__}")
     try:
         position = msgspec.json.decode(str.__str__(after), type=_Positions)
     except (msgspec.DecodeError, UnicodeEncodeError):
         raise BadRequest("this is not the position of a change: give the position that a watch has returned") from None
-    return position.cluster, {each.shard: each for each in position.shards}
+    return position.cluster, {each.shard: each for each in position.shards}, position.readable
 
 
 def _value(entry: Entry | None) -> Any:

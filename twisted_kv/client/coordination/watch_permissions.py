@@ -1,0 +1,103 @@
+"""Tracks which part of its range a watch may read, so that it notices when a permission change hides or reveals keys.
+
+This is tracked for each shard, because the groups learn of a change one after the other. The terms are those of
+state_machine/readable_ranges.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from twisted_kv.errors import NotAuthorized
+from twisted_kv.state_machine.commands import KeyRange
+from twisted_kv.state_machine.readable_ranges import ANY, NO_KEYS, UNKNOWN, WHOLE_RANGE, fingerprint, readable_part
+
+
+class Readable(NamedTuple):
+    """The permissions under which changes were read.
+
+    Attributes:
+        part: the readable part of the watch's range.
+        prefixes: the fingerprint of all readable prefixes, which also applies to a watch of another range.
+    """
+
+    part: int
+    prefixes: int
+
+
+UNREPORTED: Final = Readable(ANY, ANY)
+"""Versions up to 0.3.0 neither report nor store permissions. The next ones that are reported count as unchanged."""
+
+
+class WatchPermissions:
+    """The permissions under which a watch has received its changes.
+
+    Args:
+        shards, readable: the shards and the permissions in the position from which the watch resumes.
+
+    Attributes:
+        readable: the permissions to store in positions. A field is UNKNOWN while the groups disagree on it.
+        revocation: the last error that ``report_revocation`` has returned.
+    """
+
+    def __init__(self, bounds: KeyRange, shards: Iterable[int], readable: Readable) -> None:
+        self.readable = readable
+        self.revocation: NotAuthorized | None = None
+        self._bounds = bounds
+        self._known = dict.fromkeys(shards, readable)
+        self._is_revoked = False
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether some group allows the watch to read no key."""
+        return any(part == NO_KEYS for part, _ in self._known.values())
+
+    def expectation(self, shards: Iterable[int]) -> int:
+        """Return the expectation for a request for these shards."""
+        known = {self._known.get(shard, UNREPORTED) for shard in shards}
+        expectations = {WHOLE_RANGE if part == WHOLE_RANGE else prefixes for part, prefixes in known}
+        return UNKNOWN if UNREPORTED in known else _agreed(expectations)
+
+    def update(self, shards: Collection[int], readable: Sequence[str] | None) -> bool:
+        """Store the permissions in a response for these shards; return whether the readable part has changed."""
+        if readable is None:
+            return False
+        new = Readable(readable_part(readable, self._bounds), fingerprint(readable))
+        before = {self._known.get(shard, UNREPORTED) for shard in shards} - {UNREPORTED}
+        has_changed = any(old.part != new.part and old.prefixes != new.prefixes for old in before)
+        self._is_revoked |= has_changed and new.part == NO_KEYS
+        self._known.update(dict.fromkeys(shards, new))
+        known = {new, *self._known.values()} - {UNREPORTED}
+        self.readable = Readable(_agreed({each.part for each in known}), _agreed({each.prefixes for each in known}))
+        return has_changed
+
+    def start(self, shards: Collection[int], readable: Sequence[str] | None) -> None:
+        """As ``update``, for new positions."""
+        self.update(shards, readable)
+        if readable is None:
+            self._known.update(dict.fromkeys(shards, UNREPORTED))
+
+    def restrict(self, shards: Iterable[int]) -> None:
+        """Forget all other shards, which a position of a wider watch contains."""
+        self._known = {shard: self._known[shard] for shard in shards if shard in self._known}
+
+    def were_used_for(self, fingerprints: Iterable[int]) -> bool:
+        """Return whether a page of keys was read under known permissions."""
+        known = {prefixes for _, prefixes in self._known.values()}
+        return ANY in known or known.issuperset(fingerprints)
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the watch has lost the permission for all its keys, and has not reported that."""
+        return self._is_revoked and self.is_blind
+
+    def report_revocation(self) -> NotAuthorized:
+        """Return the error for a revocation, which is then no longer pending."""
+        self._is_revoked = False
+        self.revocation = NotAuthorized("the user may no longer read the watched keys; an administrator can grant it")
+        return self.revocation
+
+
+def _agreed(values: set[int]) -> int:
+    return values.pop() if len(values) == 1 else UNKNOWN
