@@ -201,6 +201,19 @@ def test_one_backup_that_cannot_be_read_or_deleted_stops_no_other_work(s3, fails
     assert bad in problems[0] if (fails, error) != ("delete", FileNotFoundError) else not problems
 
 
+def test_a_listing_may_end_with_an_empty_page(s3):
+    """S3 sends one if the keys after a full page have only delete markers."""
+
+    def answer(kind, key, execute):
+        page = execute()
+        return page | {"IsTruncated": bool(page["Contents"])} if key == "kv/" else page
+
+    for revision in (1, 2, 3, 4):
+        add(s3.folder, revision, keep=4)
+    s3.answer = answer
+    assert newest(s3.folder) == 4
+
+
 def test_a_listing_whose_last_page_is_empty_hides_no_backup(s3):
     for revision in (1, 2, 3, 4):
         add(s3.folder, revision, keep=4)

@@ -287,9 +287,9 @@ class S3Target(ObjectTarget):
                     name, slash, _ = each["Key"].removeprefix(where["Prefix"]).partition("/")
                     if not each["Key"].endswith("/"):
                         found[name] = None if slash else each["Size"]
+                if following and "IsTruncated" not in page:  # botocore makes such a page of an empty response
+                    raise OSError("a page of the listing does not say whether it is the last, so a part may be missing")
                 if not page.get("IsTruncated"):
-                    if following and not page.get("Contents"):
-                        raise OSError("the listing ends with an empty page, so a part may be missing")
                     return found or None
                 following = {"ContinuationToken": page["NextContinuationToken"]}
 
