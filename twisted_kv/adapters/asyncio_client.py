@@ -141,6 +141,7 @@ class Tx(optimistic.TransactionWrites):
     """The transaction object that ``Clerk.transaction`` passes to its function. Reads see its earlier writes."""
 
     get = as_tx_read(optimistic.Tx.get)
+    exists = as_tx_read(optimistic.Tx.exists)
     get_many = as_tx_read(optimistic.Tx.get_many)
     items = as_tx_scan(optimistic.Tx.items)
     keys = as_tx_scan(optimistic.Tx.keys)
@@ -214,9 +215,13 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         return LiveDict(self._open_client().wrapped.live_dict(prefix), self)
 
     @copied_from(twisted_kv.Clerk.queue, "JobQueue")
-    def queue(self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None) -> JobQueue:
-        self._validator.queue(name, ttl=ttl, attempts_max=attempts_max)
-        return JobQueue(lambda: self._open_client().wrapped.queue(name, ttl=ttl, attempts_max=attempts_max))
+    def queue(
+        self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None, failed_ttl: Seconds | None = None
+    ) -> JobQueue:
+        self._validator.queue(name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)
+        return JobQueue(
+            lambda: self._open_client().wrapped.queue(name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)
+        )
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: Seconds) -> NewLease:

@@ -12,9 +12,9 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial, wraps
 from operator import methodcaller
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, cast
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
@@ -40,6 +40,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 L = TypeVar("L", bound=Lock)
+
+INTERRUPT_SECONDS: Final = 0.25
+"""A waiting thread wakes up this often. Only then can it receive an exception that another thread raises in it, which
+is how Dramatiq enforces time limits."""
 
 
 class BlockingClient(ClientBase[C_co]):
@@ -93,7 +97,7 @@ class BlockingClient(ClientBase[C_co]):
         running = _Running(self, call, results.put)
         try:
             self._begin(running)
-            result = results.get()
+            result = _next_result(results)
         except BaseException:
             running.cancel()
             raise
@@ -184,6 +188,14 @@ class _Running(Generic[T]):
     def _cancel_deferred(self) -> None:
         if self._deferred is not None:
             self._deferred.cancel()
+
+
+def _next_result(results: SimpleQueue[T]) -> T:
+    while True:
+        try:
+            return results.get(timeout=INTERRUPT_SECONDS)
+        except Empty:
+            continue
 
 
 def set_result(future: Future[T], result: T | Failure) -> None:
@@ -300,6 +312,7 @@ class Tx(optimistic.TransactionWrites):
     """The transaction object that ``Clerk.transaction`` passes to its function. Reads see its earlier writes."""
 
     get = as_tx_read(optimistic.Tx.get)
+    exists = as_tx_read(optimistic.Tx.exists)
     get_many = with_listed_keys(as_tx_read(optimistic.Tx.get_many))
     items = as_tx_scan(optimistic.Tx.items)
     keys = as_tx_scan(optimistic.Tx.keys)
@@ -450,9 +463,12 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         return LiveDict(self, methodcaller("live_dict", prefix))
 
     @copied_from(twisted_kv.Clerk.queue, "JobQueue")
-    def queue(self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None) -> JobQueue:
-        self._validator.queue(name, ttl=ttl, attempts_max=attempts_max)
-        return JobQueue(self, methodcaller("queue", name, ttl=ttl, attempts_max=attempts_max))  # can be pickled
+    def queue(
+        self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None, failed_ttl: Seconds | None = None
+    ) -> JobQueue:
+        self._validator.queue(name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)
+        make = methodcaller("queue", name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)  # can be pickled
+        return JobQueue(self, make)
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: Seconds) -> Lease:

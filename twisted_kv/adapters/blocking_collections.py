@@ -99,7 +99,7 @@ class Job(OfClient):
         return self.wrapped.is_lost
 
     def finish(self) -> None:
-        """Remove the job from the queue. Raises LeaseLost if this worker has lost the job."""
+        """Remove the job from the queue. Raises LeaseLost if it has been taken again, canceled or cleared."""
         self._ask(self.wrapped.finish)
 
     # Errors are described in the thread of the caller, since the text of an exception can run any code.
@@ -115,6 +115,14 @@ class Job(OfClient):
     def fail(self, error: BaseException | str, *, value: str | bytes | None = None) -> None:
         reason = describe_error(error)
         self._do(lambda: self.wrapped.fail(reason, value=value))
+
+    def call(self, step: Callable[[], Deferred[T]]) -> T:
+        """Take a step with ``wrapped`` in the background thread, and return its result. For the Dramatiq broker."""
+        return self._ask(step)
+
+    def start(self, step: Callable[[], Deferred[T]]) -> Future[T]:
+        """Do the same without waiting."""
+        return self._background._start(partial(self._in_own_process, step))
 
     def __enter__(self) -> Self:
         return self
@@ -142,9 +150,17 @@ class JobQueue(Iterator[Job]):
     Each job runs at least once. It may run again if a worker dies after doing the work but before the job is removed.
     """
 
+    _on_take: Callable[[Job], object] | None = None
+
     def __init__(self, background: Background, make: Callable[[Any], job_queue.JobQueue]) -> None:
         self._background = background
         self._make = make
+
+    def observed(self, on_take: Callable[[Job], object]) -> JobQueue:
+        """Return a copy that passes each job it takes to a function first, in the background thread."""
+        queue = JobQueue(self._background, self._make)
+        queue._on_take = on_take
+        return queue
 
     put = _as_queue_call(job_queue.JobQueue.put)
     count = _as_queue_call(job_queue.JobQueue.count)
@@ -207,7 +223,13 @@ class JobQueue(Iterator[Job]):
 
     def _take(self, wait: Seconds | None, found: list[job_queue.Job], client: Any) -> Deferred[Job | None]:
         taken: Deferred[Any] = self._make(client).next(wait=wait).addCallback(keep_in, found)
-        return taken.addCallback(lambda job: None if job is None else Job(self._background, client, job))
+        return taken.addCallback(lambda job: None if job is None else self._wrap(client, job))
+
+    def _wrap(self, client: Any, wrapped: job_queue.Job) -> Job:
+        job = Job(self._background, client, wrapped)
+        if self._on_take is not None:
+            self._on_take(job)
+        return job
 
     def _return_unused(self, found: list[job_queue.Job]) -> None:
         """Give back the job that may have come at the moment at which the wait was cancelled."""

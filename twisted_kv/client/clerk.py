@@ -427,7 +427,9 @@ class Clerk(KeyCalls):
         """
         return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
 
-    def queue(self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None) -> JobQueue:
+    def queue(
+        self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None, failed_ttl: Seconds | None = None
+    ) -> JobQueue:
         """Return a job queue that any number of workers can share.
 
         ``await queue.put("…")`` adds a job. A worker iterates with ``async for job in queue``, and does each job's work
@@ -438,8 +440,10 @@ class Clerk(KeyCalls):
             ttl: the number of seconds after which a dead worker's job is given to another worker.
             attempts_max: the number of unsuccessful attempts after which workers that use this object mark a job as
                 failed. By default, they retry it indefinitely.
+            failed_ttl: the number of seconds for which the store keeps a job that such a worker marks as failed. By
+                default, there is no limit.
         """
-        return JobQueue(self, self._watch_requests, name, ttl, attempts_max)
+        return JobQueue(self, self._watch_requests, name, ttl, attempts_max, failed_ttl)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
         """Return a dictionary of the keys that start with ``prefix``, which is kept up to date automatically.

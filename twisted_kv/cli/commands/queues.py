@@ -232,6 +232,12 @@ async def clear(options: ConnectionOptions, clients: CommandClients, name: str) 
     "--attempts-max", type=IntegerRange(1), metavar="N", help="Mark a job as failed after this many attempts."
 )
 @click.option(
+    "--failed-ttl",
+    type=NumberRange(0, SECONDS_MAX, min_open=True),
+    metavar="SECONDS",
+    help="Delete failed jobs after this long.",
+)
+@click.option(
     "--wait",
     type=NumberRange(0, SECONDS_MAX, max_open=True),
     metavar="SECONDS",
@@ -250,6 +256,7 @@ def work(
     name: str,
     command: tuple[str, ...],
     attempts_max: int | None,
+    failed_ttl: float | None,
     wait: float | None,
     ttl: float,
 ) -> int:
@@ -267,7 +274,7 @@ def work(
 
     async def do_jobs(clients: CommandClients) -> int:
         clients.clerk.timeout = options.timeout_seconds
-        waiting = clients.clerk.queue(name, ttl=ttl, attempts_max=attempts_max)
+        waiting = clients.clerk.queue(name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)
         # A worker waits for its servers without a limit, and would not say that the endpoints are wrong.
         await clients.clerk.configuration()
         while (job := await waiting.next(wait=wait)) is not None:

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail,
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, plain_text
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease, Seconds
+from twisted_kv.client.calls.new_counters import counter_keys, transact_with_counters
 from twisted_kv.client.calls.new_jobs import NewJobs, id_keys
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import (
@@ -186,6 +187,8 @@ class KeyCalls(ABC):
             when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
         except TypeError:
             return fail(WrongType("conditions and steps must be given as lists"))
+        if counter_keys(then + otherwise):
+            return ensureDeferred(self._transact_with_counters(when, then, otherwise, timeout))
         if any(isinstance(step, Enqueue) for step in then + otherwise):
             return ensureDeferred(self._transact_with_jobs(when, then, otherwise, timeout))
         return self._router.transact(
@@ -300,6 +303,18 @@ class KeyCalls(ABC):
         prefixes = {queue_prefix("queue", step.queue): None for step in steps if isinstance(step, Enqueue)}
         await self._router.due_jobs.before_adding(prefixes, deadline)
         return NewJobs(self._router.unix_time(), self._router.random)
+
+    async def _transact_with_counters(
+        self,
+        when: Sequence[Is],
+        then: Sequence[AnyStep | Enqueue],
+        otherwise: Sequence[AnyStep | Enqueue],
+        timeout: float | None,
+    ) -> Transacted:
+        left = partial(self._router.seconds_until, self._router.deadline_after(timeout))
+        return await transact_with_counters(
+            lambda *parts: KeyCalls.transact(self, *parts, timeout=left()), when, then, otherwise
+        )
 
     async def _transact_with_jobs(
         self,

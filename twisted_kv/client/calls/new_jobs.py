@@ -38,6 +38,18 @@ def id_keys(steps: Iterable[AnyStep | Enqueue]) -> list[str]:
     return [*{id_key(queue_prefix("queue", job.queue), job.id): None for job in jobs}]
 
 
+class Receipt:
+    """Records whether the last attempt of a transaction has left out a job, because its ID is in use."""
+
+    is_duplicate = False
+
+
+class TrackedEnqueue(Enqueue, frozen=True, kw_only=True):
+    """An Enqueue whose sender needs to know whether the job was added."""
+
+    receipt: Receipt
+
+
 class NewJobs:
     """Names the jobs of one transaction. Their numbers ascend, since jobs of one age are taken in the order of names.
 
@@ -74,4 +86,6 @@ class NewJobs:
             keys = id_keys([step])
             parts.append(self.add(step)[1] if seen.isdisjoint(keys) else [])
             seen.update(keys)
+            if isinstance(step, TrackedEnqueue):
+                step.receipt.is_duplicate = not parts[-1]
         return parts

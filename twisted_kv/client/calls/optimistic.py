@@ -5,7 +5,7 @@ The clients for asyncio and threads run the function themselves, and use ``attem
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import isasyncgenfunction, isawaitable, iscoroutine, isgeneratorfunction
 from itertools import chain
 from operator import call
@@ -18,6 +18,7 @@ from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Seconds
+from twisted_kv.client.calls.new_counters import counter_keys, expand_counters
 from twisted_kv.client.calls.new_jobs import id_keys
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
 from twisted_kv.entry import Entry
@@ -28,20 +29,37 @@ T = TypeVar("T")
 
 
 class Fence(NamedTuple):
-    """The key by which a client holds a lock or a job. It is held as long as the key was created at ``token``.
+    """The key by which a client holds a lock. It is held as long as the key was created at ``token``.
 
     The token of a lock that is not held is 0.
 
     Attributes:
         lost: the text of the error if it is not.
-        steps, on_commit: finish a job, and tell it so.
     """
 
     key: str
     token: int
     lost: str
-    steps: tuple[Delete, ...] = ()
-    on_commit: Callable[[], None] = lambda: None
+
+
+class JobFence(NamedTuple):
+    """What a transaction checks and writes to finish a job (client/coordination/job_claim).
+
+    Attributes:
+        key, token, steps: if the key has the revision ``token``, the worker has the job, and these steps finish it.
+            The token is 0 if the lease has ended.
+        keys, steps_given: otherwise the entries of these keys give the steps, or None if the job is lost.
+        lost: the text of the error in that case.
+        on_commit: is called in the Clerk's reactor.
+    """
+
+    key: str
+    token: int
+    steps: Sequence[AnyStep | Enqueue]
+    keys: Sequence[str]
+    steps_given: Callable[[Mapping[str, Entry | None]], Sequence[AnyStep | Enqueue] | None]
+    lost: str
+    on_commit: Callable[[], None]
 
 
 class Held(Protocol):
@@ -64,8 +82,8 @@ class TransactionWrites:
         self._run = run
         self._has_ended = False
         self._fences: list[Fence] = []
-        # For each increment with a time to live: its place among the steps → what creates its key.
-        self._first_values: dict[int, Put] = {}
+        self._job_fences: list[JobFence] = []
+        self._after_commit: list[Callable[[], object]] = []
 
     def put(
         self,
@@ -92,9 +110,7 @@ class TransactionWrites:
 
         ``ttl`` works as for ``Clerk.increment``. Passing it counts as reading the key.
         """
-        if ttl is not None:
-            self._first_values[len(self._attempt.steps)] = Put(key, "0", ttl)
-        self._add(Increment(key, by))
+        self._add(Increment(key, by, ttl))
 
     def enqueue(self, queue: str, value: Value, *, delay: Seconds = 0.0, id: str | None = None) -> None:
         """Add a job to the named queue. ``delay`` and ``id`` work as for ``JobQueue.put``."""
@@ -103,25 +119,28 @@ class TransactionWrites:
     def finish(self, job: Held) -> None:
         """Remove a job from its queue atomically with the other writes, so that they take effect exactly once.
 
-        If this worker has lost the job, the transaction fails with LeaseLost and changes nothing.
+        If the job has been taken again, canceled or cleared, the transaction fails with LeaseLost and changes nothing.
         """
-        self._add_fence(job, "_job_fence", "finish takes a job")
+        self._job_fences.append(self._fence_of(job, "job_fence", "finish takes a job"))
 
     def require(self, lock: Held) -> None:
         """Commit only if this client still holds the given lock, semaphore or election.
 
         Otherwise, the transaction fails with LeaseLost and changes nothing.
         """
-        self._add_fence(lock, "_lock_fence", "require takes a lock that was acquired")
+        self._fences.append(self._fence_of(lock, "_lock_fence", "require takes a lock that was acquired"))
 
-    def _add_fence(self, held: Held, method: str, expected: str) -> None:
+    def add_step(self, step: AnyStep | Enqueue, after_commit: Callable[[], object]) -> None:
+        """Add a write, and call a function if this attempt commits, where the transaction's function has run."""
+        self._add(step)
+        self._after_commit.append(after_commit)
+
+    def _fence_of(self, held: Held, method: str, expected: str) -> Any:
         self._check_running()
         make = getattr(getattr(held, "wrapped", held), method, None)
         if make is None:
             raise WrongType(f"{expected}, not this {type(held).__name__}")
-        self._fences.append(fence := make())
-        for step in fence.steps:
-            self._add(step)
+        return make()
 
     def _read_page(self, request: PageRequest, timeout: None = None) -> Any:
         """Return the next page of a scan, through ``run``."""
@@ -151,7 +170,7 @@ class TransactionWrites:
                 raise
         else:
             if await attempts.end(attempt, commits):
-                for fence in self._fences if commits else ():
+                for fence in self._job_fences if commits else ():
                     fence.on_commit()
                 return True
         try:
@@ -163,10 +182,15 @@ class TransactionWrites:
         return False
 
     async def _prepare_commit(self) -> None:
-        """Replace the jobs by their steps, and count the keys of the fences as read."""
+        """Replace the jobs and counters by their steps, and count the keys of the fences as read."""
         attempts, attempt = self._attempts, self._attempt
-        if self._first_values:
-            await self._create_counters()
+        if keys := listed_keys(counter_keys(attempt.steps)):
+            await attempts.read(attempt, keys)
+            exists = {key: attempt.entries[key] is not None for key in keys}
+            attempt.steps = [*chain(*expand_counters(attempt.steps, exists))]
+        for steps in [await self._steps_to_finish(fence) for fence in self._job_fences]:
+            for step in steps:
+                attempt.add(step)
         if any(isinstance(step, Enqueue) for step in attempt.steps):
             keys = id_keys(attempt.steps)
             used = await attempts.read(attempt, keys) if keys else ()
@@ -174,29 +198,31 @@ class TransactionWrites:
             attempt.steps = [*chain(*jobs.expand(attempt.steps, used))]
         if self._fences and not attempt.steps:  # then there may be no commit
             await attempts.read(attempt, [fence.key for fence in self._fences])
-        for key, token, *_ in self._fences:
+        for key, token, _ in self._fences:
             # Assuming that the key is unchanged saves a request. If it is not, the commit meets a conflict.
             attempt.entries.setdefault(key, attempt.fetched.get(key) or Entry(key, "", token, token, 1))
         self._check_fences(attempt.entries)
 
-    async def _create_counters(self) -> None:
-        """Create the key of each increment with a time to live, if it is absent at that step."""
-        attempt, firsts = self._attempt, self._first_values
-        keys = listed_keys([put.key for put in firsts.values()])
-        await self._attempts.read(attempt, keys)
-        exists, steps = {key: attempt.entries[key] is not None for key in keys}, list[AnyStep | Enqueue]()
-        for place, step in enumerate(attempt.steps):
-            if not isinstance(step, Enqueue) and (key := plain_text(step.key)) in exists:
-                if place in firsts and not exists[key]:
-                    steps.append(firsts[place])
-                exists[key] = not isinstance(step, Delete)
-            steps.append(step)
-        attempt.steps = steps
+    async def _steps_to_finish(self, fence: JobFence) -> Sequence[AnyStep | Enqueue]:
+        """Return the steps that finish a job, and count the keys that show the claim as read."""
+        attempt, (key, token, *_) = self._attempt, fence
+        known = attempt.entries.get(key, attempt.fetched.get(key, Entry(key, "", token, token, 1)))
+        if known is not None and known.revision == token != 0:
+            attempt.entries[key] = known
+            return fence.steps
+        await self._attempts.read(attempt, fence.keys)
+        if (steps := fence.steps_given(attempt.entries)) is None:
+            raise _lease_lost(fence.lost)
+        return steps
 
     def _check_fences(self, entries: Mapping[str, Entry | None]) -> None:
-        for key, token, lost, *_ in self._fences:
+        for key, token, lost in self._fences:
             if not token or (key in entries and getattr(entries[key], "created", None) != token):
-                raise LeaseLost(f"{lost}; the transaction has changed nothing")
+                raise _lease_lost(lost)
+
+    def _report_commit(self) -> None:
+        for function in self._after_commit:
+            function()
 
     def _add(self, step: AnyStep | Enqueue) -> None:
         self._check_running()
@@ -218,6 +244,14 @@ class Tx(TransactionWrites):
 
         async def read() -> Any:
             return (await self._attempts.read(self._attempt, listed_keys([key]))).get(key, default)
+
+        return self._request(read)
+
+    def exists(self, key: str) -> Deferred[bool]:
+        """Fire with whether a key exists. This counts as reading the key."""
+
+        async def read() -> bool:
+            return bool(await self._attempts.read(self._attempt, listed_keys([key])))
 
         return self._request(read)
 
@@ -299,6 +333,7 @@ async def run_attempts(make: Callable[[], TransactionWrites], function: Callable
                 raise
         else:
             if await attempt._end(commits=True):
+                attempt._report_commit()
                 return result
 
 
@@ -316,7 +351,12 @@ def run_blocking_attempts(make: Callable[[], TransactionWrites], function: Calla
             result.close()
             raise WrongType("the function of a blocking Clerk must not be async; twisted_kv.asyncio takes those")
         if attempt._end(commits=True):
+            attempt._report_commit()
             return result
+
+
+def _lease_lost(text: str) -> LeaseLost:
+    return LeaseLost(f"{text}; the transaction has changed nothing")
 
 
 def read_again_with(tx: TransactionWrites, key: str, read_entry: Callable[..., Entry | None]) -> Any:

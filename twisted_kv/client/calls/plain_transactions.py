@@ -77,7 +77,8 @@ def _step(part: Mapping[str, Any], place: str) -> AnyStep | Enqueue:
     kind = _STEPS[names[0]]
     fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, place)
     needed = {"key", "value"} if kind in (Put, Append, Enqueue) else {"key"}
-    _check_fields(fields, needed, {Increment: {"by"}, Put: {"ttl"}, Enqueue: {"delay", "id"}}.get(kind, set()), place)
+    optional = {Increment: {"by", "ttl"}, Put: {"ttl"}, Enqueue: {"delay", "id"}}.get(kind, set())
+    _check_fields(fields, needed, optional, place)
     return kind(fields.pop("key"), **fields)
 
 

@@ -77,10 +77,14 @@ class Delete(msgspec.Struct, frozen=True):
 
 
 class Increment(msgspec.Struct, frozen=True):
-    """A transaction step that adds to a number. Its result is the new value."""
+    """A transaction step that adds to a number. Its result is the new value.
+
+    ``ttl`` is the time to live if this step creates the key. An existing key keeps its time to live.
+    """
 
     key: str
     by: int = 1
+    ttl: Seconds | None = None
 
 
 class Get(msgspec.Struct, frozen=True):

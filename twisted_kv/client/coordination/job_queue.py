@@ -20,13 +20,13 @@ from twisted_kv.client.batching.pending_calls import TAKE_SECONDS_MAX
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, Seconds, in_seconds, to_ms
 from twisted_kv.client.calls.new_jobs import checked_delay, id_keys
-from twisted_kv.client.calls.optimistic import Fence
-from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, queue_prefix
+from twisted_kv.client.calls.optimistic import JobFence
+from twisted_kv.client.calls.transactions import Enqueue, Is, queue_prefix
+from twisted_kv.client.coordination.job_claim import LOST, Claim, Steps
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock
 from twisted_kv.client.coordination.older_queue import OlderQueue
 from twisted_kv.client.coordination.stored_jobs import (
-    FAILED_JOB_BYTES_MAX,
     FailedJob,
     JobError,
     JobState,
@@ -56,13 +56,10 @@ from twisted_kv.state_machine.operations import PUT, check_write
 
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
-UNREVOKED_SECONDS_MAX: Final = 60.0
-"""After a transaction has finished a job, its lease has no key. If it expires so soon, it is not worth a request."""
 TURN_TTL_MAX: Final = 10.0
 """An idle worker that dies delays the others for so long, whatever the time to live of the jobs."""
 ANSWER_SECONDS: Final = 0.01
 """The wait for a take ends so long after the timeout of its request, whose error says more."""
-_LOST: Final = "the lease of this job has ended, so another worker may do it, or has done it"
 
 
 def reason_to_give_back(error: BaseException | str | JobError | None) -> JobError:
@@ -82,18 +79,18 @@ class Job:
         token: a fencing token that increases with each worker, so that a resource can reject an earlier one.
     """
 
-    def __init__(self, queue: JobQueue, name: str, value: Any, attempt: int, token: int, lease: Lease) -> None:
-        self.id = id_of(name)
+    def __init__(self, queue: JobQueue, claim: Claim, value: Any) -> None:
+        self.id = id_of(claim.name)
         self.value = value
-        self.attempt = attempt
-        self.token = token
+        self.attempt = claim.attempt
+        self.token = claim.token
+        self.claim = claim
+        self.lease = claim.lease
         self._queue = queue
-        self._name = name
-        self.lease = lease
         self._may_be_removed = False  # by this worker
         self._is_settled = False  # the end of its block has nothing left to do
         job = ref(self)
-        lease.is_dropped = lambda: job() is None
+        self.lease.is_dropped = lambda: job() is None
 
     @property
     def is_lost(self) -> bool:
@@ -106,7 +103,7 @@ class Job:
         return self.lease.lost
 
     def finish(self) -> Deferred[None]:
-        """Remove the job from the queue. Fails with LeaseLost if this worker has lost the job.
+        """Remove the job from the queue. Fails with LeaseLost if it has been taken again, canceled or cleared.
 
         During an outage, this call is retried for as long as the job's lease lasts. Canceling the call requeues the
         job, unless it has just been removed.
@@ -129,23 +126,20 @@ class Job:
         ``value`` replaces the job's value. This call fails if the job is to be retried and the store rejects the new
         value or does not respond.
         """
-        steps: list[Put | Delete] = [] if value is None else [Put(self.key_of("value"), value)]
         try:
             delay = checked_delay(delay)
         except KVError as refusal:
             return fail(refusal)
-        if steps and (refused := check_write(PUT, steps[0].key, value, self._queue._router.value_bytes_max)):
+        value_bytes_max = self._queue._router.value_bytes_max
+        if value is not None and (refused := check_write(PUT, self.claim.value_key, value, value_bytes_max)):
             return fail(by_name(refused.error, refused.text))
         self._is_settled = True
         if self.value is not None and self.attempt >= self._queue._attempts_max:
             return self.fail(reason_to_give_back(error), value=value)
-        if delay:
-            worker, delayed = (self.key_of(kind) for kind in ("worker", "delayed"))
-            # The key of the worker is created anew, so that the token of this one is no longer valid.
-            steps += [Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay)]
-        if value is not None and not (self.lease.is_ended or self.is_lost):
-            return ensureDeferred(self._end_with(*steps, timeout=None))
-        return self._give_back_with(*steps) if steps else self.lease.revoke()
+        steps = self.claim.steps_to_requeue(delay, value)
+        if value is not None and self.claim.is_held:
+            return ensureDeferred(self._end_with(steps, timeout=None))
+        return self._give_back_with(steps, timeout=RELEASE_SECONDS if value is None else None)
 
     def fail(self, error: BaseException | str | JobError, *, value: str | bytes | None = None) -> Deferred[None]:
         """Mark the job as failed with the given exception or message, even if it has attempts left.
@@ -153,17 +147,12 @@ class Job:
         ``value`` replaces the job's value. If the store does not respond, the job is requeued instead.
         """
         self._is_settled = True
-        text, traceback = describe_error(error)
-        router = self._queue._router
-        if router.value_bytes_max < FAILED_JOB_BYTES_MAX:
-            traceback = None
-        facts = FailedJob(self.attempt, text, router.unix_time(), router.process_name() or None, traceback)
-        steps = steps_to_fail(self._queue._prefix, self._name, self.value if value is None else value, facts)
-        return self._give_back_with(*steps, timeout=None)
+        steps = self.claim.steps_to_fail(describe_error(error), self.value if value is None else value)
+        return self._give_back_with(steps, timeout=None)
 
     def key_of(self, kind: str) -> str:
         """Return one of the keys of this job, such as that of its "value"."""
-        return self._queue._key(kind, self._name)
+        return self._queue._key(kind, self.claim.name)
 
     def leave_block(
         self, kind: type[BaseException] | None, error: BaseException | str | JobError | None
@@ -178,38 +167,39 @@ class Job:
         # The worker was cancelled or interrupted. The attempt counts, since the reason may be that the job hangs.
         return self.give_back(error=error)
 
-    def _job_fence(self) -> Fence:
+    def job_fence(self) -> JobFence:
         """Return what ``Tx.finish`` demands and does."""
-        keys = [self.key_of(kind) for kind in ("worker", "running", "value")]
-        return Fence(keys[0], self.token, _LOST, tuple(map(Delete, keys)), self._on_finished_in_transaction)
+        return self.claim.fence(self._on_finished_in_transaction)
 
     def _on_finished_in_transaction(self) -> None:
         self._is_settled = self._may_be_removed = True
-        if self.lease.ttl <= UNREVOKED_SECONDS_MAX:
-            self.lease.forget()
-        self.lease.end()
+        self.claim.release_removed()
 
     def return_unused(self) -> Deferred[None]:
-        """Give back a job that the program has not got, so that this attempt does not count."""
-        step = Put(self.key_of("running"), str(self.attempt - 1))
-        return self._queue._router.finish_before_close(partial(self._give_back_with, step, timeout=None))
+        """Give back a job that the program has not started, so that this attempt does not count."""
+        return self._queue._router.finish_before_close(
+            partial(self._give_back_with, self.claim.steps_to_return(), timeout=None)
+        )
 
-    def _give_back_with(self, *steps: Put | Delete, timeout: float | None = RELEASE_SECONDS) -> Deferred[None]:
-        """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
+    def _give_back_with(self, steps: Steps, timeout: float | None) -> Deferred[None]:
+        """Execute steps if the claim is still valid, then end the lease. If they fail, the job waits at once."""
 
         async def give_back() -> None:
             with suppress(KVError):
-                await self._end_with(*steps, timeout=timeout)
+                await self._end_with(steps, timeout)
 
-        return self.lease.revoke() if self.lease.is_ended or self.is_lost else ensureDeferred(give_back())
+        if steps and not self.claim.is_released:
+            return ensureDeferred(give_back())
+        self.claim.is_released = True
+        return self.lease.revoke()
 
-    async def _end_with(self, *steps: Put | Delete, timeout: float | None) -> None:
-        """Do the same, but raise the error of the steps. Both requests share the Clerk's timeout."""
+    async def _end_with(self, steps: Steps, timeout: float | None) -> None:
+        """Do the same, but raise the error of the steps. All requests share the Clerk's timeout."""
         clerk, router = self._queue._clerk, self._queue._router
         deadline = router.deadline_after(None)
+        self.claim.is_released = True
         try:
-            own = Is(self.key_of("worker"), created=self.token)
-            await clerk.transact([own], steps, timeout=timeout and min(timeout, clerk.timeout))
+            await self.claim.execute(steps, timeout and min(timeout, clerk.timeout))
         except KVError:
             await self.lease.end(router.seconds_until(deadline))
             raise
@@ -237,12 +227,19 @@ class JobQueue:
         ttl: the number of seconds after which a dead worker's job is given to another worker.
         attempts_max: the number of attempts after which a job is marked as failed instead of retried, or None for no
             limit.
+        failed_ttl: the number of seconds for which a failed job is kept, or None for no limit.
 
     Each job runs at least once. It may run again if a worker dies after doing the work but before the job is removed.
     """
 
     def __init__(
-        self, clerk: KeyCalls, watch_requests: WatchRequests, name: str, ttl: Seconds, attempts_max: int | None
+        self,
+        clerk: KeyCalls,
+        watch_requests: WatchRequests,
+        name: str,
+        ttl: Seconds,
+        attempts_max: int | None,
+        failed_ttl: Seconds | None = None,
     ) -> None:
         if attempts_max is not None and (type(attempts_max) is not int or attempts_max < 1):
             raise BadRequest("attempts_max must be a whole number of at least 1, or None for no limit")
@@ -254,7 +251,10 @@ class JobQueue:
         self._prefix = queue_prefix("queue", name)
         self._ttl = in_seconds(ttl)
         self._attempts_max = attempts_max or inf
+        self._failed_ttl = in_seconds(failed_ttl)
         to_ms(ttl)
+        if failed_ttl is not None:
+            to_ms(failed_ttl, "failed_ttl")
 
     def put(
         self, value: str | bytes, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None
@@ -434,13 +434,13 @@ class JobQueue:
             lease.end()
             return taken
         value = taken.data if taken.text is None else taken.text
-        job = Job(self, taken.name, value, taken.attempt, taken.token, lease)
+        job = Job(self, Claim(self._clerk, self._prefix, taken, lease, self._failed_ttl), value)
         if value is None:  # somebody is deleting or restoring the keys of this queue
             await job.give_back(delay=DELAY_SECONDS_MAX)
         elif job.attempt > self._attempts_max:
             error = "the worker has not finished the job: it died, was cut off, or dropped the job"
             facts = FailedJob(job.attempt - 1, error, self._router.unix_time())
-            await job._end_with(*steps_to_fail(self._prefix, taken.name, value, facts), timeout=None)
+            await job._end_with(steps_to_fail(self._prefix, taken.name, value, facts, self._failed_ttl), timeout=None)
         else:
             return job
         return None
@@ -476,7 +476,7 @@ class JobQueue:
             job.lease.end()
 
     async def _remove(self, job: Job) -> None:
-        change = FinishJob(job.lease.number, job._name, job.token)
+        change = FinishJob(job.lease.number, job.claim.name, job.token)
         while True:
             may_be_removed, job._may_be_removed = job._may_be_removed, True
             try:
@@ -485,6 +485,8 @@ class JobQueue:
                     job.lease.forget()
                 else:
                     finished = await self._older_queue().finish(change)
+                if finished.state == "lost" and not job.claim.is_released:
+                    finished = await self._finish_late(job.claim, may_be_removed)
             except Closed:
                 raise
             except (OutcomeUnknown, Overloaded, Unavailable) as error:
@@ -495,9 +497,15 @@ class JobQueue:
                 continue
             job._may_be_removed = finished.state == "removed" or (may_be_removed and finished.state == "absent")
             if not job._may_be_removed:
-                raise LeaseLost(_LOST)
-            job._is_settled = True
+                raise LeaseLost(LOST)
+            job._is_settled = job.claim.is_released = True
             return
+
+    async def _finish_late(self, claim: Claim, may_be_removed: bool) -> FinishedJob:
+        """Remove a job whose lease has expired. ``may_be_removed``: an earlier request may still do so."""
+        if await claim.execute(claim.steps_to_finish()):
+            return FinishedJob("removed")
+        return FinishedJob("absent" if may_be_removed and not await self._clerk.exists(claim.value_key) else "lost")
 
 
 def _release(result: Any, turn: Lock) -> Any:

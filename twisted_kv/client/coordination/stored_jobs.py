@@ -131,13 +131,13 @@ def failed_keys(prefix: str, name: str) -> tuple[str, str]:
     return f"{prefix}failed/{escaped(id_of(name))}/{name}", f"{prefix}failed-value/{name}"
 
 
-def steps_to_fail(prefix: str, name: str, value: Any, facts: FailedJob) -> list[Put | Delete]:
-    """Return the steps that keep a running job as failed."""
+def steps_to_fail(prefix: str, name: str, value: Any, facts: FailedJob, ttl: float | None) -> list[Put | Delete]:
+    """Return the steps that keep a running job as failed, for ``ttl`` seconds or without a limit."""
     failed, failed_value = failed_keys(prefix, name)
     return [
         *map(Delete, job_keys(prefix, name)),
-        Put(failed, msgspec.json.encode(facts).decode()),
-        Put(failed_value, value),
+        Put(failed, msgspec.json.encode(facts).decode(), ttl),
+        Put(failed_value, value, ttl),
     ]
 
 

@@ -1,0 +1,151 @@
+"""A worker's claim on a job, which decides whether the worker's result counts (state_machine/keys/jobs).
+
+A claim outlasts its lease. Each take increases the job's attempt counter, and a job that is cancelled, cleared or
+retried loses its value key. So no other worker has got the job if the counter and the value key are unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Literal
+
+from twisted_kv.client.calls.key_calls import KeyCalls
+from twisted_kv.client.calls.leases import Lease
+from twisted_kv.client.calls.optimistic import JobFence
+from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put
+from twisted_kv.client.coordination.stored_jobs import (
+    FAILED_JOB_BYTES_MAX,
+    FailedJob,
+    JobError,
+    steps_to_fail,
+)
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.keys.jobs import TakenJob, job_keys
+from twisted_kv.state_machine.transactions import Condition
+
+UNREVOKED_SECONDS_MAX: Final = 60.0
+"""After a transaction has finished a job, its lease has no key. If it expires so soon, it is not worth a request."""
+LOST: Final = "the lease of this job has ended, so another worker may do it, or has done it"
+
+Steps = Sequence[Put | Delete | Enqueue]
+
+
+class Claim:
+    """One attempt at a job.
+
+    Args:
+        failed_ttl: the number of seconds for which the job is kept if it fails, or None for no limit.
+
+    Attributes:
+        value_key: identifies the job among those of all queues.
+        is_released: whether the worker has reported its result or returned the job, so that nothing more counts.
+    """
+
+    def __init__(self, clerk: KeyCalls, prefix: str, taken: TakenJob, lease: Lease, failed_ttl: float | None) -> None:
+        self.name, self.attempt, self.token = taken.name, taken.attempt, taken.token
+        self.lease = lease
+        self.is_released = False
+        self.value_key, self._waiting, self._running, self._worker = job_keys(prefix, taken.name)
+        self._clerk = clerk
+        self._prefix = prefix
+        self._failed_ttl = failed_ttl
+        self._value_revision_max = taken.token
+        # A transaction that replaces the value does not report its revision. If its outcome is unknown, the changed
+        # revisions void this claim, so that no later result overwrites that value.
+        self._fact: Literal["revision", "created"] = "revision"
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease still keeps other workers from taking the job."""
+        return not (self.is_released or self.lease.is_ended or self.lease.is_lost)
+
+    def steps_to_finish(self) -> list[Put | Delete]:
+        """Return the steps that remove the job."""
+        return [Delete(self._worker), Delete(self._running), Delete(self.value_key)]
+
+    def steps_to_requeue(self, delay: float, value: str | bytes | None) -> list[Put | Delete]:
+        """Return the steps that delay the job and replace its value. Without a delay, it waits when the lease ends."""
+        steps: list[Put | Delete] = [] if value is None else [Put(self.value_key, value)]
+        if delay:
+            delayed = f"{self._prefix}delayed/{self.name}"
+            # The key of the worker is created anew, so that the token of this one is no longer valid.
+            steps += [Delete(self._worker), Put(self._worker, "", ttl=delay), Put(delayed, "", ttl=delay)]
+        return steps
+
+    def steps_to_fail(self, error: JobError, value: str | bytes) -> list[Put | Delete]:
+        """Return the steps that keep the job as failed."""
+        router = self._clerk._router
+        traceback = error.traceback if router.value_bytes_max >= FAILED_JOB_BYTES_MAX else None
+        facts = FailedJob(self.attempt, error.text, router.unix_time(), router.process_name() or None, traceback)
+        return steps_to_fail(self._prefix, self.name, value, facts, self._failed_ttl)
+
+    def steps_to_return(self) -> list[Put | Delete]:
+        """Return the steps after which this attempt does not count."""
+        return [Put(self._running, str(self.attempt - 1))]
+
+    async def execute(self, steps: Steps, timeout: float | None = None) -> bool:
+        """Execute steps, unless the job has been taken again, cancelled or cleared. Return whether they were executed.
+
+        The steps find the job among the running ones. This takes one request while the lease lasts.
+        """
+        router = self._clerk._router
+        deadline, count = router.deadline_after(timeout), str(self.attempt)
+        unchanged = [
+            Is(self.value_key, exists=True),
+            Condition(self.value_key, self._fact, "<", self._value_revision_max + 1),
+        ]
+        # In the order in which a job goes through these states, so that it cannot slip between two requests.
+        states: Sequence[tuple[Sequence[Any], Steps]] = (
+            ([self._has_worker_key()], ()),
+            ([*unchanged, Is(self._running, value=count)], ()),
+            ([*unchanged, Is(self._waiting, value=count)], (Delete(self._waiting), Put(self._running, count))),
+        )
+        for when, first in states:
+            if await self._clerk.transact(when, [*first, *steps], timeout=router.seconds_until(deadline)):
+                return True
+        return False
+
+    async def replace_value(self, value: str | bytes) -> bool:
+        """Replace the job's value and keep the job. Return False, and change nothing, if the lease has expired."""
+        done = await self._clerk.transact([self._has_worker_key()], [Put(self.value_key, value)])
+        if done:
+            self._value_revision_max = done.revision
+        return done.succeeded
+
+    def fence(self, on_commit: Callable[[], None], value: str | bytes | None = None) -> JobFence:
+        """Return the fence of a transaction that removes the job, or that keeps it with a new ``value``."""
+        held_steps = self.steps_to_finish()
+        late_steps = [Delete(self._waiting), *held_steps]
+        if value is not None:
+            late_steps = [Put(self.value_key, value)]
+            held_steps = [*late_steps, Put(self._worker, "", keep_ttl=True)]
+
+        def steps_given(entries: Mapping[str, Entry | None]) -> Steps | None:
+            stored, worker = entries[self.value_key], entries[self._worker]
+            counter = entries[self._running] or entries[self._waiting]
+            if self.is_released or stored is None or counter is None:
+                return None
+            if counter.value != str(self.attempt) or stored.revision > self._value_revision_max:
+                return None
+            return held_steps if worker is not None and worker.revision == self.token else late_steps
+
+        def committed() -> None:  # it may run in the reactor of another Clerk, so it must not touch the lease
+            if value is None:
+                self.is_released = True
+            else:
+                self._fact = "created"
+            on_commit()
+
+        keys = (self.value_key, self._waiting, self._running, self._worker)
+        token = self.token if self.is_held else 0
+        return JobFence(self._worker, token, held_steps, keys, steps_given, LOST, committed)
+
+    def release_removed(self) -> None:
+        """End the claim on a job whose keys a transaction has deleted."""
+        self.is_released = True
+        if self.lease.ttl <= UNREVOKED_SECONDS_MAX:
+            self.lease.forget()
+        self.lease.end()
+
+    def _has_worker_key(self) -> Condition:
+        return Condition(self._worker, self._fact, "=", self.token)
