@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-import time
-from collections.abc import Callable, Iterator
 from datetime import timedelta
 from itertools import islice
 from typing import Any
@@ -16,6 +14,7 @@ import pytest
 from dramatiq.middleware import AsyncIO
 from twisted.internet.defer import fail
 
+from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, join, wait_until
 from twisted_kv import GroupFull, Unavailable
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.batching.write_batcher import WriteBatcher
@@ -24,48 +23,6 @@ from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
 from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.testing import RealStore
-
-LIMIT_SECONDS = 120
-AT_ONCE = {"min_backoff": 1, "max_backoff": 1}
-
-
-@pytest.fixture(scope="module")
-def store() -> Iterator[RealStore]:
-    with RealStore() as store:
-        yield store
-
-
-@pytest.fixture
-def broker(store: RealStore) -> Iterator[Broker]:
-    with Clerk(store.endpoint, timeout=LIMIT_SECONDS) as clerk:
-        clerk.delete_prefix("", everything=True)
-        yield Broker(clerk)
-
-
-@pytest.fixture
-def start(broker: Broker) -> Iterator[Callable[..., dramatiq.Worker]]:
-    """Return a function that starts a worker."""
-    workers: list[dramatiq.Worker] = []
-
-    def start(of: Broker = broker, threads: int = 2) -> dramatiq.Worker:
-        workers.append(dramatiq.Worker(of, worker_timeout=10, worker_threads=threads))
-        workers[-1].start()
-        return workers[-1]
-
-    yield start
-    for worker in workers:
-        worker.stop()
-
-
-def join(broker: Broker) -> None:
-    broker.join("default", timeout=1000 * LIMIT_SECONDS)
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + LIMIT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_each_task_runs_once_with_its_arguments(broker: Broker, start: Any) -> None:

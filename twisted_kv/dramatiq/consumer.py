@@ -1,0 +1,211 @@
+"""Takes the jobs of one queue for a worker, and ends them."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+import dramatiq
+
+from twisted_kv.blocking import Clerk, Job, JobQueue, KVError, LeaseLost
+from twisted_kv.dramatiq.delivery import Delivery, is_temporary, log
+from twisted_kv.dramatiq.stored_messages import StoredMessage
+
+REFUSAL_SECONDS: Final = 3.0
+"""A consumer waits so long after an error that a repetition does not help, such as a missing right."""
+_CONNECTION_ERROR: Final = vars(dramatiq).get("BrokerConnectionError") or vars(dramatiq)["ConnectionError"]
+"""After this error, Dramatiq repeats an ack or a nack. Version 2.0 has only the second name."""
+
+
+class JobConsumer(dramatiq.Consumer):
+    """Takes the jobs of a queue, up to ``prefetch`` at a time.
+
+    One request finishes the jobs that were acknowledged since the last one, and takes new ones. Their number doubles as
+    long as the queue has enough. Otherwise one take waits, so an empty queue costs only the requests of an idle worker.
+
+    After a stall, the consumer may take a job again whose task is still running here, or has ended here too late. That
+    delivery then continues with the new job. Otherwise workers could take a slow task from each other indefinitely.
+    """
+
+    def __init__(
+        self, broker: dramatiq.Broker, clerk: Clerk, name: str, queue: JobQueue, prefetch: int, seconds: float
+    ) -> None:
+        self._broker = broker
+        self._clerk = clerk
+        self._name = name
+        self._queue = queue.observed(self._on_take)
+        self._seconds = seconds
+        self._prefetch = self._free_places = prefetch
+        self._wanted = 0
+        self._waiting_take: Future[Job | None] | None = None
+        self._taken: deque[Job] = deque()
+        self._is_closed = False
+        # Both by the value key of the job.
+        self._deliveries: WeakValueDictionary[str, Delivery] = WeakValueDictionary()
+        self._too_late: dict[str, Delivery] = {}
+        self._to_finish: list[Delivery] = []
+        # What other threads leave to the consumer's thread.
+        self._events: SimpleQueue[Callable[[], object]] = SimpleQueue()
+
+    def __next__(self) -> dramatiq.MessageProxy | None:
+        if self._waiting_take is not None and self._waiting_take.done():
+            self._end_wait(self._waiting_take)
+        elif not self._taken:
+            if self._free_places and not self._wanted and self._waiting_take is None:
+                self._waiting_take = self._queue.next_future()
+                self._waiting_take.add_done_callback(lambda _: self._events.put(lambda: None))
+            time.sleep(0)  # lets the threads run, so that quick tasks are finished in this request and not the next
+            self._exchange(0 if self._free_places and self._wanted else self._seconds)
+        return self._receive(self._taken.popleft()) if self._taken else None
+
+    def ack(self, message: Any) -> None:
+        consumer: JobConsumer = message.consumer  # Dramatiq may have replaced it by this one
+        if message.conclude():
+            consumer._post(partial(consumer._finish_soon, message))
+            return
+        try:
+            if not message.store_outcome():
+                consumer._post(partial(consumer._on_too_late, message))
+        except KVError as error:
+            raise _CONNECTION_ERROR(str(error)) from error
+        consumer._post(consumer._free_place)
+
+    nack = ack
+
+    def requeue(self, messages: Iterable[Any]) -> None:
+        _wait_for([message.abandon() for message in messages])
+
+    def close(self) -> None:
+        take, self._waiting_take, self._is_closed = self._waiting_take, None, True
+        if take is not None and not take.cancel() and take.exception() is None and (job := take.result()) is not None:
+            self._taken.append(job)
+        unused = [job for job in self._taken if not self._is_adopted(job)]
+        self._taken.clear()
+        _wait_for([job.start(job.wrapped.return_unused) for job in unused])
+        self._exchange(0)
+
+    def _post(self, event: Callable[[], object]) -> None:
+        self._events.put(event)
+        if self._is_closed:  # a worker that pauses closes its consumers while tasks run
+            self._exchange(0)
+
+    def _free_place(self) -> None:
+        self._free_places += 1
+
+    def _finish_soon(self, delivery: Delivery) -> None:
+        self._free_places += 1
+        self._to_finish.append(delivery)
+
+    def _exchange(self, seconds: float) -> None:
+        """Wait so long for an event. Then finish the acknowledged messages, and fill the free places."""
+        done: dict[Job, Delivery] = {}
+        with suppress(Empty):
+            while True:
+                self._events.get(timeout=seconds)()
+                seconds = 0
+        with suppress(IndexError):  # after ``close``, several threads get here
+            while True:
+                delivery = self._to_finish.pop()
+                done[delivery.job] = delivery
+        count = 0 if self._is_closed else min(self._free_places, self._wanted)
+        if not done and not count:
+            return
+        try:
+            jobs, errors = self._queue.exchange(done, count)
+        except KVError as closed:
+            jobs, errors = [], dict.fromkeys(done, closed)
+        for job, delivery in done.items():
+            self._on_finish(delivery, errors.get(job))
+        self._taken += jobs
+        self._free_places -= len(jobs)
+        self._wanted = 0 if len(jobs) < count else min(self._wanted + count, self._prefetch)
+
+    def _on_finish(self, delivery: Delivery, error: BaseException | None) -> None:
+        """Handle the result of a request to finish a job. During an outage, it is repeated in the background."""
+        if error is None:
+            delivery.forget()
+        elif isinstance(error, LeaseLost):
+            self._on_too_late(delivery)
+        elif isinstance(error, KVError) and is_temporary(error) and not self._is_closed:
+            finishing = delivery.finish_in_background()
+            finishing.add_done_callback(lambda _: self._events.put(partial(self._on_late_finish, delivery, finishing)))
+        else:
+            log.warning("Message %r may run again: %s", delivery.message_id, error)
+            delivery.forget()
+
+    def _on_late_finish(self, delivery: Delivery, finishing: Future[bool]) -> None:
+        self._on_finish(delivery, finishing.exception() or (None if finishing.result() else LeaseLost()))
+
+    def _on_too_late(self, delivery: Delivery) -> None:
+        """Keep an outcome that did not count, in case its job comes back to this worker."""
+        if delivery.claim.is_held:  # it has come back already
+            self._store_again(delivery)
+            return
+        log.warning("Message %r may run again: it has been taken again, cancelled or cleared.", delivery.message_id)
+        self._too_late[delivery.claim.value_key] = delivery
+        for key in [*self._too_late][: -self._prefetch]:
+            self._too_late.pop(key, None)
+
+    def _store_again(self, delivery: Delivery) -> None:
+        try:
+            if not delivery.store_outcome():
+                self._on_too_late(delivery)
+        except KVError as error:
+            log.warning("Message %r may run again: %s", delivery.message_id, error)
+            delivery.close()
+
+    def _end_wait(self, take: Future[Job | None]) -> None:
+        self._waiting_take = None
+        try:
+            if (job := take.result()) is not None:
+                self._taken.append(job)
+                self._free_places, self._wanted = self._free_places - 1, 2
+        except KVError as error:
+            if not error.retryable:
+                log.error("The messages of the queue %r cannot be taken: %s", self._name, error)
+                time.sleep(REFUSAL_SECONDS)
+
+    def _on_take(self, job: Job) -> None:
+        """Runs in the Clerk's thread, so that a transaction with ``finish_in`` sees the new job at once."""
+        if (delivery := self._deliveries.get(job.wrapped.claim.value_key)) is not None:
+            delivery.adopt(job)
+
+    def _is_adopted(self, job: Job) -> bool:
+        """Return whether an earlier delivery has got this job, and store its outcome if that was too late before."""
+        claim = job.wrapped.claim
+        late, delivery = self._too_late.pop(claim.value_key, None), self._deliveries.get(claim.value_key)
+        if late is not None and late.claim.is_held:
+            self._store_again(late)
+        return claim.is_released or (delivery is not None and delivery.job is job)
+
+    def _receive(self, job: Job) -> Delivery | None:
+        """Return the message of a job, if it has one that must run."""
+        if self._is_adopted(job):
+            self._free_place()
+            return None
+        try:
+            stored = StoredMessage.decode(job.value)
+        except dramatiq.DecodeError as error:
+            log.error("The job %r of the queue %r is no message of Dramatiq.", job.id, self._name)
+            job.fail(error)
+            self._free_place()
+            return None
+        if stored.message.queue_name != self._name:  # the worker finds the consumer of a message by this name
+            stored = stored._replace(message=dataclasses.replace(stored.message, queue_name=self._name))
+        delivery = Delivery(self._broker, self._clerk, stored, job, self)
+        self._deliveries[delivery.claim.value_key] = delivery
+        return delivery
+
+
+def _wait_for(futures: list[Future[None]]) -> None:
+    for future in futures:
+        with suppress(KVError):
+            future.result()

@@ -1,0 +1,252 @@
+"""A message that a worker has received, and the transaction that stores its outcome.
+
+Dramatiq only logs the errors of what its middleware sends after a task. So these messages are collected, and stored in
+one transaction with the end of the job: each is sent exactly once, and only by the worker whose result counts.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import dramatiq
+from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succeed
+
+from twisted_kv.blocking import BadRequest, Clerk, Entry, GroupFull, Job, KVError
+from twisted_kv.client.calls.new_jobs import checked_delay
+from twisted_kv.client.calls.optimistic import JobFence
+from twisted_kv.client.coordination.job_claim import Claim
+from twisted_kv.client.coordination.stored_jobs import JobError, describe_error
+from twisted_kv.dramatiq.follow_ups import has_follow_ups, has_foreign_middleware
+from twisted_kv.dramatiq.stored_messages import Outgoing, StoredMessage, outgoing, to_store, without_options
+
+log: Final = logging.getLogger("twisted_kv.dramatiq")
+
+
+class _Outcome(NamedTuple):
+    """How a job ends: it fails, is retried, or else is finished. ``followers`` are sent in the same transaction."""
+
+    failure: JobError | None = None
+    retry: Outgoing | None = None
+    followers: tuple[Outgoing, ...] = ()
+
+
+def is_temporary(error: KVError) -> bool:
+    """Return whether a request that can safely be repeated may succeed later."""
+    return error.retryable or not error.definite
+
+
+def announce(broker: dramatiq.Broker, sent: Outgoing) -> None:
+    """Report a message to the middleware after its transaction has committed, unless it was a duplicate."""
+    if not sent.job.receipt.is_duplicate:
+        broker.emit_after("enqueue", sent.message, sent.delay)
+
+
+class Delivery(dramatiq.MessageProxy):
+    """A message with its job.
+
+    Attributes:
+        job: the job. It is replaced if this worker takes the job again after the lease has expired.
+        stored: the message as it was received.
+        is_committed: whether a transaction with ``finish_in`` has committed, in this delivery or an earlier one.
+        is_alone: whether this is the last delivery, which runs alone.
+        is_abandoned: whether the worker had lost the job before the task began.
+        has_run: whether the task has ended or was skipped.
+        is_concluded: whether the outcome is fixed, so that no message can be added to it.
+        error: the exception of the task, or the reason for which it has not run.
+    """
+
+    def __init__(self, broker: dramatiq.Broker, clerk: Clerk, stored: StoredMessage, job: Job, consumer: Any) -> None:
+        super().__init__(stored.message)
+        self.job = job
+        self.stored = stored
+        self.consumer = consumer
+        self.is_committed = stored.is_committed
+        self.is_alone = self.is_abandoned = self.has_run = self.is_concluded = False
+        self.error: BaseException | None = None
+        self.broker = broker
+        self._clerk = clerk
+        self._value = job.value
+        self._is_removed = False  # by ``finish_in``
+        self._is_void = False  # no outcome is left to store
+        self._retry: Outgoing | None = None
+        self._followers: list[Outgoing] = []
+        self._send_error: JobError | None = None
+        self._outcome = _Outcome()
+
+    @property
+    def claim(self) -> Claim:
+        """The claim on the current job."""
+        return self.job.wrapped.claim
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the current job."""
+        return self.job.token
+
+    def stuff_exception(self, exception: BaseException) -> None:
+        super().stuff_exception(exception)
+        self.error = exception
+
+    def clear_exception(self) -> None:
+        super().clear_exception()
+        self.error = None  # the traceback refers to this object
+
+    def is_same(self, message: dramatiq.Message[Any]) -> bool:
+        """Return whether a message that is being sent is this one."""
+        return (message.message_id, message.queue_name) == (self.message_id, self.queue_name)
+
+    def adopt(self, job: Job) -> None:
+        """Continue with a job that this worker has taken again, unless another worker has changed it meanwhile."""
+        if not self._is_void and not self._is_removed and job.attempt > self.job.attempt and job.value == self._value:
+            former, self.job = self.claim, job
+            _release(former)
+
+    def abandon(self) -> Future[None]:
+        """Return the job without running the task, so that this delivery does not count."""
+        self.is_abandoned = self._is_void = True
+        return self.job.start(lambda: self.job.wrapped.return_unused())
+
+    def record_last_delivery(self) -> bool:
+        """Store that the task now starts for the last time. Return False if the worker has lost the job."""
+        job = self.job
+        value = self._pristine().at(job.attempt, is_last=True).encode()
+        if is_stored := job.call(lambda: ensureDeferred(job.wrapped.claim.replace_value(value))):
+            self._value = value
+        return is_stored
+
+    def job_fence(self) -> JobFence:
+        """Return what ``finish_in`` demands and does. If something follows the task, the job stays until the ack."""
+        stays = has_follow_ups(self.broker, self) or has_foreign_middleware(self.broker)
+        value = self._pristine()._replace(is_committed=True).encode() if stays else None
+
+        def on_commit() -> None:
+            self.is_committed, self._is_removed, self._value = True, not stays, value
+            self._is_void = False
+
+        def current() -> JobFence:  # the job may be replaced while the transaction runs
+            return self.claim.fence(on_commit, value)
+
+        def steps_given(entries: Mapping[str, Entry | None]) -> Sequence[Any] | None:
+            if self.is_committed:
+                return None
+            steps = current().steps_given(entries)
+            self._is_void = steps is None  # the LeaseLost that follows is no fault of the task
+            return steps
+
+        fence = current()._replace(steps_given=steps_given, on_commit=lambda: current().on_commit())
+        return fence._replace(token=0) if self.is_committed else fence
+
+    def send_later(self, message: dramatiq.Message[Any], delay: int | None) -> None:
+        """Keep a message that the middleware sends after the task. If it cannot be encoded, the job will fail."""
+        try:
+            stored = to_store(message, delay)
+            if self.is_same(message) and not (self._retry or self.failed):
+                self._retry = outgoing(message, delay, stored.at(self.job.attempt, is_last=False))
+            else:
+                self._followers.append(outgoing(message, delay, stored))
+        except Exception as error:
+            self._send_error = describe_error(error)
+            raise
+
+    def conclude(self) -> bool:
+        """Determine the outcome. Return whether it is only to finish the job, which can wait for the next request."""
+        self.is_concluded = True
+        if self.error is not None:
+            with suppress(KVError):  # the Clerk's thread may still be handling a commit that an interrupt has left
+                self.job.call(lambda: succeed(None))
+        failure = self._send_error
+        if self.is_committed:  # it must not run again, and nothing that waits for it may vanish
+            has_failed = (self.failed or self.error is not None) and has_follow_ups(self.broker, self)
+        else:
+            has_failed = self.failed
+        if has_failed:
+            failure = describe_error(self.error or "a middleware of Dramatiq has rejected the message")
+        retry = None if failure or self.is_committed else self._retry
+        self._outcome = _Outcome(failure, retry, tuple(self._followers))
+        # If the finish of a last delivery were delayed, the next task could kill the worker and leave it the blame.
+        return self._outcome == _Outcome() and not (self.is_alone or self._is_removed or self._is_void)
+
+    def store_outcome(self) -> bool:
+        """Store the outcome and end the claim. Return False if the job has been taken again, cancelled or cleared.
+
+        Raises:
+            KVError: a temporary one. The call can be repeated.
+        """
+        job, (failure, retry, followers) = self.job, self._outcome
+        if self.is_abandoned:
+            return True
+        try:
+            is_stored = self._is_void or self._execute(job)
+        except KVError as error:
+            # A full group needs workers that go on finishing jobs. They wait only so that no follower is lost.
+            if is_temporary(error) and (followers or not isinstance(error, GroupFull)):
+                raise
+            log.warning("The outcome of message %r may not have been stored: %s", self.message_id, error)
+            if not self._is_removed and (followers or (retry and isinstance(error, BadRequest))):
+                self._outcome = _Outcome(failure or describe_error(error))
+                return self.store_outcome()
+            self.close()
+            return True
+        if not is_stored:
+            job.wrapped.claim.is_released = True
+            job.start(job.wrapped.lease.end)
+            return False
+        sent = () if self._is_void else (*followers, *([retry] if retry else []))
+        self.close()
+        for each in sent:
+            announce(self.broker, each)
+        return True
+
+    def finish_in_background(self) -> Future[bool]:
+        """Try to finish the job in the background. The result is False if it is too late."""
+        claim = self.claim
+
+        async def finish() -> bool:
+            is_finished = await claim.execute(claim.steps_to_finish())
+            _release(claim)
+            return is_finished
+
+        return self.job.start(lambda: ensureDeferred(finish()))
+
+    def close(self) -> None:
+        """End the claim. If the job is still running, it waits for the next worker."""
+        self._is_void = True
+        self.job.start(lambda: maybeDeferred(Claim.release_removed if self._is_removed else _release, self.claim))
+
+    def forget(self) -> None:
+        """Record that the job has been finished by other means."""
+        self._is_void = True
+
+    def _execute(self, job: Job) -> bool:
+        failure, retry, followers = self._outcome
+        sends = [each.job for each in followers]
+        if self._is_removed:
+            return not sends or bool(self._clerk.transact(then=sends))
+        if failure is not None:
+            message = without_options(self._pristine().message, "retries", "traceback")
+            value = StoredMessage(message, self.is_committed).encode()
+
+        def execute() -> Deferred[bool]:
+            claim = job.wrapped.claim
+            if failure is not None:
+                steps = claim.steps_to_fail(failure, value)
+            elif retry is not None:
+                steps = claim.steps_to_requeue(checked_delay(retry.job.delay), retry.job.value)
+            else:
+                steps = claim.steps_to_finish()
+            return ensureDeferred(claim.execute([*steps, *sends]))
+
+        return job.call(execute)
+
+    def _pristine(self) -> StoredMessage:
+        """Decode the message again, since the task and the middleware may have changed its arguments and options."""
+        return StoredMessage.decode(self._value)
+
+
+def _release(claim: Claim) -> None:
+    claim.is_released = True
+    claim.lease.end()

@@ -1,0 +1,128 @@
+"""The form of a message in its job, which also records what earlier workers have done.
+
+The record is a part of the job's value, since workers of version 0.3 would not delete an additional key.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+
+import dramatiq
+
+from twisted_kv.client.calls.new_jobs import Receipt, TrackedEnqueue
+
+ID_OPTION: Final = "job_id"
+"""The option of a message that becomes the ``id`` of its job."""
+CHECKPOINT_OPTION: Final = "job_checkpoint"
+COMMITTED_SUFFIX: Final = " (committed)"
+"""Follows the actor's name once ``finish_in`` has committed. A worker of version 0.3 does not know such an actor, so it
+marks the job as failed and does not run the task again."""
+
+
+class Checkpoint(NamedTuple):
+    """The last attempt at a job that has left a record.
+
+    Attributes:
+        attempt: its number.
+        retries: the message's option of this name. Workers of version 0.3 increase the option but keep the record.
+        is_last: whether the attempt began as the message's last delivery. Otherwise it ended with a retry.
+    """
+
+    attempt: int
+    retries: int
+    is_last: bool
+
+
+class StoredMessage(NamedTuple):
+    """A message as its task sees it, with the record of its job."""
+
+    message: dramatiq.Message[Any]
+    is_committed: bool = False
+    checkpoint: Checkpoint | None = None
+
+    @classmethod
+    def decode(cls, value: str | bytes) -> StoredMessage:
+        """Raises dramatiq.DecodeError if the value is not a message."""
+        message = dramatiq.Message.decode(value.encode() if isinstance(value, str) else value)
+        if not (isinstance(message.options, dict) and isinstance(message.actor_name, str)):
+            raise dramatiq.DecodeError("The message has no options or no actor name.", value, None)
+        checkpoint = None
+        match message.options.pop(CHECKPOINT_OPTION, None):
+            case [int(attempt), int(retries), bool(is_last)]:
+                checkpoint = Checkpoint(attempt, retries, is_last)
+        if is_committed := message.actor_name.endswith(COMMITTED_SUFFIX):
+            message = message.copy(actor_name=message.actor_name.removesuffix(COMMITTED_SUFFIX))
+        return cls(message, is_committed, checkpoint)
+
+    def encode(self) -> str | bytes:
+        """Return the job's value; as text if possible, which the commands and the console can show."""
+        message = self.message
+        if self.is_committed:
+            message = message.copy(actor_name=message.actor_name + COMMITTED_SUFFIX)
+        if self.checkpoint is not None:
+            message = message.copy(options={CHECKPOINT_OPTION: [*self.checkpoint]})
+        encoded = message.encode()
+        with suppress(UnicodeDecodeError):
+            return encoded.decode()
+        return encoded
+
+    def at(self, attempt: int, *, is_last: bool) -> StoredMessage:
+        """Return the message with a new checkpoint."""
+        return self._replace(checkpoint=Checkpoint(attempt, self._retries(), is_last))
+
+    def lost_deliveries(self, attempt: int) -> int:
+        """Return how many deliveries in a row have ended without a result before this attempt."""
+        last = self._checkpoint_before(attempt)
+        return max(0, attempt - 1 - last.attempt - (self._retries() - last.retries))
+
+    def has_had_last_delivery(self, attempt: int) -> bool:
+        """Return whether its last delivery has begun before this attempt, and has ended without a result."""
+        last = self._checkpoint_before(attempt)
+        return last.is_last and last.retries == self._retries()
+
+    def _checkpoint_before(self, attempt: int) -> Checkpoint:
+        # A later one is from before ``JobQueue.retry``, which resets the attempts.
+        return self.checkpoint if self.checkpoint and self.checkpoint.attempt < attempt else Checkpoint(0, 0, False)
+
+    def _retries(self) -> int:
+        retries = self.message.options.get("retries")
+        return retries if isinstance(retries, int) else 0
+
+
+class Outgoing(NamedTuple):
+    """A message that is being sent, as the middleware sees it, and the step that stores it."""
+
+    message: dramatiq.Message[Any]
+    delay: int | timedelta | None
+    job: TrackedEnqueue
+
+
+def with_eta(message: dramatiq.Message[Any], delay: int | timedelta | None) -> dramatiq.Message[Any]:
+    """Return a delayed message with the option ``eta``, the Unix time in milliseconds at which it is due."""
+    return message if delay is None else message.copy(options={"eta": int(1000 * (time.time() + _seconds(delay)))})
+
+
+def without_options(message: dramatiq.Message[Any], *names: str) -> dramatiq.Message[Any]:
+    """Return a copy of a message, or of the message of a proxy, without some options."""
+    options = {name: value for name, value in message.options.items() if name not in names}
+    return dataclasses.replace(message.copy(), options=options)
+
+
+def to_store(message: dramatiq.Message[Any], delay: int | timedelta | None) -> StoredMessage:
+    """Leave out the ID, so that the message can be sent again, and the ``eta``, since the store keeps the delay."""
+    return StoredMessage(without_options(message, ID_OPTION, *([] if delay is None else ["eta"])))
+
+
+def outgoing(message: dramatiq.Message[Any], delay: int | timedelta | None, stored: StoredMessage) -> Outgoing:
+    """Return a message with the step that adds its stored form to its queue."""
+    id = message.options.get(ID_OPTION)
+    job = TrackedEnqueue(message.queue_name, stored.encode(), max(0.0, _seconds(delay)), id, receipt=Receipt())
+    return Outgoing(message, delay, job)
+
+
+def _seconds(delay: int | timedelta | None) -> float:
+    return delay.total_seconds() if isinstance(delay, timedelta) else (delay or 0) / 1000
