@@ -18,7 +18,7 @@ import pytest
 from dramatiq.middleware import GroupCallbacks
 from dramatiq.rate_limits.backends import StubBackend
 
-from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, SteppedWorker, expire, wait_until
+from tests.dramatiq.workers import LIMIT_SECONDS, SteppedWorker, expire, wait_until
 from twisted_kv.blocking import Clerk, KVError
 from twisted_kv.dramatiq import Broker
 from twisted_kv.testing import RealStore
@@ -47,11 +47,11 @@ class Trial:
         broker = Broker(clerk)
         broker.add_middleware(GroupCallbacks(self._barriers))
 
-        @dramatiq.actor(broker=broker, **AT_ONCE)
+        @dramatiq.actor(broker=broker)
         def task(number: int, *piped: Any) -> int:
             if number < TASKS and self._raises_once[number]:
                 self._raises_once[number] = False
-                raise ValueError
+                raise dramatiq.Retry(delay=0)
             clerk.transaction(lambda tx: (tx.append(f"ran/{number}", f"{[*piped]}"), broker.finish_in(tx)))
             return 10 + number
 

@@ -248,7 +248,7 @@ class Tx(TransactionWrites):
         return self._request(read)
 
     def exists(self, key: str) -> Deferred[bool]:
-        """Fire with whether a key exists. This counts as reading the key."""
+        """Fire with whether a key exists."""
 
         async def read() -> bool:
             return bool(await self._attempts.read(self._attempt, listed_keys([key])))
