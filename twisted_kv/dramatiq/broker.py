@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import time
 from collections import deque
 from contextlib import suppress
@@ -18,7 +17,7 @@ from twisted_kv.blocking import BadRequest, Clerk, GroupFull, JobQueue, KVError,
 from twisted_kv.client.calls.optimistic import TransactionWrites
 from twisted_kv.dramatiq import nested_actors
 from twisted_kv.dramatiq.consumer import JobConsumer
-from twisted_kv.dramatiq.delivery import Delivery, announce, is_temporary, log
+from twisted_kv.dramatiq.delivery import JobDelivery, announce, is_temporary, log
 from twisted_kv.dramatiq.follow_ups import recover_result
 from twisted_kv.dramatiq.stored_messages import outgoing, to_store, with_eta
 from twisted_kv.dramatiq.task_gate import TaskGate
@@ -27,7 +26,7 @@ JOIN_SECONDS: Final = 0.02
 EXCEPTIONS_MAX: Final = 32
 """So many exceptions of failed tasks are kept for ``join``."""
 
-_current: Final[ContextVar[Delivery | None]] = ContextVar("twisted_kv.dramatiq", default=None)
+_current: Final[ContextVar[JobDelivery | None]] = ContextVar("twisted_kv.dramatiq", default=None)
 
 
 class Broker(dramatiq.Broker):
@@ -75,7 +74,7 @@ class Broker(dramatiq.Broker):
         self._deliveries_max = deliveries_max
         self._failed_ttl = failed_ttl
         self._gate = TaskGate()
-        self._exceptions: deque[tuple[str, str, BaseException]] = deque(maxlen=EXCEPTIONS_MAX)
+        self._exceptions: deque[tuple[str, str, Any]] = deque(maxlen=EXCEPTIONS_MAX)
 
     def close(self) -> None:
         """Close the Clerk if the broker created it."""
@@ -167,7 +166,7 @@ class Broker(dramatiq.Broker):
     # A middleware of this broker could not be sure to run before all others.
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        if not (args and isinstance(delivery := args[0], Delivery)):
+        if not (args and isinstance(delivery := args[0], JobDelivery)):
             super().emit_before(signal, *args, **kwargs)
         elif signal == "process_message":
             self._start(delivery)
@@ -175,7 +174,7 @@ class Broker(dramatiq.Broker):
             super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        if args and isinstance(delivery := args[0], Delivery):
+        if args and isinstance(delivery := args[0], JobDelivery):
             if signal in ("ack", "nack") and delivery.is_alone:
                 self._gate.leave(delivery)
             if delivery.is_abandoned or (signal == "skip_message" and delivery.has_run):
@@ -183,7 +182,7 @@ class Broker(dramatiq.Broker):
             delivery.has_run |= signal in ("process_message", "skip_message")
         super().emit_after(signal, *args, **kwargs)
 
-    def _start(self, delivery: Delivery) -> None:
+    def _start(self, delivery: JobDelivery) -> None:
         """Run the middleware before a task. Raises SkipMessage if the task must not run."""
         _current.set(delivery)
         nested_actors.depth.set(0)  # a time limit can interrupt a task anywhere
@@ -208,7 +207,7 @@ class Broker(dramatiq.Broker):
             self.emit_after("process_message", delivery, result=result)
             raise SkipMessage("the task has already committed")
 
-    def _record_last_delivery(self, delivery: Delivery, lost: int) -> bool:
+    def _record_last_delivery(self, delivery: JobDelivery, lost: int) -> bool:
         """Return whether the task may start."""
         try:
             return delivery.record_last_delivery()
@@ -220,19 +219,24 @@ class Broker(dramatiq.Broker):
                 _reject(delivery, f"the message has used its deliveries, and the store rejects it: {error}")
             return True
 
-    def _before_end(self, delivery: Delivery) -> bool:
+    def _before_end(self, delivery: JobDelivery) -> bool:
         """Prepare an ack or a nack. Return whether the middleware should see it."""
         _current.set(None)
         if not delivery.is_alone:
             self._gate.leave(delivery)
         if delivery.error is not None and (delivery.failed or delivery.is_committed):
-            with suppress(Exception):  # a copy has no traceback, which would keep the task's variables in memory
-                self._exceptions.append((delivery.queue_name, delivery.job.id, copy.copy(delivery.error)))
+            with suppress(Exception):  # the exception itself would keep the task's variables in memory
+                self._exceptions.append((delivery.queue_name, delivery.job.id, delivery.error.__reduce__()))
         return not delivery.is_abandoned
 
     def _exception_of(self, queue_name: str, job: StoredJob) -> BaseException:
-        known = [error for name, id, error in self._exceptions.copy() if (name, id) == (queue_name, job.id)]
-        error = known[-1] if known else RuntimeError(job.error)
+        error: BaseException = RuntimeError(job.error)
+        for name, id, reduced in self._exceptions.copy():
+            if (name, id) == (queue_name, job.id):
+                with suppress(Exception):  # not every class can be called with the arguments that it reports
+                    make, arguments, *state = reduced
+                    error = make(*arguments)
+                    vars(error).update(*state[:1])
         error.__cause__ = RuntimeError(f"the job {job.id!r} has failed:\n{job.traceback or job.error}")
         return error
 
@@ -243,7 +247,7 @@ class Broker(dramatiq.Broker):
         return queue
 
 
-def _reject(delivery: Delivery, reason: str) -> NoReturn:
+def _reject(delivery: JobDelivery, reason: str) -> NoReturn:
     """Make a message a failed job without running its task, as Dramatiq's age limit does."""
     log.error("Message %r has failed: %s", delivery.message_id, reason)
     delivery.fail()

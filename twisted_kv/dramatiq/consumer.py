@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 import dramatiq
 
 from twisted_kv.blocking import Clerk, Job, JobQueue, KVError, LeaseLost
-from twisted_kv.dramatiq.delivery import Delivery, is_temporary, log
+from twisted_kv.dramatiq.delivery import JobDelivery, is_temporary, log
 from twisted_kv.dramatiq.stored_messages import StoredMessage
 
 REFUSAL_SECONDS: Final = 3.0
@@ -49,21 +49,20 @@ class JobConsumer(dramatiq.Consumer):
         self._taken: deque[Job] = deque()
         self._is_closed = False
         # Both by the value key of the job.
-        self._deliveries: WeakValueDictionary[str, Delivery] = WeakValueDictionary()
-        self._too_late: dict[str, Delivery] = {}
-        self._to_finish: list[Delivery] = []
+        self._deliveries: WeakValueDictionary[str, JobDelivery] = WeakValueDictionary()
+        self._too_late: dict[str, JobDelivery] = {}
+        self._to_finish: list[JobDelivery] = []
         # What other threads leave to the consumer's thread.
         self._events: SimpleQueue[Callable[[], object]] = SimpleQueue()
 
     def __next__(self) -> dramatiq.MessageProxy | None:
-        if self._waiting_take is not None and self._waiting_take.done():
-            self._end_wait(self._waiting_take)
-        elif not self._taken:
+        if not self._end_wait() and not self._taken:
             if self._free_places and not self._wanted and self._waiting_take is None:
                 self._waiting_take = self._queue.next_future()
                 self._waiting_take.add_done_callback(lambda _: self._events.put(lambda: None))
             time.sleep(0)  # lets the threads run, so that quick tasks are finished in this request and not the next
             self._exchange(0 if self._free_places and self._wanted else self._seconds)
+            self._end_wait()
         return self._receive(self._taken.popleft()) if self._taken else None
 
     def ack(self, message: Any) -> None:
@@ -100,13 +99,13 @@ class JobConsumer(dramatiq.Consumer):
     def _free_place(self) -> None:
         self._free_places += 1
 
-    def _finish_soon(self, delivery: Delivery) -> None:
+    def _finish_soon(self, delivery: JobDelivery) -> None:
         self._free_places += 1
         self._to_finish.append(delivery)
 
     def _exchange(self, seconds: float) -> None:
         """Wait so long for an event. Then finish the acknowledged messages, and fill the free places."""
-        done: dict[Job, Delivery] = {}
+        done: dict[Job, JobDelivery] = {}
         with suppress(Empty):
             while True:
                 self._events.get(timeout=seconds)()
@@ -128,7 +127,7 @@ class JobConsumer(dramatiq.Consumer):
         self._free_places -= len(jobs)
         self._wanted = 0 if len(jobs) < count else min(self._wanted + count, self._prefetch)
 
-    def _on_finish(self, delivery: Delivery, error: BaseException | None) -> None:
+    def _on_finish(self, delivery: JobDelivery, error: BaseException | None) -> None:
         """Handle the result of a request to finish a job. During an outage, it is repeated in the background."""
         if error is None:
             delivery.forget()
@@ -141,10 +140,10 @@ class JobConsumer(dramatiq.Consumer):
             log.warning("Message %r may run again: %s", delivery.message_id, error)
             delivery.forget()
 
-    def _on_late_finish(self, delivery: Delivery, finishing: Future[bool]) -> None:
+    def _on_late_finish(self, delivery: JobDelivery, finishing: Future[bool]) -> None:
         self._on_finish(delivery, finishing.exception() or (None if finishing.result() else LeaseLost()))
 
-    def _on_too_late(self, delivery: Delivery) -> None:
+    def _on_too_late(self, delivery: JobDelivery) -> None:
         """Keep an outcome that did not count, in case its job comes back to this worker."""
         if delivery.claim.is_held:  # it has come back already
             self._store_again(delivery)
@@ -154,7 +153,7 @@ class JobConsumer(dramatiq.Consumer):
         for key in [*self._too_late][: -self._prefetch]:
             self._too_late.pop(key, None)
 
-    def _store_again(self, delivery: Delivery) -> None:
+    def _store_again(self, delivery: JobDelivery) -> None:
         try:
             if not delivery.store_outcome():
                 self._on_too_late(delivery)
@@ -162,7 +161,10 @@ class JobConsumer(dramatiq.Consumer):
             log.warning("Message %r may run again: %s", delivery.message_id, error)
             delivery.close()
 
-    def _end_wait(self, take: Future[Job | None]) -> None:
+    def _end_wait(self) -> bool:
+        """Handle the result of the waiting take. Return False if there is none."""
+        if (take := self._waiting_take) is None or not take.done():
+            return False
         self._waiting_take = None
         try:
             if (job := take.result()) is not None:
@@ -172,6 +174,7 @@ class JobConsumer(dramatiq.Consumer):
             if not error.retryable:
                 log.error("The messages of the queue %r cannot be taken: %s", self._name, error)
                 time.sleep(REFUSAL_SECONDS)
+        return True
 
     def _on_take(self, job: Job) -> None:
         """Runs in the Clerk's thread, so that a transaction with ``finish_in`` sees the new job at once."""
@@ -186,7 +189,7 @@ class JobConsumer(dramatiq.Consumer):
             self._store_again(late)
         return claim.is_released or (delivery is not None and delivery.job is job)
 
-    def _receive(self, job: Job) -> Delivery | None:
+    def _receive(self, job: Job) -> JobDelivery | None:
         """Return the message of a job, if it has one that must run."""
         if self._is_adopted(job):
             self._free_place()
@@ -200,7 +203,7 @@ class JobConsumer(dramatiq.Consumer):
             return None
         if stored.message.queue_name != self._name:  # the worker finds the consumer of a message by this name
             stored = stored._replace(message=dataclasses.replace(stored.message, queue_name=self._name))
-        delivery = Delivery(self._broker, self._clerk, stored, job, self)
+        delivery = JobDelivery(self._broker, self._clerk, stored, job, self)
         self._deliveries[delivery.claim.value_key] = delivery
         return delivery
 

@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succ
 from twisted_kv.blocking import BadRequest, Clerk, Entry, GroupFull, Job, KVError
 from twisted_kv.client.calls.new_jobs import checked_delay
 from twisted_kv.client.calls.optimistic import JobFence
-from twisted_kv.client.coordination.job_claim import Claim
+from twisted_kv.client.coordination.job_claim import JobClaim
 from twisted_kv.client.coordination.stored_jobs import JobError, describe_error
 from twisted_kv.dramatiq.follow_ups import has_follow_ups, has_foreign_middleware
 from twisted_kv.dramatiq.stored_messages import Outgoing, StoredMessage, outgoing, to_store, without_options
@@ -45,7 +45,7 @@ def announce(broker: dramatiq.Broker, sent: Outgoing) -> None:
         broker.emit_after("enqueue", sent.message, sent.delay)
 
 
-class Delivery(dramatiq.MessageProxy):
+class JobDelivery(dramatiq.MessageProxy):
     """A message with its job.
 
     Attributes:
@@ -78,7 +78,7 @@ class Delivery(dramatiq.MessageProxy):
         self._outcome = _Outcome()
 
     @property
-    def claim(self) -> Claim:
+    def claim(self) -> JobClaim:
         """The claim on the current job."""
         return self.job.wrapped.claim
 
@@ -215,7 +215,7 @@ class Delivery(dramatiq.MessageProxy):
     def close(self) -> None:
         """End the claim. If the job is still running, it waits for the next worker."""
         self._is_void = True
-        self.job.start(lambda: maybeDeferred(Claim.release_removed if self._is_removed else _release, self.claim))
+        self.job.start(lambda: maybeDeferred(JobClaim.release_removed if self._is_removed else _release, self.claim))
 
     def forget(self) -> None:
         """Record that the job has been finished by other means."""
@@ -247,6 +247,6 @@ class Delivery(dramatiq.MessageProxy):
         return StoredMessage.decode(self._value)
 
 
-def _release(claim: Claim) -> None:
+def _release(claim: JobClaim) -> None:
     claim.is_released = True
     claim.lease.end()

@@ -30,7 +30,7 @@ LOST: Final = "the lease of this job has ended, so another worker may do it, or 
 Steps = Sequence[Put | Delete | Enqueue]
 
 
-class Claim:
+class JobClaim:
     """One attempt at a job.
 
     Args:

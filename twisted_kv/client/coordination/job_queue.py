@@ -22,7 +22,7 @@ from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, Seconds, in_s
 from twisted_kv.client.calls.new_jobs import checked_delay, id_keys
 from twisted_kv.client.calls.optimistic import JobFence
 from twisted_kv.client.calls.transactions import Enqueue, Is, queue_prefix
-from twisted_kv.client.coordination.job_claim import LOST, Claim, Steps
+from twisted_kv.client.coordination.job_claim import LOST, JobClaim, Steps
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock
 from twisted_kv.client.coordination.older_queue import OlderQueue
@@ -79,7 +79,7 @@ class Job:
         token: a fencing token that increases with each worker, so that a resource can reject an earlier one.
     """
 
-    def __init__(self, queue: JobQueue, claim: Claim, value: Any) -> None:
+    def __init__(self, queue: JobQueue, claim: JobClaim, value: Any) -> None:
         self.id = id_of(claim.name)
         self.value = value
         self.attempt = claim.attempt
@@ -434,7 +434,7 @@ class JobQueue:
             lease.end()
             return taken
         value = taken.data if taken.text is None else taken.text
-        job = Job(self, Claim(self._clerk, self._prefix, taken, lease, self._failed_ttl), value)
+        job = Job(self, JobClaim(self._clerk, self._prefix, taken, lease, self._failed_ttl), value)
         if value is None:  # somebody is deleting or restoring the keys of this queue
             await job.give_back(delay=DELAY_SECONDS_MAX)
         elif job.attempt > self._attempts_max:
@@ -501,7 +501,7 @@ class JobQueue:
             job._is_settled = job.claim.is_released = True
             return
 
-    async def _finish_late(self, claim: Claim, may_be_removed: bool) -> FinishedJob:
+    async def _finish_late(self, claim: JobClaim, may_be_removed: bool) -> FinishedJob:
         """Remove a job whose lease has expired. ``may_be_removed``: an earlier request may still do so."""
         if await claim.execute(claim.steps_to_finish()):
             return FinishedJob("removed")
