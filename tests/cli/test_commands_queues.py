@@ -83,6 +83,13 @@ def test_the_status_of_a_command_counts_also_if_its_worker_is_ended(node: str, s
         assert errors == ([f"the worker was stopped, and sh has ended with status {status}"] if status else [])
 
 
+def test_a_worker_can_limit_how_long_its_failed_jobs_are_kept(node: str) -> None:
+    with Clerk(node) as clerk:
+        clerk.queue("brief").put("job")
+        run(node, "work", "brief", "--attempts-max", "1", "--failed-ttl", "1000", "--wait", "0", "--", "false")
+        assert [0 < clerk.entry(key).ttl < 1100 for key in clerk.keys("queue/{brief}/failed")] == [True, True]
+
+
 def test_failed_jobs_are_shown_and_all_retried(node: str) -> None:
     with Clerk(node) as clerk:
         queue = clerk.queue("shown", attempts_max=1)

@@ -278,6 +278,7 @@ ROWS = {
     "Tx.count": Row(in_transaction(lambda c, tx: tx.count(c.tag))),
     "Tx.delete": Row(in_transaction(lambda c, tx: tx.delete(c.key))),
     "Tx.enqueue": Row(in_transaction(lambda c, tx: tx.enqueue(c.name, "work", id="job"))),
+    "Tx.exists": Row(in_transaction(lambda c, tx: tx.exists(c.key))),
     "Tx.finish": Row(in_transaction(lambda c, tx: tx.finish(c.it)), own_job),
     "Tx.get": Row(in_transaction(lambda c, tx: tx.get(c.key))),
     "Tx.get_many": Row(in_transaction(lambda c, tx: tx.get_many(c.values))),
@@ -309,10 +310,11 @@ NO_ROW = {
     },
     "is internal to the package": {
         "Clerk": "router watch_requests",
-        "Job": "key_of leave_block return_unused",
+        "Job": "job_fence key_of leave_block return_unused",
         "KeyWatch": "give_back is_drained limit page partial_revisions revision_of wait_until_started",
         "Lease": "begin_by begin_with close end forget give_back include wrapped",
         "LiveDict": "present_values",
+        "Tx": "add_step",
     },
 }
 

@@ -14,14 +14,14 @@ import pytest
 from dramatiq.middleware import AsyncIO
 from twisted.internet.defer import fail
 
-from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, join, wait_until
+from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, SteppedWorker, join, wait_until
 from twisted_kv import GroupFull, Unavailable
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.batching.write_batcher import WriteBatcher
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
-from twisted_kv.state_machine.operations import CHANGE_JOB
+from twisted_kv.state_machine.operations import CHANGE_JOB, TRANSACT
 from twisted_kv.testing import RealStore
 
 
@@ -219,6 +219,24 @@ def test_a_full_queue_takes_one_request_for_all_free_places(broker: Broker, monk
         consumer.ack(message)
     assert next(consumer) is not None and next(filter(None, sizes)) == 16
     consumer.close()
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("commits", [False, True])
+def test_one_call_ends_a_step_of_a_pipeline_and_sends_the_next(broker: Broker, monkeypatch: Any, commits: bool) -> None:
+    def task() -> None:
+        if commits:
+            broker.clerk.transaction(broker.finish_in)
+
+    step, verbs = dramatiq.actor(task, broker=broker), []
+    step.send_with_options(pipe_target=step.message().asdict())
+    worker, encode = SteppedWorker(broker), WriteBatcher._encode
+    message = worker.receive()
+    monkeypatch.setattr(WriteBatcher, "_encode", lambda *args: verbs.extend(c.verb for c in args[1]) or encode(*args))
+    worker.process(message)
+    assert [job.state for job in broker.clerk.queue("default").jobs()] == ["waiting"]
+    assert verbs == [TRANSACT] * (1 + commits)
+    worker.consumer.close()
 
 
 @pytest.mark.long

@@ -106,3 +106,15 @@ def test_every_python_has_one_version_of_each_requirement(name: str, python: str
         lines = locked[canonicalize_name(requirement.name)]
         installed = {"python_version": python, "python_full_version": f"{python}.0"}
         assert sum(each.marker is None or each.marker.evaluate(installed) for each in lines) == 1, (requirement, python)
+
+
+def test_the_extra_for_tls_allows_no_version_that_twisted_rejects() -> None:
+    """Twisted's own extra is not installed, so pip does not apply its minimums."""
+    ours = {canonicalize_name(each.name): each for each in required(("tls",))}
+    of_twisted = [Requirement(text) for text in distribution("twisted").requires or ()]
+    shared = [
+        each for each in of_twisted if str(each.marker) == 'extra == "tls"' and canonicalize_name(each.name) in ours
+    ]
+    assert shared
+    for each in shared:
+        assert version_of(ours[canonicalize_name(each.name)]) in each.specifier, each

@@ -160,7 +160,8 @@ class JobDelivery(dramatiq.MessageProxy):
                 self.job.call(lambda: succeed(None))
         failure = self._send_error
         if self.is_committed:  # it must not run again, and nothing that waits for it may vanish
-            has_failed = (self.failed or self.error is not None) and has_follow_ups(self.broker, self)
+            is_awaited = self.stored.is_committed or has_follow_ups(self.broker, self)
+            has_failed = is_awaited and (self.failed or self.error is not None)
         else:
             has_failed = self.failed
         if has_failed:
@@ -196,7 +197,7 @@ class JobDelivery(dramatiq.MessageProxy):
             job.start(job.wrapped.lease.end)
             return False
         sent = () if self._is_void else (*followers, *([retry] if retry else []))
-        self.close()
+        self.close(is_removed=not self._is_void and retry is None)
         for each in sent:
             announce(self.broker, each)
         return True
@@ -212,10 +213,10 @@ class JobDelivery(dramatiq.MessageProxy):
 
         return self.job.start(lambda: ensureDeferred(finish()))
 
-    def close(self) -> None:
-        """End the claim. If the job is still running, it waits for the next worker."""
+    def close(self, *, is_removed: bool = False) -> None:
+        """End the claim. Unless the job ``is_removed``, that takes a request, after which a running job waits again."""
         self._is_void = True
-        self.job.start(lambda: maybeDeferred(JobClaim.release_removed if self._is_removed else _release, self.claim))
+        self.job.start(lambda: maybeDeferred(JobClaim.release_removed if is_removed else _release, self.claim))
 
     def forget(self) -> None:
         """Record that the job has been finished by other means."""

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
+from dramatiq import Message
+
 import twisted_kv.blocking
 from twisted_kv.asyncio import (
     Change,
@@ -23,12 +25,14 @@ from twisted_kv.asyncio import (
     Tx,
     Watch,
 )
+from twisted_kv.dramatiq import Broker
 
 
 async def pay(tx: Tx) -> int:
     tx.increment("ann", -5)
     tx.put("bob", 5)  # type: ignore[arg-type]
-    return len(await tx.get_many(["ann", "bob"]))
+    Broker().send_in(tx, Message("default", "ship", (), {}, {}))
+    return len(await tx.get_many(["ann", "bob"])) + await tx.exists("ann")
 
 
 async def transfer(clerk: Clerk) -> None:

@@ -147,5 +147,7 @@ class JobClaim:
             self.lease.forget()
         self.lease.end()
 
-    def _has_worker_key(self) -> Condition:
-        return Condition(self._worker, self._fact, "=", self.token)
+    def _has_worker_key(self) -> Is:
+        if self._fact == "created":
+            return Is(self._worker, created=self.token)
+        return Is(self._worker, revision=self.token)

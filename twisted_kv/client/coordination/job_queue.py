@@ -505,7 +505,7 @@ class JobQueue:
         """Remove a job whose lease has expired. ``may_be_removed``: an earlier request may still do so."""
         if await claim.execute(claim.steps_to_finish()):
             return FinishedJob("removed")
-        return FinishedJob("absent" if may_be_removed and not await self._clerk.exists(claim.value_key) else "lost")
+        return FinishedJob("absent" if may_be_removed and await self._clerk.entry(claim.value_key) is None else "lost")
 
 
 def _release(result: Any, turn: Lock) -> Any:
