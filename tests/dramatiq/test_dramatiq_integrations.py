@@ -191,8 +191,8 @@ def test_a_time_limit_ends_the_wait_for_a_lock(broker: Broker, start: Any) -> No
 
 
 def test_the_connection_error_of_dramatiq_2_0_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    error = dramatiq.BrokerConnectionError
-    monkeypatch.delitem(vars(dramatiq), "BrokerConnectionError")
+    error = type("ConnectionError", (Exception,), {})
+    monkeypatch.delitem(vars(dramatiq), "BrokerConnectionError", raising=False)
     monkeypatch.setitem(vars(dramatiq), "ConnectionError", error)
     spec: Any = importlib.util.find_spec("twisted_kv.dramatiq.consumer")
     spec.loader.exec_module(module := importlib.util.module_from_spec(spec))

@@ -47,7 +47,8 @@ class SteppedWorker:
     def process(self, message: Any) -> None:
         """Run the task of a message, and acknowledge or reject it."""
         self._consuming.handle_message(message)
-        self._working.process_message(self._work.get_nowait().message)
+        self._work.get_nowait()
+        self._working.process_message(message)
 
     def step(self) -> bool:
         """Let the consumer make its requests, and process the message if it gets one."""
