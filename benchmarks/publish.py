@@ -86,7 +86,7 @@ PROGRAMS: Final = (
     Program("many-keys", "many-keys --keys 1000000", "--keys 1000"),
     Program(
         "shard-move",
-        "shard-move --kill none --keys 300000 --share 0.25 --quiet 3 --saturation 2",
+        "shard-move --kill none --kill none --keys 300000 --rate 4250 --quiet 5 --saturation 1",
         "--keys 2000 --quiet 1 --saturation 1",
     ),
     Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", f"{TINY_TURNS} --keys 99"),

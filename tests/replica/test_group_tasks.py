@@ -356,6 +356,13 @@ def test_shards_are_frozen_when_their_new_owner_sends_no_request():
     assert env.logged() == [Freeze(shard, 4) for shard in range(4 * TASKS_AT_ONCE)]
 
 
+def test_many_silent_new_owners_do_not_delay_a_pull():
+    env = handing_over([*[HandOver(gid, 4, ShardOwner(gid, 1, 5)) for gid in range(20, 20 + TASKS_AT_ONCE)], PULL])
+    env.client.answers[SHARD_PULL] = LAST
+    env.reconciler.poke()
+    assert env.logged() == [INSTALL]
+
+
 def test_a_shard_is_not_frozen_while_its_new_owner_copies_it():
     """It is served until the new owner requests the freeze, or stops sending requests."""
     env = handing_over([HandOver(3, 4, ShardOwner(9, 1, 5))])

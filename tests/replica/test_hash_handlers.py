@@ -13,13 +13,14 @@ from tests.replica.replica_fakes import one_turn
 from tests.support.handler_context import context_of
 from twisted_kv.replica.handlers.hash_handlers import (
     COUNT_SECONDS,
+    HASH_WORK,
+    IDLE_SHARE,
     PACE_SECONDS,
     WAIT_SECONDS,
     HashHandlers,
 )
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.state_machine.shards.content_hash import ContentHash
-from twisted_kv.state_machine.slices import SLICE_WORK
 from twisted_kv.transport.protocol import (
     ADM_DIGESTS,
     ANSWERS,
@@ -48,7 +49,7 @@ class Contents(WorksAtOnce):
         self.voter = True
 
     def advance(self, work_max: int) -> bool:
-        assert work_max == SLICE_WORK and not self.is_replacing_state
+        assert work_max == HASH_WORK and not self.is_replacing_state
         self.slices -= 1
         self.clock.pump([self.seconds] if self.seconds else [])
         return self.slices <= 0
@@ -115,6 +116,16 @@ def test_hashes_for_peers_are_computed_with_pauses(env: Env) -> None:
     assert not answer.called
     env.clock.advance(PACE_SECONDS)
     assert decoded(answer).state == "told"
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_an_idle_member_makes_shorter_pauses(env: Env, is_idle: bool) -> None:
+    env.member.slices = 3
+    answer = env.handlers.handlers[PEER_DIGESTS](DIGESTS_REQUEST.encode(DigestsRequest(7, 0)))
+    env.member.applied += not is_idle
+    env.clock.pump([PACE_SECONDS, PACE_SECONDS * IDLE_SHARE])
+    assert answer.called is is_idle
+    env.clock.advance(PACE_SECONDS)
 
 
 def test_a_copy_is_reported_as_a_non_voter(env: Env) -> None:

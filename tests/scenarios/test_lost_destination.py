@@ -2,10 +2,11 @@
 
 from contextlib import contextmanager
 from random import Random
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import ensureDeferred, succeed
 
 from twisted_kv import Increment, Unavailable
 from twisted_kv.admin.lost_groups import find_loss
@@ -197,6 +198,21 @@ def test_a_new_group_that_dies_during_the_copy_of_many_shards_has_none_of_them(s
         cluster.run(clerk.put_many(values))
 
 
+@pytest.mark.parametrize("order", ["drain", "parked"])
+def test_the_shards_of_a_source_that_has_left_do_not_wait_for_a_large_one(order):
+    with SimulatedCluster(1, groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
+        admin, inner = cluster.controller_clerk(), cluster._open_cluster
+        cluster.run(admin.leave([THIRD]))
+        cluster.run(cluster.clerk().put_many({f"{{large}}{number}": "v" * 100_000 for number in range(60)}))
+        cluster.settle()
+        cluster.pass_time(5)  # until all have the feature level
+        steps = [lambda: admin.join({THIRD: cluster.endpoints[THIRD]}), lambda: admin.leave([SOURCE])]
+        for step in steps if order == "drain" else reversed(steps):
+            cluster.run(step())
+        assert cluster._pass_until(lambda: len(inner.machine(cluster.leader(THIRD)).serving) >= SHARDS - 1, 30)
+        assert inner.machine(cluster.leader(THIRD)).status()["keys"] < 30
+
+
 def test_a_dead_source_delays_the_shards_of_another_one_only_briefly():
     with opened() as store:
         cluster = store.cluster
@@ -278,6 +294,15 @@ def test_a_frozen_copy_is_listed_although_the_next_owner_is_down():
         store.cluster.kill(*store.cluster.groups[THIRD])
         store.cluster.run(store.admin.move(0, THIRD))
         assert store.find_loss().frozen == {SOURCE: [0]}
+
+
+def test_a_group_that_was_recovered_is_not_abandoned():
+    with opened() as store:
+        lost = store.cluster.run(store.admin.owner(DESTINATION)).identity
+        recovered = SimpleNamespace(gid=DESTINATION, identity="new", former_identities=(lost,))
+        store.admin.probe = lambda *_, **__: succeed({"somewhere": recovered})
+        with pytest.raises(CommandRefused, match="recovered at somewhere"):
+            store.find_loss()
 
 
 def test_a_group_that_runs_is_not_abandoned():

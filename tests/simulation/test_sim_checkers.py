@@ -17,7 +17,6 @@ from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.attempts import Attempt
 from twisted_kv.client.calls.leases import Lease
-from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.coordination import locks

@@ -97,6 +97,11 @@ async def find_lost_member(admin: ControllerClerk, newest: Configuration, gid: i
     for member in known:
         identity = await claim_of(admin, member, timeout)
         servers = await admin.probe(member.endpoints, timeout=QUERY_SECONDS)
+        if recovered := [at for at, each in servers.items() if each and identity in each.former_identities]:
+            raise CommandRefused(
+                f"group {gid} is not lost, since it was recovered at {', '.join(recovered)}. Complete that with "
+                "twisted-kv readdress; nothing was changed"
+            )
         own = [at for at, each in servers.items() if each and each.gid == gid and identity in ("", each.identity)]
         if own:
             running[identity] = own

@@ -1,7 +1,9 @@
-"""Postpones the freeze of each arriving shard until all shards of the same configuration have been copied.
+"""Postpones the first freeze for a new group until it has copied all shards that it receives.
 
-A frozen shard depends on its destination. Without the barrier, a new group that died halfway through a resharding would
+A frozen shard depends on its destination. Without the barrier, a new group that died halfway through its join would
 take half of its shards with it. With it, the sources serve all of them until a short last phase.
+
+A shard whose source has left does not wait: it may be parked, or its source may be failing.
 
 The barrier is only the policy of the present leader. It is not replicated, and no safety rule relies on it.
 """
@@ -29,32 +31,36 @@ class FreezeBarrier:
         self._machine = machine
         self._clock = clock
         self._tasks: Sequence[Task] = ()
-        # Configuration number → the shards that have not been copied once yet, and when the last chunk of one arrived.
-        self._uncopied: dict[int, set[int]] = {}
-        self._progress_at: dict[int, float] = {}
-        # The waiting copies. Each was still served at its last chunk, so a frozen one never waits.
+        # The shards that have not been copied once yet, and when the last chunk of one arrived.
+        self._uncopied: set[int] = set()
+        self._progress_at: float | None = None
+        # The waiting copies. None of them was frozen at its last chunk.
         self._held: set[tuple[int, int]] = set()
         self._exempt: set[tuple[int, int]] = set()
 
     def is_closed(self, task: Pull) -> bool:
-        """Return whether other shards of the same configuration are being copied."""
+        """Return whether a shard should not be frozen yet, because others are being copied."""
         self._update()
-        uncopied, now = self._uncopied.get(task.num, ()), self._clock.seconds()
-        if self._machine.level < MOVES_LEVEL or len(uncopied) == (task.shard in uncopied):
+        machine, is_last = self._machine, len(self._uncopied) == (task.shard in self._uncopied)
+        if is_last or machine.level < MOVES_LEVEL or machine.shard_table.serving:
             return False
-        is_stalled = now - self._progress_at.setdefault(task.num, now) >= STALLED_SECONDS
-        return not is_stalled and (task.shard, task.num) not in self._exempt
+        source = machine.configuration.member(task.source.gid)
+        if source is None or source.joined != task.source.joined or (task.shard, task.num) in self._exempt:
+            return False
+        if self._progress_at is None:
+            self._progress_at = self._clock.seconds()
+        return self._clock.seconds() - self._progress_at < STALLED_SECONDS
 
     def exempt(self, blocking: Iterable[tuple[int, int]]) -> None:
         """Let the copies pass that block the next configuration. Their moves can no longer be cancelled anyway."""
         self._exempt = {*blocking}
 
-    def on_progress(self, task: Pull) -> None:
-        """Record that the copies of a configuration are not stalled."""
-        self._progress_at[task.num] = self._clock.seconds()
+    def on_progress(self) -> None:
+        """Record that the copies are not stalled."""
+        self._progress_at = self._clock.seconds()
 
     def on_caught_up(self, task: Pull) -> None:
-        """Record that a shard is still served, and may be ready for its freeze."""
+        """Record that a shard is not frozen, and may be ready for that."""
         if self.is_closed(task):
             self._held.add((task.shard, task.num))
 
@@ -71,10 +77,9 @@ class FreezeBarrier:
     def _update(self) -> None:
         if self._tasks is self._machine.tasks():
             return
-        self._tasks, self._uncopied = self._machine.tasks(), {}
+        self._tasks = self._machine.tasks()
         pulls = [task for task in self._tasks if isinstance(task, Pull)]
-        for task in pulls:
-            if not task.cursor.walked:
-                self._uncopied.setdefault(task.num, set()).add(task.shard)
-        self._progress_at = {num: at for num, at in self._progress_at.items() if num in self._uncopied}
+        uncopied = {task.shard for task in pulls if not task.cursor.walked}
+        if uncopied != self._uncopied:
+            self._uncopied, self._progress_at = uncopied, None
         self._held &= {(task.shard, task.num) for task in pulls}

@@ -63,6 +63,7 @@ class Reconciler:
         self._logged: set[Any] = set()
         self._last_tasks: Sequence[Any] = ()
         self._rounds = Periodic(clock, ROUND_SECONDS, self._next_round)
+        self._slots = TASKS_AT_ONCE
         self._stopped = False
 
     def start(self) -> None:
@@ -80,14 +81,16 @@ class Reconciler:
         if self._stopped:
             return
         before, self._last_tasks = self._last_tasks, self._tasks() if self._replica.is_leader else ()
-        if self._last_tasks is before and len(self._running) == min(len(before), TASKS_AT_ONCE):
+        if self._last_tasks is before and len(self._running) == min(len(before), self._slots):
             return
         wanted = {task_key(task): task for task in self._last_tasks}
         self._cancel([key for key in self._running if key not in wanted])
         self._logged.intersection_update(wanted)
+        # A HandOver only waits, for as long as its destination is down.
+        self._slots = TASKS_AT_ONCE + sum([isinstance(task, HandOver) for task in wanted.values()])
         now = self._clock.seconds()
         for key, task in sorted(wanted.items(), key=self._failed_at):
-            if len(self._running) >= TASKS_AT_ONCE:
+            if len(self._running) >= self._slots:
                 break
             if key not in self._running and self._paused_until.get(key, 0.0) <= now:
                 self._start_task(key, task)

@@ -102,7 +102,7 @@ class ShardPulls:
         This ends when the freeze has to be requested, when the state did not expect a chunk, or for a backup.
         """
         if self._pauses.is_paused():
-            self.barrier.on_progress(task)
+            self.barrier.on_progress()
             raise NotReady
         if self.barrier.holds(task):
             raise NotReady
@@ -169,7 +169,7 @@ class ShardPulls:
                 if answer.state == "ahead" and task.chunk > first and self._needs_freeze(task):
                     break
                 if not task.cursor.walked:
-                    self.barrier.on_progress(task)
+                    self.barrier.on_progress()
                 if answer.state == "rows":
                     self._frozen_at.setdefault((task.shard, task.num), begun)
                 logged = ensureDeferred(self._log_chunk(task, answer))

@@ -193,15 +193,13 @@ class RecoveryPhase:
             raise RecoveryTimeout(WATCHES, f"after {RECOVERY_SECONDS} s, a watch has not returned {missing}")
 
     def join_all_groups(self, without: int | None = None) -> None:
-        """Join all groups, so that all data is served. A lost group may have been joined again; it leaves."""
+        """Join all groups, so that all data is served."""
         living = [gid for gid in self._groups if gid in self._cluster.groups and gid != without]
         result: list[Any] = []
         admin = CheckedControllerClerk(self._cluster, f"admin at {self._world.clock.seconds():.0f} s")
 
         async def join() -> None:
             joined = (await admin.query(-1, timeout=FORM_SECONDS)).groups
-            if lost := joined.keys() - self._cluster.groups.keys():
-                joined = (await admin.leave(sorted(lost), timeout=FORM_SECONDS)).groups
             missing = {gid: self._cluster.endpoints(gid) for gid in living if gid not in joined}
             if missing:
                 await admin.join(missing, timeout=FORM_SECONDS)

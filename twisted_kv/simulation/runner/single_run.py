@@ -249,7 +249,7 @@ class SingleRun(ClusterRun):
         self.world.trace.record_notable(RUN, "begins", plan=self._plan.name, shape=self._shape)
         if self._plan.consensus != RAFT.name:
             self.world.trace.record_notable(RUN, "uses cores", cores=self._consensus)
-        self._recovery.form_cluster(without=self._loss and self._loss.gid)
+        self._recovery.form_cluster(without=None if self._loss is None else self._loss.gid)
         if self._users is not None:
             self._users.permit_everything()
         if not self._shape.wire and not self._operators:
@@ -366,6 +366,9 @@ class SingleRun(ClusterRun):
             for actor in (*self._operators, *self._clients.all):
                 actor.stop()
         self._recovery.wait_for_calls(self._operators)
+        if self._loss is not None:
+            self._recovery.wait_for_calls(self._clients.administrators)
+            self._loss.remove_again()
         if self._shape.is_short:
             self._finish_calls()
         if self._shape.ending == "a majority heals":

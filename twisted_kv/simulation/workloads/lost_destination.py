@@ -84,6 +84,11 @@ class LostDestination:
         else:
             world.run_for(seconds)
 
+    def remove_again(self) -> None:
+        """Abandon the group once more, since an administrator may have joined it after its removal."""
+        if self._is_removed:
+            self._wait_for([self._remove(0.0)], REMOVAL_SECONDS_MAX)
+
     async def _join(self) -> None:
         with suppress(KVError):
             await self._admin.join({self.gid: self._cluster.endpoints(self.gid)}, timeout=PHASE_SECONDS_MAX)
