@@ -1,6 +1,9 @@
 """The status names the shards whose move waits for a group, and the commands warn about such a group."""
 
-from twisted_kv.cluster_status.change_plan import change_warnings
+import pytest
+
+from twisted_kv.cluster_status.change_plan import change_warnings, plan_change, plan_lines
+from twisted_kv.cluster_status.problems import ProblemKind, Severity, problems
 from twisted_kv.cluster_status.report import (
     ClusterReport,
     ConfigurationStatus,
@@ -29,6 +32,27 @@ def test_each_kind_of_stalled_move_is_found_and_explained():
     assert stalled_move_text(frozen).startswith("shard 1 is unavailable: group 1 has frozen it for group 2.")
     assert "twisted-kv abandon 2" in stalled_move_text(frozen) and "twisted-kv leave 2" in stalled_move_text(served)
     assert "only group 2 has the data" in stalled_move_text(only)
+
+
+def test_the_shards_that_a_dead_destination_already_has_are_listed():
+    groups = {1: member((1, "handing", 2)), 2: []}
+    _, only = find_stalled_moves(groups, {2}, {1: 2}, owners=(1, 2, 2, 2))
+    assert only == StalledMove(2, 2, False, False, [2, 3])
+    assert find_stalled_moves({1: member(), 2: []}, {2}, {}, owners=(1, 2)) == []
+
+
+@pytest.mark.parametrize(("owners", "severity"), [([1, 2], Severity.DEGRADED), ([2, 2], Severity.OUTAGE)])
+def test_a_dead_group_is_no_outage_while_others_serve_all_its_shards(owners, severity):
+    facts = {"unserved": [Outage(2, 3, 0, False)], "stalled_moves": [StalledMove(2, 1, True, True, [1])]}
+    report = ClusterReport(controller=[], groups={}, config=ConfigurationStatus(shards=owners), unreachable=[], **facts)
+    assert [each.severity for each in problems(report) if each.kind is ProblemKind.UNSERVED] == [severity]
+
+
+def test_a_plan_says_who_still_serves_the_shards_of_a_destination():
+    members = [GroupEntry(gid, 1, (f"ep{gid}",)) for gid in (1, 2)]
+    newest = next_configuration(empty_configuration(2), members, (1, 2))
+    plan = plan_change(newest, Leave((2,)), {1: member((1, "handing", 2)), 2: []})
+    assert "from group 2 to group 1: 1 shard 1; group 1 still serves them" in plan_lines(plan)
 
 
 def warnings(change, *stalled, owners=(1, 2)):

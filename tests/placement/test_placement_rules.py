@@ -270,6 +270,15 @@ def test_a_group_whose_hosts_are_lost_needs_an_administrator():
     assert ("blocked", f"group 1 has no majority without {name}: {advice}") in texts(cluster.settle())
 
 
+def test_the_advice_comes_at_once_if_all_hosts_of_a_group_are_silent_and_removed():
+    cluster = cluster_of(3, replicas=1)
+    [name] = cluster.hosts_of(1)
+    cluster.silent.add(name)
+    assert "blocked" not in dict(texts(cluster.settle()))
+    cluster.remove_host(name)
+    assert "twisted-kv leave 1 cancels" in dict(texts(cluster.settle()))["blocked"]
+
+
 def test_voters_move_into_a_new_zone():
     cluster = cluster_of(4, places=3, zones="ab")
     for _ in range(2):

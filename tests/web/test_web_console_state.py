@@ -47,6 +47,14 @@ def test_a_group_that_fills_up_needs_attention(facts: dict[str, Any], percent: i
     assert trouble in shown["trouble"] if trouble else shown["trouble"] is None
 
 
+def test_a_dead_destination_shows_who_has_its_shards_and_what_to_do() -> None:
+    stalled = {"waits_for": 200, "data_at": 100, "is_served": True, "can_cancel": True, "shards": [1, 3]}
+    outage = {"group": 200, "servers": 3, "voters": 0, "leader": False}
+    trouble = group(state_of(healthy() | {"stalled_moves": [stalled], "unserved": [outage]}), 200)["trouble"]
+    assert trouble.startswith("group 200 cannot serve")
+    assert "group 100 continues to serve them" in trouble and trouble.endswith("twisted-kv leave 200")
+
+
 def test_shards_without_a_group_need_attention() -> None:
     """For example, after the only group has left."""
     assert state_of(report({}, [0] * 4) | {"ownerless": 4})["cluster"]["trouble"] == "4 shards belong to no group"

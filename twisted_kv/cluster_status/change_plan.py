@@ -27,7 +27,8 @@ def plan_change(newest: Configuration, change: ConfigurationChange, groups: Grou
     Returns:
         ``configuration``: number of the newest one; ``changes``: whether there would be another one; ``moves``: for
         each pair of old and new owner (0: none) the shards, the group that has their data if they have no owner
-        (``parked_at``), and ``bytes_about``, None if unknown; ``balance``: gid → number of shards afterwards.
+        (``parked_at``), and ``bytes_about``, None if unknown; also ``served_by`` if another group has not handed them
+        to the old owner yet; ``balance``: gid → number of shards afterwards.
     Raises:
         KVError: the controllers would refuse the change with this error.
     """
@@ -40,6 +41,7 @@ def plan_change(newest: Configuration, change: ConfigurationChange, groups: Grou
         "moves": [
             {"from": source, "to": destination, "parked_at": holder, "shards": shards}
             | {"bytes_about": _bytes(shards, source or holder, destination, groups)}
+            | _serving_group(shards, source, groups)
             for (source, destination, holder), shards in sorted(
                 _moves(newest, next_configuration).items(), key=lambda move: move[1]
             )
@@ -104,6 +106,15 @@ def _moves(newest: Configuration, next_configuration: Configuration) -> dict[tup
     return moves
 
 
+def _serving_group(shards: Sequence[int], owner: int, groups: Groups) -> dict[str, int]:
+    """Return the field ``served_by`` if all of these shards are still on their way from one group to their owner."""
+    for gid, members in groups.items():
+        pending = representative_member(members).pending
+        if {*shards} <= {copy.shard for copy in pending if (copy.phase, copy.gid) == ("handing", owner)}:
+            return {"served_by": gid}
+    return {}
+
+
 def _bytes(shards: Sequence[int], source: int | None, destination: int, groups: Groups) -> int | None:
     """Return the approximate bytes sent between groups; 0 if there is no data or no new owner, None if unknown."""
     if not source or destination == NO_GROUP:
@@ -144,6 +155,8 @@ def _move_text(move: Mapping[str, Any]) -> str:
     text = f"from {source} to {destination}: {counted(len(move['shards']), 'shard')} {format_ranges(move['shards'])}"
     if not move["to"]:
         return f"{text}; their data stays with {source}"
+    if "served_by" in move:
+        return f"{text}; group {move['served_by']} still serves them"
     if move["parked_at"] is not None:
         text += f", their data from group {move['parked_at']}"
     elif not move["from"]:

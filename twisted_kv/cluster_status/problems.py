@@ -159,7 +159,8 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
     for at, reason in report.certificates.items():
         yield Problem(ProblemKind.CERTIFICATE, Severity.DEGRADED, reason, endpoint=at)
     for outage in report.unserved:
-        yield Problem(ProblemKind.UNSERVED, Severity.OUTAGE, outage_text(outage), outage.group)
+        severity = Severity.DEGRADED if report.is_served_elsewhere(outage.group) else Severity.OUTAGE
+        yield Problem(ProblemKind.UNSERVED, severity, outage_text(outage), outage.group)
     for gid, servers in report.missing_addresses.items():
         text = (
             f"group {gid} has {servers} servers, but fewer addresses, so clients may not find its leader: name all "

@@ -82,6 +82,8 @@ def survival_text(report: ClusterReport) -> str:
         return ""
     # The table knows the hosts and their zones; only the servers know, for example, whether their disks are full.
     count = min([report.placement.hosts_survived, *[each.now for each in report.survives]])
+    if report.unserved and all(report.is_served_elsewhere(outage.group) for outage in report.unserved):
+        return "A group has no leader, but other groups still serve all of its shards."
     if report.unserved:
         return "A group has no leader, so a part of the cluster does not serve."
     if count < 0:

@@ -384,6 +384,13 @@ class ClusterReport(Struct, kw_only=True):
         """Return whether this is the group of the controllers or a group of the configuration."""
         return group == "controller" or group in self.config.groups
 
+    def is_served_elsewhere(self, name: GroupName) -> bool:
+        """Return whether a group that is down has none of its shards yet, and their sources serve all of them."""
+        moves = [move for move in self.stalled_moves if move.waits_for == name]
+        served = {shard for move in moves if move.is_served for shard in move.shards}
+        owned = {shard for shard, gid in enumerate(self.config.shards) if gid == name}
+        return bool(moves) and all(move.is_served for move in moves) and owned <= served
+
     def silent_servers(self, group: GroupName) -> list[str]:
         """Return the endpoints of the servers of a group that do not answer."""
         members, listed = self.controller, self.unreachable

@@ -166,15 +166,15 @@ def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dic
 
 
 def _trouble(name: GroupName, is_listed: bool, found: Sequence[Problem]) -> str | None:
-    """Return the message for the first problem of a group, or None.
+    """Return the message for the first problem of a group and for the moves that wait for it, or None.
 
     A group that has left may be shut down; the report has its outage only while its data is needed.
     """
-    for kind in _GROUP_TROUBLES if is_listed else (ProblemKind.UNSERVED, ProblemKind.ALONE):
-        for problem in found:
-            if problem.kind is kind:
-                return f"{group_title(name)}: {problem.details}" if kind is ProblemKind.MEMBER else problem.details
-    return None
+    kinds = _GROUP_TROUBLES if is_listed else (ProblemKind.UNSERVED, ProblemKind.ALONE)
+    shown = [each for kind in kinds for each in found if each.kind is kind][:1]
+    shown += [each for each in found if each.kind is ProblemKind.STALLED_MOVE]
+    prefixes = {ProblemKind.MEMBER: f"{group_title(name)}: "}
+    return "; ".join([prefixes.get(each.kind, "") + each.details for each in shown]) or None
 
 
 def _role(member: MemberStatus, learner: LearnerStatus | None) -> str:

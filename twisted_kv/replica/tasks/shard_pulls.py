@@ -127,8 +127,6 @@ class ShardPulls:
             if source is None:
                 await self._start_empty(present)
             else:
-                text = "Shard {shard}: its group was abandoned, so the older copy of group {gid} is used"
-                _log.warn(text, event="shard_rescued", shard=task.shard, gid=source.gid)
                 known = await self._configuration(source.num, source.gid)
                 endpoints = newest.endpoints_of(source) or known.configuration.endpoints_of(source)
                 await self._log_chunk(present, PullAnswer("ahead"), Rescue(source, endpoints))
@@ -266,7 +264,11 @@ class ShardPulls:
             return await self.recovered.on_gone(task, answer)
         for run in answer.runs:
             run.check()
-        return with_new_numbers(task, answer) if task.is_rescue and answer.last else answer
+        if not (task.is_rescue and answer.last):
+            return answer
+        text = "Shard {shard}: its group was abandoned, so the older copy of group {gid} is used"
+        _log.warn(text, event="shard_rescued", shard=task.shard, gid=task.source.gid)
+        return with_new_numbers(task, answer)
 
     def _count_chunk(self, copy: tuple[int, int], size: int, last: bool) -> None:
         """Update the statistics for a chunk; the last one makes the shard available again."""
