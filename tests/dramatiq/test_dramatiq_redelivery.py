@@ -18,6 +18,7 @@ from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, SteppedWorker, expire
 from twisted_kv.blocking import BadRequest, LeaseLost, OutcomeUnknown, Unavailable
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.job_queue import JobQueue
+from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
 from twisted_kv.dramatiq.stored_messages import StoredMessage
 from twisted_kv.dramatiq.task_gate import TaskGate
@@ -312,6 +313,19 @@ def test_trouble_after_a_commit_leaves_a_failed_job(broker: Broker, monkeypatch:
     [job] = jobs(broker)
     error = {"unknown outcome": "the result is gone", "result is no JSON": "TypeError"}.get(trouble, "ZeroDivision")
     assert job.state == "failed" and error in job.error and broker.clerk.get("committed") == "1"
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_message_of_the_maximum_size_can_commit(broker: Broker, dies: bool) -> None:
+    followed: list[None] = []
+    follow = actor(broker, lambda: followed.append(None), "follow")
+    task = actor(broker, lambda _: commit(broker), pipe_ignore=True, max_retries=0)
+    message = task.message_with_options(args=("",), pipe_target=follow.message().asdict())
+    broker.enqueue(message.copy(args=("x" * (VALUE_BYTES_DEFAULT - len(message.encode())),)))
+    if dies:
+        die_during_task(broker)
+    SteppedWorker(broker).drain(broker.clerk)
+    assert (broker.clerk.get("committed"), len(followed), len(jobs(broker))) == ("1", 1, 0)
 
 
 def test_a_stopping_worker_uses_no_delivery_of_the_messages_that_it_has_not_started(broker: Broker, start: Any) -> None:

@@ -113,7 +113,7 @@ class JobDelivery(dramatiq.MessageProxy):
     def record_last_delivery(self) -> bool:
         """Store that the task now starts for the last time. Return False if the worker has lost the job."""
         job = self.job
-        value = self._pristine().at(job.attempt, is_last=True).encode()
+        value = self._pristine().at(job.attempt, is_last=True).encode(self.claim.value_bytes_max)
         if is_stored := job.call(lambda: ensureDeferred(job.wrapped.claim.replace_value(value))):
             self._value = value
         return is_stored
@@ -121,7 +121,7 @@ class JobDelivery(dramatiq.MessageProxy):
     def job_fence(self) -> JobFence:
         """Return what ``finish_in`` demands and does. If something follows the task, the job stays until the ack."""
         stays = has_follow_ups(self.broker, self) or has_foreign_middleware(self.broker)
-        value = self._pristine()._replace(is_committed=True).encode() if stays else None
+        value = self._pristine()._replace(is_committed=True).encode(self.claim.value_bytes_max) if stays else None
 
         def on_commit() -> None:
             self.is_committed, self._is_removed, self._value = True, not stays, value
@@ -145,7 +145,8 @@ class JobDelivery(dramatiq.MessageProxy):
         try:
             stored = to_store(message, delay)
             if self.is_same(message) and not (self._retry or self.failed):
-                self._retry = outgoing(message, delay, stored.at(self.job.attempt, is_last=False))
+                stored = stored.at(self.job.attempt, is_last=False)
+                self._retry = outgoing(message, delay, stored, self.claim.value_bytes_max)
             else:
                 self._followers.append(outgoing(message, delay, stored))
         except Exception as error:
@@ -229,7 +230,7 @@ class JobDelivery(dramatiq.MessageProxy):
             return not sends or bool(self._clerk.transact(then=sends))
         if failure is not None:
             message = without_options(self._pristine().message, "retries", "traceback")
-            value = StoredMessage(message, self.is_committed).encode()
+            value = StoredMessage(message, self.is_committed).encode(self.claim.value_bytes_max)
 
         def execute() -> Deferred[bool]:
             claim = job.wrapped.claim

@@ -9,6 +9,7 @@ import dataclasses
 import time
 from contextlib import suppress
 from datetime import timedelta
+from math import inf
 from typing import Any, Final, NamedTuple
 
 import dramatiq
@@ -58,14 +59,21 @@ class StoredMessage(NamedTuple):
             message = message.copy(actor_name=message.actor_name.removesuffix(COMMITTED_SUFFIX))
         return cls(message, is_committed, checkpoint)
 
-    def encode(self) -> str | bytes:
-        """Return the job's value; as text if possible, which the commands and the console can show."""
+    def encode(self, bytes_max: float = inf) -> str | bytes:
+        """Return the job's value; as text if possible, which the commands and the console can show.
+
+        A value of more than ``bytes_max`` omits the message's timestamp, to make room for the record. Dramatiq then
+        uses the time of decoding.
+        """
         message = self.message
         if self.is_committed:
             message = message.copy(actor_name=message.actor_name + COMMITTED_SUFFIX)
         if self.checkpoint is not None:
             message = message.copy(options={CHECKPOINT_OPTION: [*self.checkpoint]})
         encoded = message.encode()
+        if len(encoded) > bytes_max and (self.is_committed or self.checkpoint is not None):
+            fields = {name: value for name, value in message.asdict().items() if name != "message_timestamp"}
+            encoded = dramatiq.get_encoder().encode(fields)
         with suppress(UnicodeDecodeError):
             return encoded.decode()
         return encoded
@@ -117,10 +125,12 @@ def to_store(message: dramatiq.Message[Any], delay: int | timedelta | None) -> S
     return StoredMessage(without_options(message, ID_OPTION, *([] if delay is None else ["eta"])))
 
 
-def outgoing(message: dramatiq.Message[Any], delay: int | timedelta | None, stored: StoredMessage) -> Outgoing:
+def outgoing(
+    message: dramatiq.Message[Any], delay: int | timedelta | None, stored: StoredMessage, bytes_max: float = inf
+) -> Outgoing:
     """Return a message with the step that adds its stored form to its queue."""
     id = message.options.get(ID_OPTION)
-    job = TrackedEnqueue(message.queue_name, stored.encode(), max(0.0, _seconds(delay)), id, receipt=Receipt())
+    job = TrackedEnqueue(message.queue_name, stored.encode(bytes_max), max(0.0, _seconds(delay)), id, receipt=Receipt())
     return Outgoing(message, delay, job)
 
 

@@ -59,6 +59,11 @@ class JobClaim:
         """Whether the lease still keeps other workers from taking the job."""
         return not (self.is_released or self.lease.is_ended or self.lease.is_lost)
 
+    @property
+    def value_bytes_max(self) -> int:
+        """The cluster's size limit for the job's value."""
+        return self._clerk._router.value_bytes_max
+
     def steps_to_finish(self) -> list[Put | Delete]:
         """Return the steps that remove the job."""
         return [Delete(self._worker), Delete(self._running), Delete(self.value_key)]
