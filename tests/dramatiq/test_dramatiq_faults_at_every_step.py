@@ -147,6 +147,5 @@ def test_a_group_ends_and_its_callback_runs(store: RealStore, new_seed: int, fau
         group.add_completion_callback(task.message(TASKS))
         group.run()
         trial.run()
-        *members, callback = [value for _, value in trial.observer.items("ran/")]
-        # Dramatiq counts the members outside the store, so one that is delivered again can repeat the callback.
-        assert members == ["[]"] * TASKS and callback.startswith("[]") and not trial.queue.jobs()
+        ran = [trial.observer.entry(f"ran/{number}") for number in range(TASKS + 1)]
+        assert [entry.value for entry in ran] == ["[]"] * (TASKS + 1) and not trial.queue.jobs()

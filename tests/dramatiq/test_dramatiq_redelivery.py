@@ -9,7 +9,8 @@ from typing import Any
 
 import dramatiq
 import pytest
-from dramatiq.middleware import SkipMessage
+from dramatiq.middleware import GroupCallbacks, SkipMessage
+from dramatiq.rate_limits.backends import StubBackend as Barriers
 from dramatiq.results import Results
 from dramatiq.results.backends import StubBackend
 from twisted.internet.defer import fail
@@ -45,12 +46,14 @@ def commit(broker: Broker) -> None:
     broker.clerk.transaction(lambda tx: (tx.increment("committed"), broker.finish_in(tx)))
 
 
-def die_during_task(broker: Broker) -> Any:
+def die_during_task(broker: Broker, *, after_middleware: bool = False) -> Any:
     """Let a worker run the next task without acknowledging it."""
     worker = SteppedWorker(broker)
     message = worker.receive()
     broker.emit_before("process_message", message)
     result = broker.get_actor(message.actor_name)(*message.args)
+    if after_middleware:
+        broker.emit_after("process_message", message, result=result)
     expire(broker.clerk, message.job)
     broker.emit_before("ack", message)
     broker._gate.leave(message)
@@ -264,6 +267,38 @@ def test_what_follows_a_commit_continues_or_fails_visibly(broker: Broker, follow
         broker.clerk.queue("default").retry_all()
         SteppedWorker(broker).drain(broker.clerk)
     assert (got, jobs(broker), broker.clerk.get("committed")) == (["receipt" if result == "stored" else None], [], "1")
+
+
+def run_group(broker: Broker, size: int, barriers: Barriers) -> list[str]:
+    """Send a group of identical messages. Return a list that gets the number of commits at each callback."""
+    seen: list[str] = []
+    broker.add_middleware(GroupCallbacks(barriers))
+    group = dramatiq.group([actor(broker, lambda: commit(broker)).message()] * size, broker=broker)
+    group.add_completion_callback(actor(broker, lambda: seen.append(broker.clerk.get("committed")), "done").message())
+    group.run()
+    return seen
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_group_counts_a_redelivered_member_once(broker: Broker, size: int) -> None:
+    seen = run_group(broker, size, Barriers())
+    die_during_task(broker, after_middleware=True)
+    SteppedWorker(broker).drain(broker.clerk)
+    assert (seen, jobs(broker)) == ([str(size)], [])
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_member_that_may_not_have_been_counted_fails_visibly(broker: Broker, monkeypatch: Any, dies: bool) -> None:
+    seen = run_group(broker, 2, barriers := Barriers())
+    monkeypatch.setattr(barriers, "decr", lambda *_: monkeypatch.undo() or 1 / 0)
+    if dies:
+        die_during_task(broker, after_middleware=True)
+    SteppedWorker(broker).drain(broker.clerk)
+    [job] = jobs(broker)
+    assert seen == [] and ("while counting it" if dies else "ZeroDivisionError") in job.error
+    broker.clerk.queue("default").retry_all()
+    SteppedWorker(broker).drain(broker.clerk)
+    assert (seen, jobs(broker)) == (["2"], [])
 
 
 @pytest.mark.parametrize("postpones", [False, True])

@@ -19,6 +19,7 @@ from twisted_kv.dramatiq import nested_actors
 from twisted_kv.dramatiq.consumer import JobConsumer
 from twisted_kv.dramatiq.delivery import JobDelivery, announce, is_temporary, log
 from twisted_kv.dramatiq.follow_ups import recover_result
+from twisted_kv.dramatiq.group_members import after_group_member, is_group_member
 from twisted_kv.dramatiq.stored_messages import outgoing, to_store, with_eta
 from twisted_kv.dramatiq.task_gate import TaskGate
 
@@ -180,6 +181,9 @@ class Broker(dramatiq.Broker):
             if delivery.is_abandoned or (signal == "skip_message" and delivery.has_run):
                 return
             delivery.has_run |= signal in ("process_message", "skip_message")
+            if signal == "process_message" and kwargs.get("exception") is None and is_group_member(delivery):
+                after_group_member(self, delivery, **kwargs)
+                return
         super().emit_after(signal, *args, **kwargs)
 
     def _start(self, delivery: JobDelivery) -> None:

@@ -150,8 +150,12 @@ class JobDelivery(dramatiq.MessageProxy):
             else:
                 self._followers.append(outgoing(message, delay, stored))
         except Exception as error:
-            self._send_error = describe_error(error)
+            self.fail_follow_up(error)
             raise
+
+    def fail_follow_up(self, error: Exception) -> None:
+        """Make the job fail when it ends, because something that follows the task is lost otherwise."""
+        self._send_error = describe_error(error)
 
     def conclude(self) -> bool:
         """Determine the outcome. Return whether it is only to finish the job, which can wait for the next request."""
