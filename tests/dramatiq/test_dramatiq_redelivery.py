@@ -20,7 +20,7 @@ from twisted_kv.blocking import BadRequest, LeaseLost, OutcomeUnknown, Unavailab
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
-from twisted_kv.dramatiq import Broker
+from twisted_kv.dramatiq import Broker, task_gate
 from twisted_kv.dramatiq.stored_messages import StoredMessage
 from twisted_kv.dramatiq.task_gate import TaskGate
 
@@ -196,7 +196,8 @@ def test_only_the_last_delivery_runs_alone_and_is_finished_at_once(broker: Broke
     assert message.is_alone and jobs(broker) == []
 
 
-def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it() -> None:
+def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it(monkeypatch: Any) -> None:
+    monkeypatch.setattr(task_gate, "DRAIN_SECONDS", LIMIT_SECONDS)
     gate, order, first = TaskGate(), [], object()
 
     def run(name: str) -> None:
@@ -215,6 +216,29 @@ def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it() -> None:
     assert order == ["alone"]
     gate.leave("alone")
     threads[1].join()
+
+
+@pytest.mark.parametrize("waiting", ["an earlier task", "the task that runs alone"])
+def test_a_task_can_wait_for_another_during_a_last_delivery(monkeypatch: Any, waiting: str) -> None:
+    monkeypatch.setattr(task_gate, "DRAIN_SECONDS", 0.01)
+    monkeypatch.setattr(task_gate, "ALONE_SECONDS", 0.01)
+    gate = TaskGate()
+
+    def enter(name: str) -> threading.Thread:
+        thread = threading.Thread(target=gate.enter, args=[name], kwargs={"alone": name == "alone"}, daemon=True)
+        thread.start()
+        return thread
+
+    if waiting == "an earlier task":
+        enter("earlier").join()
+    alone = enter("alone")
+    wait_until(lambda: gate._exclusive is not None)
+    awaited = enter("awaited")
+    wait_until(lambda: not awaited.is_alive())
+    gate.leave("earlier")
+    assert waiting != "an earlier task" or alone.is_alive()
+    gate.leave("awaited")
+    wait_until(lambda: not alone.is_alive())
 
 
 def test_retries_are_not_lost_deliveries(broker: Broker, worker: SteppedWorker) -> None:

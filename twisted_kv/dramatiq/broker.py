@@ -40,7 +40,7 @@ class Broker(dramatiq.Broker):
             the GIL for more than three quarters of this time looks like a dead worker.
         deliveries_max: the number of consecutive deliveries without a result after which a message becomes a failed
             job: at least 2, or None for no limit. The last delivery waits for the other tasks of its process to end
-            and runs alone, so that a message does not fail because another one kills the worker.
+            and runs alone for up to a minute, so that a message does not fail because another one kills the worker.
         failed_ttl: the number of seconds for which a failed job is kept, or None for no limit.
         middleware: the middleware to use, as for any Dramatiq broker.
 

@@ -3,32 +3,58 @@
 from __future__ import annotations
 
 import threading
+import time
+from typing import Final
+
+DRAIN_SECONDS: Final = 5.0
+"""New tasks wait this long for the running ones to end. The time doubles with each unsuccessful attempt."""
+ALONE_SECONDS: Final = 60.0
+"""New tasks wait this long for a task that runs alone."""
 
 
 class TaskGate:
-    """A readers-writer lock for tasks. No other task starts while one waits to run alone."""
+    """A readers-writer lock for tasks, whose readers wait only for a limited time.
+
+    A running task may take hours, or wait for the result of a task that has yet to start.
+    """
 
     def __init__(self) -> None:
         self._changed = threading.Condition(threading.Lock())
         self._running: set[int] = set()
         self._exclusive: int | None = None
+        self._closed_until = 0.0
 
     def enter(self, task: object, *, alone: bool) -> None:
         """Wait until a task may start."""
         with self._changed:
-            while self._exclusive is not None:
-                self._changed.wait()
             if alone:
+                self._changed.wait_for(lambda: self._exclusive is None)
                 self._exclusive = id(task)
-                while self._running:
-                    self._changed.wait()
+                self._drain()
+                self._closed_until = time.monotonic() + ALONE_SECONDS
+            else:
+                while self._exclusive is not None and (seconds := self._closed_until - time.monotonic()) > 0:
+                    self._changed.wait(seconds)
             self._running.add(id(task))
 
     def leave(self, task: object) -> None:
         """Record that a task has ended. Does nothing if it is not running."""
-        with self._changed:
-            self._running.discard(id(task))
-            if self._exclusive is not None:
+        self._running.discard(id(task))
+        if self._exclusive is not None:  # it is set before its task looks at the running ones
+            with self._changed:
                 self._changed.notify_all()
                 if self._exclusive == id(task):
                     self._exclusive = None
+
+    def _drain(self) -> None:
+        """Wait until no task runs. While a slow one prevents that, others may start."""
+        seconds = DRAIN_SECONDS
+        while True:
+            self._closed_until = time.monotonic() + seconds
+            if self._changed.wait_for(lambda: not self._running, seconds):
+                return
+            self._wait_for_end_of(self._running.copy())
+            seconds *= 2
+
+    def _wait_for_end_of(self, tasks: set[int]) -> None:
+        self._changed.wait_for(lambda: tasks.isdisjoint(self._running.copy()))
