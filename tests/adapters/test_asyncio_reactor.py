@@ -36,6 +36,23 @@ def on_a_loop(step: Any) -> Any:
     return asyncio.run(run())
 
 
+def test_only_an_earlier_call_restarts_the_timer_in_the_loop() -> None:
+    async def step(reactor: Any) -> None:
+        loop: Any = asyncio.get_running_loop()
+        readings = iter(range(10**6))  # a busy machine must not stretch the time between them
+        loop.time = reactor.seconds = lambda: 1e-6 * next(readings)
+        reactor.callLater(1000, print)
+        timers = [*loop._scheduled]
+        for _ in range(10):
+            reactor.callLater(2000, print)
+        assert loop._scheduled == timers
+        reactor.callLater(1, print)
+        assert [timer.when() < 2 for timer in loop._scheduled if not timer.cancelled()] == [True]
+        del loop.time
+
+    on_a_loop(step)
+
+
 def test_timers_do_not_follow_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """A timer must still fire when the wall clock is set back."""
 

@@ -19,7 +19,7 @@ OWNERS = {
     abstract: ("_tempDataBuffer",),
     tls: ("_aggregator", "_clock", "_flushReceiveBIO", "_tlsShutdownFinished"),
     endpoints: ("_wrappedFactory",),
-    asyncioreactor: ("_timerHandle",),
+    asyncioreactor: ("_reschedule", "_scheduledAt", "_timerHandle"),
     LogBeginner: ("_temporaryObserver",),
     posixbase: ("_doReadOrWrite",),
     base: ("_registerAsIOThread",),  # LoopReactor overrides it

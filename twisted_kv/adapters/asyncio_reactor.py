@@ -23,7 +23,12 @@ from twisted.internet.defer import Deferred
 from twisted_kv.adapters import client_log
 from twisted_kv.adapters.deferred import Clerk, clients_without_controllers
 from twisted_kv.adapters.steady_clock import seconds_since_boot
-from twisted_kv.scheduling.twisted_internals import cancel_loop_timer, with_tls_clock
+from twisted_kv.scheduling.twisted_internals import (
+    advance_loop_timer,
+    cancel_loop_timer,
+    has_loop_timer,
+    with_tls_clock,
+)
 from twisted_kv.scheduling.undelayed_call import UndelayedCall
 from twisted_kv.transport.resolver import Resolver
 
@@ -139,6 +144,10 @@ class LoopReactor(AsyncioSelectorReactor):
         return seconds_since_boot()
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if delay and has_loop_timer(self):
+            delayed = ReactorBase.callLater(self, delay, callable, *args, **kwargs)
+            advance_loop_timer(self, self._loop)
+            return delayed
         call_later: Callable[..., Any] = super().callLater
         if delay:
             return call_later(delay, callable, *args, **kwargs)

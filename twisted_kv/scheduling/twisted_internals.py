@@ -21,6 +21,8 @@ _APPLICATION_DATA: Final = b"\x17\x03\x03"
 _IS_FAST: Final = bool(_KINDS) and all(
     hasattr(Deferred(), name) for name in ("_callbacks", "_canceller", "_runCallbacks", "_runningCallbacks")
 )
+TIMER_SLACK_SECONDS: Final = 1e-4
+"""Less than the resolution of an event loop's timers."""
 
 
 def has_callbacks(deferred: Deferred[Any]) -> bool:
@@ -169,6 +171,21 @@ def poll(reactor: Any, timeout: float | None, now: Callable[[], float]) -> tuple
 def has_log_begun() -> bool:
     """Return whether the program has begun Twisted's log."""
     return getattr(globalLogBeginner, "_temporaryObserver", None) is None
+
+
+def has_loop_timer(reactor: Any) -> bool:
+    """Return whether a reactor for asyncio has a timer in its event loop that ``advance_loop_timer`` can restart."""
+    return getattr(reactor, "_scheduledAt", None) is not None and hasattr(reactor, "_reschedule")
+
+
+def advance_loop_timer(reactor: Any, loop: Any) -> None:
+    """Restart that timer if a delayed call is due earlier.
+
+    Twisted compares the two times exactly, although they come from separate clock readings. It therefore restarts the
+    timer for nearly every new call.
+    """
+    if reactor.timeout() + loop.time() < reactor._scheduledAt - TIMER_SLACK_SECONDS:
+        reactor._reschedule()
 
 
 def cancel_loop_timer(reactor: Any) -> None:
