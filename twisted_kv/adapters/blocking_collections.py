@@ -209,7 +209,8 @@ class JobQueue(Iterator[Job]):
         def begin(client: Any) -> Deferred[Any]:
             finishes = [partial(job._in_own_process, partial(job.wrapped.leave_block, None, None)) for job in old]
             calls = [_within_timeout(client.router, maybeDeferred(finish, client)) for finish in finishes]
-            return DeferredList(calls + [self._take(0, found, client) for _ in takes], consumeErrors=True)
+            queue = self._make(client)
+            return DeferredList(calls + [self._take(0, found, client, queue) for _ in takes], consumeErrors=True)
 
         try:
             ended = [result if succeeded else result.value for succeeded, result in self._background._call(begin)]
@@ -222,8 +223,10 @@ class JobQueue(Iterator[Job]):
         errors = {job: error for job, error in zip(old, ended, strict=False) if error is not None}
         return [job for job in ended if isinstance(job, Job)], errors
 
-    def _take(self, wait: Seconds | None, found: list[job_queue.Job], client: Any) -> Deferred[Job | None]:
-        taken: Deferred[Any] = self._make(client).next(wait=wait).addCallback(keep_in, found)
+    def _take(
+        self, wait: Seconds | None, found: list[job_queue.Job], client: Any, queue: job_queue.JobQueue | None = None
+    ) -> Deferred[Job | None]:
+        taken: Deferred[Any] = (queue or self._make(client)).next(wait=wait).addCallback(keep_in, found)
         return taken.addCallback(lambda job: None if job is None else self._wrap(client, job))
 
     def _wrap(self, client: Any, wrapped: job_queue.Job) -> Job:

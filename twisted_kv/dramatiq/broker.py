@@ -191,8 +191,8 @@ class Broker(dramatiq.Broker):
         _current.set(delivery)
         nested_actors.depth.set(0)  # a time limit can interrupt a task anywhere
         stored, attempt = delivery.stored, delivery.job.attempt
-        lost = stored.lost_deliveries(attempt)
-        if self._deliveries_max is not None and stored.has_had_last_delivery(attempt):
+        lost = stored.lost_deliveries(attempt) if attempt > 1 else 0
+        if attempt > 1 and self._deliveries_max is not None and stored.has_had_last_delivery(attempt):
             _reject(delivery, "the message has used its deliveries: each time, its worker died or lost the message")
         result = None
         if stored.is_committed:

@@ -178,11 +178,13 @@ class JobConsumer(dramatiq.Consumer):
 
     def _on_take(self, job: Job) -> None:
         """Runs in the Clerk's thread, so that a transaction with ``finish_in`` sees the new job at once."""
-        if (delivery := self._deliveries.get(job.wrapped.claim.value_key)) is not None:
+        if job.attempt > 1 and (delivery := self._deliveries.get(job.wrapped.claim.value_key)) is not None:
             delivery.adopt(job)
 
     def _is_adopted(self, job: Job) -> bool:
         """Return whether an earlier delivery has got this job, and store its outcome if that was too late before."""
+        if job.attempt == 1:
+            return False
         claim = job.wrapped.claim
         late, delivery = self._too_late.pop(claim.value_key, None), self._deliveries.get(claim.value_key)
         if late is not None and late.claim.is_held:

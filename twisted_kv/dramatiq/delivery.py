@@ -34,6 +34,9 @@ class _Outcome(NamedTuple):
     followers: tuple[Outgoing, ...] = ()
 
 
+_FINISH: Final = _Outcome()
+
+
 def is_temporary(error: KVError) -> bool:
     """Return whether a request that can safely be repeated may succeed later."""
     return error.retryable or not error.definite
@@ -61,6 +64,9 @@ class JobDelivery(dramatiq.MessageProxy):
 
     def __init__(self, broker: dramatiq.Broker, clerk: Clerk, stored: StoredMessage, job: Job, consumer: Any) -> None:
         super().__init__(stored.message)
+        # The worker reads these often, and the proxy's ``__getattr__`` is slow.
+        message = stored.message
+        self.queue_name, self.actor_name, self.message_id = message.queue_name, message.actor_name, message.message_id
         self.job = job
         self.stored = stored
         self.consumer = consumer
@@ -75,7 +81,7 @@ class JobDelivery(dramatiq.MessageProxy):
         self._retry: Outgoing | None = None
         self._followers: list[Outgoing] = []
         self._send_error: JobError | None = None
-        self._outcome = _Outcome()
+        self._outcome = _FINISH
 
     @property
     def claim(self) -> JobClaim:
@@ -174,7 +180,7 @@ class JobDelivery(dramatiq.MessageProxy):
         retry = None if failure or self.is_committed else self._retry
         self._outcome = _Outcome(failure, retry, tuple(self._followers))
         # If the finish of a last delivery were delayed, the next task could kill the worker and leave it the blame.
-        return self._outcome == _Outcome() and not (self.is_alone or self._is_removed or self._is_void)
+        return self._outcome == _FINISH and not (self.is_alone or self._is_removed or self._is_void)
 
     def store_outcome(self) -> bool:
         """Store the outcome and end the claim. Return False if the job has been taken again, cancelled or cleared.

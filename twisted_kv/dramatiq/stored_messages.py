@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from contextlib import suppress
 from datetime import timedelta
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -74,9 +73,10 @@ class StoredMessage(NamedTuple):
         if len(encoded) > bytes_max and (self.is_committed or self.checkpoint is not None):
             fields = {name: value for name, value in message.asdict().items() if name != "message_timestamp"}
             encoded = dramatiq.get_encoder().encode(fields)
-        with suppress(UnicodeDecodeError):
+        try:
             return encoded.decode()
-        return encoded
+        except UnicodeDecodeError:
+            return encoded
 
     def at(self, attempt: int, *, is_last: bool) -> StoredMessage:
         """Return the message with a new checkpoint."""
@@ -115,7 +115,9 @@ def with_eta(message: dramatiq.Message[Any], delay: int | timedelta | None) -> d
 
 
 def without_options(message: dramatiq.Message[Any], *names: str) -> dramatiq.Message[Any]:
-    """Return a copy of a message, or of the message of a proxy, without some options."""
+    """Return a message, or the message of a proxy, without some options. It is copied if necessary."""
+    if isinstance(message, dramatiq.Message) and message.options.keys().isdisjoint(names):
+        return message
     options = {name: value for name, value in message.options.items() if name not in names}
     return dataclasses.replace(message.copy(), options=options)
 

@@ -26,6 +26,11 @@ class TaskGate:
 
     def enter(self, task: object, *, alone: bool) -> None:
         """Wait until a task may start."""
+        if not alone:
+            self._running.add(id(task))
+            if self._exclusive is None:  # it is set before its task looks at the running ones
+                return
+            self.leave(task)
         with self._changed:
             if alone:
                 self._changed.wait_for(lambda: self._exclusive is None)
@@ -40,7 +45,7 @@ class TaskGate:
     def leave(self, task: object) -> None:
         """Record that a task has ended. Does nothing if it is not running."""
         self._running.discard(id(task))
-        if self._exclusive is not None:  # it is set before its task looks at the running ones
+        if self._exclusive is not None:
             with self._changed:
                 self._changed.notify_all()
                 if self._exclusive == id(task):

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail,
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, plain_text
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease, Seconds
-from twisted_kv.client.calls.new_counters import counter_keys, transact_with_counters
+from twisted_kv.client.calls.new_counters import transact_with_counters
 from twisted_kv.client.calls.new_jobs import NewJobs, id_keys
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import (
@@ -187,9 +187,13 @@ class KeyCalls(ABC):
             when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
         except TypeError:
             return fail(WrongType("conditions and steps must be given as lists"))
-        if counter_keys(then + otherwise):
-            return ensureDeferred(self._transact_with_counters(when, then, otherwise, timeout))
-        if any(isinstance(step, Enqueue) for step in then + otherwise):
+        has_jobs = False
+        for step in then + otherwise:
+            if isinstance(step, Enqueue):
+                has_jobs = True
+            elif isinstance(step, Increment) and step.ttl is not None:
+                return ensureDeferred(self._transact_with_counters(when, then, otherwise, timeout))
+        if has_jobs:
             return ensureDeferred(self._transact_with_jobs(when, then, otherwise, timeout))
         return self._router.transact(
             when, cast("Sequence[AnyStep]", then), cast("Sequence[AnyStep]", otherwise), timeout
@@ -329,7 +333,7 @@ class KeyCalls(ABC):
         jobs = await self._prepare_jobs([*then, *otherwise], deadline)
         used: set[str] = set()
         while True:
-            first, second = (jobs.expand(steps, used) for steps in (then, otherwise))
+            first, second = jobs.expand(then, used), jobs.expand(otherwise, used) if otherwise else []
             if not (when or any(first) or any(second)):
                 return Transacted(True, (None,) * len(then), 0)
             try:

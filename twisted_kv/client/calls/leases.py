@@ -172,6 +172,10 @@ class Lease:
 
     def end(self, wait_seconds: float = inf) -> Deferred[None]:
         """Revoke the lease, and wait at most ``wait_seconds`` for the servers."""
+        if self._revoked is None and not self._parts:  # as after each finished job: there is nothing to wait for
+            self.renewal_timer.stop()
+            self._is_ended, self._revoked = True, succeed(None)
+            return succeed(None)
         if self._revoked is None:
             self._revoked = ensureDeferred(self._revoke())
         waiting: Deferred[None] = Deferred()
@@ -296,8 +300,11 @@ class Lease:
 
     def _ends_at(self) -> float:
         """Return the time until which the client can rely on the lease."""
-        parts = [*self._parts.values()]  # at once: the threads of blocking clients ask, too
-        return min([part.renewed_at for part in parts], default=inf) + self.ttl
+        oldest = inf
+        for part in [*self._parts.values()]:  # at once: the threads of blocking clients ask, too
+            if part.renewed_at < oldest:
+                oldest = part.renewed_at
+        return oldest + self.ttl
 
     def _is_due(self, part: _Part) -> bool:
         """Return whether it is time to renew the lease in a shard."""

@@ -83,7 +83,7 @@ class NewJobs:
             if not isinstance(step, Enqueue):
                 parts.append([step])
                 continue
-            keys = id_keys([step])
+            keys = () if step.id is None else id_keys([step])
             parts.append(self.add(step)[1] if seen.isdisjoint(keys) else [])
             seen.update(keys)
             if isinstance(step, TrackedEnqueue):

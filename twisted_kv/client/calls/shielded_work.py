@@ -52,11 +52,11 @@ class ShieldedWork:
 
     def resume(self, kind: Hashable, deadline: float) -> Deferred[Any] | None:
         """Wait for the oldest work of this kind for which nobody waits. Return None if there is none."""
-        work = next((each for each in self._abandoned if each.kind == kind), None)
-        if work is None:
-            return None
-        del self._abandoned[work]
-        return self._begin_wait(work, deadline)
+        for work in self._abandoned:
+            if work.kind == kind:
+                del self._abandoned[work]
+                return self._begin_wait(work, deadline)
+        return None
 
     def close(self) -> None:
         """Fail all waits with Closed, and leave nothing in the reactor."""
