@@ -9,7 +9,8 @@ from typing import Any
 
 import dramatiq
 import pytest
-from dramatiq.middleware import SkipMessage
+from dramatiq.middleware import GroupCallbacks, SkipMessage
+from dramatiq.rate_limits.backends import StubBackend as Barriers
 from dramatiq.results import Results
 from dramatiq.results.backends import StubBackend
 from twisted.internet.defer import fail
@@ -18,7 +19,8 @@ from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, SteppedWorker, expire
 from twisted_kv.blocking import BadRequest, LeaseLost, OutcomeUnknown, Unavailable
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.job_queue import JobQueue
-from twisted_kv.dramatiq import Broker
+from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.dramatiq import Broker, task_gate
 from twisted_kv.dramatiq.stored_messages import StoredMessage
 from twisted_kv.dramatiq.task_gate import TaskGate
 
@@ -44,12 +46,14 @@ def commit(broker: Broker) -> None:
     broker.clerk.transaction(lambda tx: (tx.increment("committed"), broker.finish_in(tx)))
 
 
-def die_during_task(broker: Broker) -> Any:
+def die_during_task(broker: Broker, *, after_middleware: bool = False) -> Any:
     """Let a worker run the next task without acknowledging it."""
     worker = SteppedWorker(broker)
     message = worker.receive()
     broker.emit_before("process_message", message)
     result = broker.get_actor(message.actor_name)(*message.args)
+    if after_middleware:
+        broker.emit_after("process_message", message, result=result)
     expire(broker.clerk, message.job)
     broker.emit_before("ack", message)
     broker._gate.leave(message)
@@ -192,7 +196,8 @@ def test_only_the_last_delivery_runs_alone_and_is_finished_at_once(broker: Broke
     assert message.is_alone and jobs(broker) == []
 
 
-def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it() -> None:
+def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it(monkeypatch: Any) -> None:
+    monkeypatch.setattr(task_gate, "DRAIN_SECONDS", LIMIT_SECONDS)
     gate, order, first = TaskGate(), [], object()
 
     def run(name: str) -> None:
@@ -211,6 +216,29 @@ def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it() -> None:
     assert order == ["alone"]
     gate.leave("alone")
     threads[1].join()
+
+
+@pytest.mark.parametrize("waiting", ["an earlier task", "the task that runs alone"])
+def test_a_task_can_wait_for_another_during_a_last_delivery(monkeypatch: Any, waiting: str) -> None:
+    monkeypatch.setattr(task_gate, "DRAIN_SECONDS", 0.01)
+    monkeypatch.setattr(task_gate, "ALONE_SECONDS", 0.01)
+    gate = TaskGate()
+
+    def enter(name: str) -> threading.Thread:
+        thread = threading.Thread(target=gate.enter, args=[name], kwargs={"alone": name == "alone"}, daemon=True)
+        thread.start()
+        return thread
+
+    if waiting == "an earlier task":
+        enter("earlier").join()
+    alone = enter("alone")
+    wait_until(lambda: gate._exclusive is not None)
+    awaited = enter("awaited")
+    wait_until(lambda: not awaited.is_alive())
+    gate.leave("earlier")
+    assert waiting != "an earlier task" or alone.is_alive()
+    gate.leave("awaited")
+    wait_until(lambda: not alone.is_alive())
 
 
 def test_retries_are_not_lost_deliveries(broker: Broker, worker: SteppedWorker) -> None:
@@ -265,6 +293,38 @@ def test_what_follows_a_commit_continues_or_fails_visibly(broker: Broker, follow
     assert (got, jobs(broker), broker.clerk.get("committed")) == (["receipt" if result == "stored" else None], [], "1")
 
 
+def run_group(broker: Broker, size: int, barriers: Barriers) -> list[str]:
+    """Send a group of identical messages. Return a list that gets the number of commits at each callback."""
+    seen: list[str] = []
+    broker.add_middleware(GroupCallbacks(barriers))
+    group = dramatiq.group([actor(broker, lambda: commit(broker)).message()] * size, broker=broker)
+    group.add_completion_callback(actor(broker, lambda: seen.append(broker.clerk.get("committed")), "done").message())
+    group.run()
+    return seen
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_group_counts_a_redelivered_member_once(broker: Broker, size: int) -> None:
+    seen = run_group(broker, size, Barriers())
+    die_during_task(broker, after_middleware=True)
+    SteppedWorker(broker).drain(broker.clerk)
+    assert (seen, jobs(broker)) == ([str(size)], [])
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_member_that_may_not_have_been_counted_fails_visibly(broker: Broker, monkeypatch: Any, dies: bool) -> None:
+    seen = run_group(broker, 2, barriers := Barriers())
+    monkeypatch.setattr(barriers, "decr", lambda *_: monkeypatch.undo() or 1 / 0)
+    if dies:
+        die_during_task(broker, after_middleware=True)
+    SteppedWorker(broker).drain(broker.clerk)
+    [job] = jobs(broker)
+    assert seen == [] and ("while counting it" if dies else "ZeroDivisionError") in job.error
+    broker.clerk.queue("default").retry_all()
+    SteppedWorker(broker).drain(broker.clerk)
+    assert (seen, jobs(broker)) == (["2"], [])
+
+
 @pytest.mark.parametrize("postpones", [False, True])
 def test_the_middleware_of_other_packages_runs_after_a_commit(broker: Broker, postpones: bool) -> None:
     ended, refusals = [], []
@@ -312,6 +372,19 @@ def test_trouble_after_a_commit_leaves_a_failed_job(broker: Broker, monkeypatch:
     [job] = jobs(broker)
     error = {"unknown outcome": "the result is gone", "result is no JSON": "TypeError"}.get(trouble, "ZeroDivision")
     assert job.state == "failed" and error in job.error and broker.clerk.get("committed") == "1"
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_message_of_the_maximum_size_can_commit(broker: Broker, dies: bool) -> None:
+    followed: list[None] = []
+    follow = actor(broker, lambda: followed.append(None), "follow")
+    task = actor(broker, lambda _: commit(broker), pipe_ignore=True, max_retries=0)
+    message = task.message_with_options(args=("",), pipe_target=follow.message().asdict())
+    broker.enqueue(message.copy(args=("x" * (VALUE_BYTES_DEFAULT - len(message.encode())),)))
+    if dies:
+        die_during_task(broker)
+    SteppedWorker(broker).drain(broker.clerk)
+    assert (broker.clerk.get("committed"), len(followed), len(jobs(broker))) == ("1", 1, 0)
 
 
 def test_a_stopping_worker_uses_no_delivery_of_the_messages_that_it_has_not_started(broker: Broker, start: Any) -> None:

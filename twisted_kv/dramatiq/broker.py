@@ -19,6 +19,7 @@ from twisted_kv.dramatiq import nested_actors
 from twisted_kv.dramatiq.consumer import JobConsumer
 from twisted_kv.dramatiq.delivery import JobDelivery, announce, is_temporary, log
 from twisted_kv.dramatiq.follow_ups import recover_result
+from twisted_kv.dramatiq.group_members import after_group_member, is_group_member
 from twisted_kv.dramatiq.stored_messages import outgoing, to_store, with_eta
 from twisted_kv.dramatiq.task_gate import TaskGate
 
@@ -39,7 +40,7 @@ class Broker(dramatiq.Broker):
             the GIL for more than three quarters of this time looks like a dead worker.
         deliveries_max: the number of consecutive deliveries without a result after which a message becomes a failed
             job: at least 2, or None for no limit. The last delivery waits for the other tasks of its process to end
-            and runs alone, so that a message does not fail because another one kills the worker.
+            and runs alone for up to a minute, so that a message does not fail because another one kills the worker.
         failed_ttl: the number of seconds for which a failed job is kept, or None for no limit.
         middleware: the middleware to use, as for any Dramatiq broker.
 
@@ -180,6 +181,9 @@ class Broker(dramatiq.Broker):
             if delivery.is_abandoned or (signal == "skip_message" and delivery.has_run):
                 return
             delivery.has_run |= signal in ("process_message", "skip_message")
+            if signal == "process_message" and kwargs.get("exception") is None and is_group_member(delivery):
+                after_group_member(self, delivery, **kwargs)
+                return
         super().emit_after(signal, *args, **kwargs)
 
     def _start(self, delivery: JobDelivery) -> None:
@@ -187,8 +191,8 @@ class Broker(dramatiq.Broker):
         _current.set(delivery)
         nested_actors.depth.set(0)  # a time limit can interrupt a task anywhere
         stored, attempt = delivery.stored, delivery.job.attempt
-        lost = stored.lost_deliveries(attempt)
-        if self._deliveries_max is not None and stored.has_had_last_delivery(attempt):
+        lost = stored.lost_deliveries(attempt) if attempt > 1 else 0
+        if attempt > 1 and self._deliveries_max is not None and stored.has_had_last_delivery(attempt):
             _reject(delivery, "the message has used its deliveries: each time, its worker died or lost the message")
         result = None
         if stored.is_committed:

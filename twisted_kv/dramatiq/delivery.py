@@ -34,6 +34,9 @@ class _Outcome(NamedTuple):
     followers: tuple[Outgoing, ...] = ()
 
 
+_FINISH: Final = _Outcome()
+
+
 def is_temporary(error: KVError) -> bool:
     """Return whether a request that can safely be repeated may succeed later."""
     return error.retryable or not error.definite
@@ -61,6 +64,9 @@ class JobDelivery(dramatiq.MessageProxy):
 
     def __init__(self, broker: dramatiq.Broker, clerk: Clerk, stored: StoredMessage, job: Job, consumer: Any) -> None:
         super().__init__(stored.message)
+        # The worker reads these often, and the proxy's ``__getattr__`` is slow.
+        message = stored.message
+        self.queue_name, self.actor_name, self.message_id = message.queue_name, message.actor_name, message.message_id
         self.job = job
         self.stored = stored
         self.consumer = consumer
@@ -75,7 +81,7 @@ class JobDelivery(dramatiq.MessageProxy):
         self._retry: Outgoing | None = None
         self._followers: list[Outgoing] = []
         self._send_error: JobError | None = None
-        self._outcome = _Outcome()
+        self._outcome = _FINISH
 
     @property
     def claim(self) -> JobClaim:
@@ -113,7 +119,7 @@ class JobDelivery(dramatiq.MessageProxy):
     def record_last_delivery(self) -> bool:
         """Store that the task now starts for the last time. Return False if the worker has lost the job."""
         job = self.job
-        value = self._pristine().at(job.attempt, is_last=True).encode()
+        value = self._pristine().at(job.attempt, is_last=True).encode(self.claim.value_bytes_max)
         if is_stored := job.call(lambda: ensureDeferred(job.wrapped.claim.replace_value(value))):
             self._value = value
         return is_stored
@@ -121,7 +127,7 @@ class JobDelivery(dramatiq.MessageProxy):
     def job_fence(self) -> JobFence:
         """Return what ``finish_in`` demands and does. If something follows the task, the job stays until the ack."""
         stays = has_follow_ups(self.broker, self) or has_foreign_middleware(self.broker)
-        value = self._pristine()._replace(is_committed=True).encode() if stays else None
+        value = self._pristine()._replace(is_committed=True).encode(self.claim.value_bytes_max) if stays else None
 
         def on_commit() -> None:
             self.is_committed, self._is_removed, self._value = True, not stays, value
@@ -145,12 +151,17 @@ class JobDelivery(dramatiq.MessageProxy):
         try:
             stored = to_store(message, delay)
             if self.is_same(message) and not (self._retry or self.failed):
-                self._retry = outgoing(message, delay, stored.at(self.job.attempt, is_last=False))
+                stored = stored.at(self.job.attempt, is_last=False)
+                self._retry = outgoing(message, delay, stored, self.claim.value_bytes_max)
             else:
                 self._followers.append(outgoing(message, delay, stored))
         except Exception as error:
-            self._send_error = describe_error(error)
+            self.fail_follow_up(error)
             raise
+
+    def fail_follow_up(self, error: Exception) -> None:
+        """Make the job fail when it ends, because something that follows the task is lost otherwise."""
+        self._send_error = describe_error(error)
 
     def conclude(self) -> bool:
         """Determine the outcome. Return whether it is only to finish the job, which can wait for the next request."""
@@ -169,7 +180,7 @@ class JobDelivery(dramatiq.MessageProxy):
         retry = None if failure or self.is_committed else self._retry
         self._outcome = _Outcome(failure, retry, tuple(self._followers))
         # If the finish of a last delivery were delayed, the next task could kill the worker and leave it the blame.
-        return self._outcome == _Outcome() and not (self.is_alone or self._is_removed or self._is_void)
+        return self._outcome == _FINISH and not (self.is_alone or self._is_removed or self._is_void)
 
     def store_outcome(self) -> bool:
         """Store the outcome and end the claim. Return False if the job has been taken again, cancelled or cleared.
@@ -229,7 +240,7 @@ class JobDelivery(dramatiq.MessageProxy):
             return not sends or bool(self._clerk.transact(then=sends))
         if failure is not None:
             message = without_options(self._pristine().message, "retries", "traceback")
-            value = StoredMessage(message, self.is_committed).encode()
+            value = StoredMessage(message, self.is_committed).encode(self.claim.value_bytes_max)
 
         def execute() -> Deferred[bool]:
             claim = job.wrapped.claim
