@@ -18,7 +18,8 @@ from twisted_kv.state_machine.controller_commands import Leave, Move
 
 
 def member(*copies):
-    return [MemberStatus(pending=[PendingShard(shard=shard, phase=phase, gid=gid) for shard, phase, gid in copies])]
+    pending = [PendingShard(shard=shard, phase=phase, gid=gid) for shard, phase, gid in copies]
+    return [MemberStatus(pending=pending, configuration=5)]
 
 
 def test_each_kind_of_stalled_move_is_found_and_explained():
@@ -35,10 +36,14 @@ def test_each_kind_of_stalled_move_is_found_and_explained():
 
 
 def test_the_shards_that_a_dead_destination_already_has_are_listed():
-    groups = {1: member((1, "handing", 2)), 2: []}
-    _, only = find_stalled_moves(groups, {2}, {1: 2}, owners=(1, 2, 2, 2))
+    """Shard 4 is still moving between two other groups, and group 9 was switched off after it had left."""
+    groups = {1: member((1, "handing", 2), (4, "handing", 3)), 2: [], 3: member((4, "pulling", 1)), 9: []}
+    config = ConfigurationStatus(num=5, shards=[1, 2, 2, 2, 2])
+    served, only = find_stalled_moves(groups, {2}, {1: 2}, config)
     assert only == StalledMove(2, 2, False, False, [2, 3])
-    assert find_stalled_moves({1: member(), 2: []}, {2}, {}, owners=(1, 2)) == []
+    assert find_stalled_moves({1: member(), 2: []}, {2}, {}, config) == []
+    not_applied = ConfigurationStatus(num=6, shards=config.shards)
+    assert find_stalled_moves(groups, {2}, {1: 2}, not_applied) == [served]
 
 
 @pytest.mark.parametrize(("owners", "severity"), [([1, 2], Severity.DEGRADED), ([2, 2], Severity.OUTAGE)])

@@ -16,7 +16,7 @@ from twisted_kv.placement.balance import ShardLoad
 from twisted_kv.placement.layout import Action, HostProgram, Timing
 from twisted_kv.placement.occupancy import Occupancy
 from twisted_kv.placement.survival import failures_survived
-from twisted_kv.state_machine.controller_commands import Join, Readdress
+from twisted_kv.state_machine.controller_commands import Join, Leave, Readdress
 from twisted_kv.state_machine.members import GroupMember, formed_members
 
 GB = 10**9
@@ -277,6 +277,8 @@ def test_the_advice_comes_at_once_if_all_hosts_of_a_group_are_silent_and_removed
     assert "blocked" not in dict(texts(cluster.settle()))
     cluster.remove_host(name)
     assert "twisted-kv leave 1 cancels" in dict(texts(cluster.settle()))["blocked"]
+    cluster.commit(change=Leave((1,)))
+    assert not [text for _, text in texts(cluster.steps()) if "twisted-kv leave" in text]
 
 
 def test_voters_move_into_a_new_zone():

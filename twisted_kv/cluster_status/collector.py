@@ -153,7 +153,7 @@ class StatusCollector:
             without_room=find_full_disks(members, by_group),
             ownerless=config.shards.count(NO_GROUP) if is_confirmed else 0,
             gone=find_gone_shards(by_group),
-            stalled_moves=find_stalled_moves(by_group, unserved, open_moves, config.shards),
+            stalled_moves=find_stalled_moves(by_group, unserved, open_moves, config),
             not_joined=_find_not_joined(members, groups) if is_confirmed else {},
             ahead=ahead,
             joining=[learner for learner in learners if not learner.spare],

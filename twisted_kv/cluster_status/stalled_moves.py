@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 
 from twisted_kv.cluster_status.number_ranges import format_ranges
-from twisted_kv.cluster_status.report import Groups, StalledMove, representative_member
+from twisted_kv.cluster_status.report import ConfigurationStatus, Groups, StalledMove, representative_member
 
 
 def find_stalled_moves(
-    groups: Groups, unserved: Collection[object], open_moves: Mapping[int, int], owners: Sequence[int] = ()
+    groups: Groups,
+    unserved: Collection[object],
+    open_moves: Mapping[int, int],
+    config: ConfigurationStatus | None = None,
 ) -> list[StalledMove]:
     """Return the moves to and from the groups that cannot serve, or of which no server responds.
 
     Args:
         open_moves: shard → destination of each move that can be cancelled, according to the controllers.
-        owners: the gid of each shard. If only one destination is down, the shards that it already has are listed too.
+        config: the newest one. If only one destination is down, the shards that it already has are listed too.
     """
     working = {gid: representative_member(each) for gid, each in groups.items() if each and gid not in unserved}
     stalled = [(gid, copy) for gid in working for copy in working[gid].pending if copy.gid and copy.gid not in working]
@@ -28,10 +31,11 @@ def find_stalled_moves(
     for _, copy in stalled:
         if copy.phase == "pulling" and (copy.gid, copy.shard) not in kept:
             found.setdefault((copy.gid, copy.gid, False, False), []).append(copy.shard)
-    down = groups.keys() - working.keys()
-    if len(down) == 1 and kept and not any(each.pending_untold for each in working.values()):
-        for shard, gid in enumerate(owners):
-            if gid in down and (gid, shard) not in kept:
+    down = groups.keys() & unserved
+    if config and kept and len(down) == 1 and all(each.has_configuration(config.num) for each in working.values()):
+        moving = {copy.shard for each in working.values() for copy in each.pending if copy.phase != "owed"}
+        for shard, gid in enumerate(config.shards):
+            if gid in down and shard not in moving:
                 found.setdefault((gid, gid, False, False), []).append(shard)
     return [StalledMove(*key, sorted({*shards})) for key, shards in sorted(found.items())]
 

@@ -179,7 +179,9 @@ class _Repair:
 
     def _explain_missing_leader(self) -> PlacementStep:
         servers = self._occupancy.needed(self._gid).values()
-        are_removed = all(each.host.row.state == "leaving" and not each.host.answers for each in servers)
+        are_removed = self._gid in self._layout.configuration.groups and all(
+            each.host.row.state == "leaving" and not each.host.answers for each in servers
+        )
         lost = [each.host.name for each in servers if each.host.is_lost or are_removed]
         if 2 * len(lost) >= len(servers):
             way_out = "run twisted-kv recover on one of its hosts" if len(lost) < len(servers) else "restore a backup"
