@@ -278,7 +278,7 @@ def test_the_advice_comes_at_once_if_all_hosts_of_a_group_are_silent_and_removed
     cluster.remove_host(name)
     assert "twisted-kv leave 1 cancels" in dict(texts(cluster.settle()))["blocked"]
     cluster.commit(change=Leave((1,)))
-    assert not [text for _, text in texts(cluster.steps()) if "twisted-kv leave" in text]
+    assert not [text for _, text in texts(cluster.steps()[1]) if "twisted-kv leave" in text]
 
 
 def test_voters_move_into_a_new_zone():
