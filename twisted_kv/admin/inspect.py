@@ -24,7 +24,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, Write
 from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_controller import CLUSTER_SPACE, CONFIGURATION_SPACE
@@ -285,6 +285,8 @@ def decode_command(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
     if isinstance(command, CommitSteps):
         return {"kind": kind, "steps": [_commit_step(each, with_values) for each in command.steps]}
     fields = msgspec.structs.asdict(command)
+    if isinstance(command, AdoptUsers):
+        fields["users"] = msgspec.json.decode(command.users.to_json())
     if "runs" in fields:
         fields["rows"] = len(fields.get("rows", ())) + sum(run.row_count for run in fields.pop("runs"))
     return {"kind": kind, **msgspec.to_builtins(fields)}
