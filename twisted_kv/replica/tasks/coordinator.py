@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
@@ -68,6 +68,23 @@ IN_ORDER_SECONDS_MAX = 1.5
 
 _SILENT: Final = "it has not answered"
 _LOCKED: Final = "other transactions have locked them"
+
+
+class Voted(NamedTuple):
+    """How the voting on a transaction went, for the list of slow requests.
+
+    Attributes:
+        caller: the user who sent the transaction.
+        seconds: the time from its Begin to its decision, as far as this leader saw it.
+        gid: the group for which it waited longest.
+        locked_key: a key of the transaction that others had locked there; None if it waited only for the response.
+    """
+
+    id: TransactionId
+    caller: str
+    seconds: float
+    gid: int
+    locked_key: str | None
 
 
 @dataclass(slots=True)
@@ -126,7 +143,11 @@ class _Voting:
 
 
 class Coordinator:
-    """The two-phase commits of one member of a group."""
+    """The two-phase commits of one member of a group.
+
+    Attributes:
+        on_voted: called for each transaction when this leader has its decision.
+    """
 
     def __init__(
         self,
@@ -150,6 +171,7 @@ class Coordinator:
         self._long_work = long_work
         self._doubted_until: dict[int, float] = {}
         self._doubting = 0
+        self.on_voted: Callable[[Voted], None] = lambda _: None
         self._checks = Periodic(clock, CHECK_SECONDS, self._check)
 
     def start(self) -> None:
@@ -233,7 +255,7 @@ class Coordinator:
         """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
         voting = self._votings[id_] = await in_turns(self._begin_voting(id_, row), self._clock)
         voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
-        all_shards = sorted({*voting.shards.values()})
+        all_shards, began = sorted({*voting.shards.values()}), self._clock.seconds()
         try:
             while self._is_open(id_):
                 groups = self._groups_of([shard for shard in all_shards if shard not in voting.votes])
@@ -243,6 +265,8 @@ class Coordinator:
                     await in_turns(voting.divide(row, [*groups.values()]), self._clock)
                 else:
                     await self._ask(voting, {gid: voting.parts[shards] for gid, shards in sorted(groups.items())})
+            gid = min(voting.waits_for, default=self._gid)
+            self.on_voted(Voted(id_, row.caller, self._clock.seconds() - began, gid, None))
         finally:
             del self._votings[id_]
 
