@@ -143,8 +143,9 @@ def test_list_status_and_console_agree(monkeypatch, shown, group, statuses, text
 @pytest.mark.parametrize("words", [("list", "--wait"), ("list", "--hosts", "9"), ("remove", "kv2")])
 def test_a_timeout_ends_the_waiting(monkeypatch, words):
     shown = three_hosts(StepSummary(Action.WAIT, "group 1 has no leader"), third="leaving")
-    with pytest.raises(Unavailable, match=r"after --timeout 5, .*; waiting: group 1 has no leader"):
+    with pytest.raises(Unavailable, match=r"after --timeout 5, .*; waiting: group 1 has no leader") as raised:
         run_with(monkeypatch, shown, "--timeout", "5", "host", *words)
+    assert "nothing happened" not in error_line(raised.value)
 
 
 def test_controllers_that_do_not_answer_are_not_asked_again_at_the_end_of_the_timeout():

@@ -33,7 +33,7 @@ from twisted_kv.placement.balance import Imbalance, find_imbalance
 from twisted_kv.placement.layout import ObservedGroup, group_text
 from twisted_kv.placement.survival import find_needed_hosts
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.controller.config_changes import moved_shards
+from twisted_kv.state_machine.controller.config_changes import moved_shards, placing_nums
 from twisted_kv.state_machine.members import CONTROLLERS, MembersReport
 from twisted_kv.transport.protocol import (
     ADM_HOSTS,
@@ -240,7 +240,7 @@ class HostAdmin:
             if any(load.is_moving or load.configuration != newest.num for load in loads):
                 raise Unavailable("shards are moving, so the load cannot be measured yet")
             meter.add(self._clock.seconds(), dict(zip(newest.groups, loads, strict=True)), newest, 0)
-        nums = {holder.num - before for holder in newest.holders if holder is not None for before in (0, 1)}
+        nums = {num - before for num in placing_nums(newest) for before in (0, 1)}
         history = {num: await self._clerk.query(num, timeout=self._seconds) for num in sorted(nums)}
         return newest, find_imbalance(newest.shards, meter.loads(len(newest.shards)), moved_shards(newest, history))
 

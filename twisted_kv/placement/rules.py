@@ -185,7 +185,7 @@ class _Repair:
         lost = [each.host.name for each in servers if each.host.is_lost or are_removed]
         if 2 * len(lost) >= len(servers):
             way_out = "run twisted-kv recover on one of its hosts" if len(lost) < len(servers) else "restore a backup"
-            if self._gid != CONTROLLERS and len(lost) == len(servers):
+            if self._gid in self._layout.configuration.groups and len(lost) == len(servers):
                 way_out += f". If it was new, twisted-kv leave {self._gid} cancels the moves to it"
             text = f"{self._name} has no majority without {', '.join(lost)}: bring that back, or else {way_out}"
             return self._step(Action.BLOCKED, text)

@@ -359,7 +359,7 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
                 ) from None
             overview = msgspec.structs.replace(before, hosts=())
         if not (cancel or has_ended(overview)):
-            raise _timed_out(options, overview, f"the removal of {name} goes on, so do not switch anything off yet")
+            raise _timed_out(options, overview, f"the removal of {name} continues, so do not switch anything off yet")
         kept, leaving = hosts_in(overview, "active"), hosts_in(overview, "leaving")
         if options.as_json:
             render.write_json({"hosts": names, "removed": not (kept or leaving)})
@@ -411,7 +411,7 @@ def replace_server(options: ConnectionOptions, name: str) -> int:
 
         overview = await admin.wait(has_ended, _Progress().show, options.timeout)
         if not has_ended(overview):
-            raise _timed_out(options, overview, f"{old.name} is removed, and its replacement goes on")
+            raise _timed_out(options, overview, f"{old.name} is removed, and its replacement continues")
         blocked = find_blocked(overview)
         if options.as_json:
             render.write_json({"server": old.name, "replaced": not blocked})
@@ -579,7 +579,8 @@ def _blocked_steps(overview: Overview) -> list[str]:
 
 
 def _timed_out(options: ConnectionOptions, overview: Overview, state: str) -> Unavailable:
-    return Unavailable("; ".join([f"after --timeout {options.timeout:g}, {state}", *_lines_of(overview)[:1]]))
+    advice = "run twisted-kv host list --wait to wait again"
+    return Unavailable("; ".join([f"after --timeout {options.timeout:g}, {state}", *_lines_of(overview)[:1], advice]))
 
 
 def _is_in_reserve(host: HostSummary) -> bool:

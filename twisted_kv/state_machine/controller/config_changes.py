@@ -28,6 +28,7 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
 )
 
+RECENT_CONFIGURATIONS: Final = 100
 NOT_LOST_ADVICE: Final = (
     "If they are of an earlier recovery, take a backup, stop them, and repeat this. If this recovery was not needed, "
     "stop its server, move its directory away, and start it again"
@@ -112,14 +113,23 @@ def _exchange(newest: Configuration, change: Exchange) -> Configuration | Refuse
     return newest if shards[first] == shards[second] else next_configuration(newest, newest.members, shards)
 
 
+def placing_nums(newest: Configuration) -> set[int]:
+    """Return the numbers of the configurations that may have put a shard where it is.
+
+    A cancellation leaves no trace in the holders, so only the last RECENT_CONFIGURATIONS are searched for one.
+    """
+    recent = range(max(1, newest.num - RECENT_CONFIGURATIONS + 1), newest.num + 1)
+    return {holder.num for holder in newest.holders if holder is not None}.union(recent)
+
+
 def moved_shards(newest: Configuration, history: Mapping[int, Configuration] | Sequence[Configuration]) -> set[int]:
     """Return the shards that are where a Move has put them; no other change gives a single shard to a present group.
 
     Args:
-        history: number → configuration. Those in which a shard got its holder are needed, and the ones before these.
+        history: number → configuration. Those of ``placing_nums`` are needed, and the ones before these.
     """
     moved: set[int] = set()
-    for num in {holder.num for holder in newest.holders if holder is not None}:
+    for num in placing_nums(newest):
         before, after = history[num - 1], history[num]
         changed = [shard for shard, gid in enumerate(after.shards) if gid != before.shards[shard]]
         if (
