@@ -62,7 +62,7 @@ class State(NamedTuple):
     grants: frozenset = frozenset()  # (source's num, taker) of the freezes that were allowed, and may be logged late
     dead: int = NOBODY
     is_abandoned: bool = False
-    known_old: frozenset = frozenset()  # the old groups that have reached the controllers
+    arrivals: frozenset = frozenset()  # (gid, newest configuration) when an old group first reached the controllers
     newest: int = 0  # the version of the data that was served last
 
 
@@ -70,6 +70,8 @@ class Scenario(NamedTuple):
     changes: int
     groups: int = 3
     old: tuple[int, ...] = ()  # these groups begin at feature level 3, and are upgraded at any time
+    can_upgrade: bool = True
+    can_forget: bool = False  # an old group may fetch configurations without a recorded arrival, as after a recovery
     can_park: bool = False
     can_rejoin: bool = False
     can_die: bool = False
@@ -83,6 +85,8 @@ SCENARIOS = {
     "rejoined": Scenario(4, groups=2, can_rejoin=True, can_park=True),
     "old source": Scenario(3, old=(0,)),
     "old destination": Scenario(4, groups=2, old=(1,)),
+    "never upgraded": Scenario(4, old=(1,), can_upgrade=False),
+    "forgotten arrival": Scenario(4, groups=2, old=(1,), can_forget=True),
     "abandoned": Scenario(3, can_die=True, can_abandon=True),
     "stuck under 0.3.0": Scenario(3, groups=2, old=(0, 1), can_die=True, can_abandon=True),
 }
@@ -93,8 +97,10 @@ RULES = {
     "source-must-ask": "old source",
     "destination-gives-up": "moves",
     "committed-move-blocks": "moves",
-    "ambiguous-old-destination": "old destination",
-    "old-pull-is-checked": "old destination",
+    "ambiguous-old-destination": "forgotten arrival",
+    "old-pull-is-checked": "forgotten arrival",
+    "old-arrival-commits": "never upgraded",
+    "cancelled-moves-are-hidden": "never upgraded",
     "parked-copy-is-offered": "parked",
     "rejoin-is-committed": "rejoined",
     "lost-group-gets-nothing": "abandoned",
@@ -117,13 +123,26 @@ class Model:
     def is_open(self, state: State) -> bool:
         """An old destination is recognized only when it has reached the controllers."""
         _, holder, source = state.history[-1]
-        if holder.gid in state.known_old and state.reports[holder.gid] is None:
+        is_old = holder.gid in dict(state.arrivals) and state.reports[holder.gid] is None
+        if is_old and self.without != "old-arrival-commits":
             return False
         if source is None or (source.gid == holder.gid and self.without != "rejoin-is-committed"):
             return False
         report = 0 if self.without == "source-must-ask" else state.reports[source.gid]
         is_committed = state.committed >= holder.num and self.without != "no-cancel-after-commit"
         return report is not None and holder.num > report and not is_committed and not self.is_lost(state, source)
+
+    def view(self, state: State, gid: int, num: int) -> Configuration:
+        """Return a configuration without a move to an old group that was cancelled before the group arrived."""
+        configuration, arrived = state.history[num], dict(state.arrivals).get(gid, 0)
+        if arrived <= num or configuration.holder.gid != gid or self.without == "cancelled-moves-are-hidden":
+            return configuration
+        owner, source = state.history[arrived].holder, configuration.source
+        while owner.num > configuration.holder.num:
+            owner = state.history[owner.num].source
+        if owner == configuration.holder:
+            return configuration
+        return Configuration(source.gid, source, state.history[source.num].source)
 
     def is_lost(self, state: State, owner: Owner) -> bool:
         return state.is_abandoned and owner.gid == state.dead
@@ -155,7 +174,8 @@ class Model:
         if self.is_lost(state, taker) and self.without != "lost-group-gets-nothing":
             return False
         earlier = [each.holder for each in state.history[source_num + 1 : taker.num]]
-        is_ambiguous = any(each.gid == taker.gid and each.num > source_num for each in earlier)
+        unseen = max(source_num, dict(state.arrivals).get(taker.gid, 0))
+        is_ambiguous = any(each.gid == taker.gid and each.num > unseen for each in earlier)
         if is_ambiguous and not is_named and self.without != "ambiguous-old-destination":
             return False
         source = self.rightful_source(state, taker)
@@ -206,13 +226,18 @@ class Model:
                     yield from self.request_deletion(state, state.history[copy.num].holder)
             return
         if not group.is_new:
-            yield f"{gid} reaches the controllers", state._replace(known_old=state.known_old | {gid})
-            yield f"{gid} is upgraded", with_group(state, gid, group._replace(is_new=True))
+            if self.scenario.can_upgrade:
+                yield f"{gid} is upgraded", with_group(state, gid, group._replace(is_new=True))
+            if self.scenario.can_forget:
+                yield f"{gid} reports without a level", state._replace(arrivals=state.arrivals | {(gid, 0)})
+            elif gid not in dict(state.arrivals):
+                yield f"{gid} arrives", state._replace(arrivals=state.arrivals | {(gid, len(state.history) - 1)})
+                return
         elif state.reports[gid] is None:
             reports = (*state.reports[:gid], group.applied, *state.reports[gid + 1 :])
             yield f"{gid} reports its level", state._replace(reports=reports)
         if group.applied + 1 < len(state.history):
-            if (after := self.configure(group, gid, state.history[group.applied + 1])) is not None:
+            if (after := self.configure(group, gid, self.view(state, gid, group.applied + 1))) is not None:
                 yield f"{gid} applies {after.applied}", with_group(state, gid, after)
             else:
                 yield from self.freeze_blocking(state, gid)

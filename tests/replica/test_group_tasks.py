@@ -12,7 +12,6 @@ from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, TASKS_AT_ONCE
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS
-from twisted_kv.replica.tasks.reporter import FIRST_REPORT_SECONDS
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -144,19 +143,6 @@ def test_changed_voters_are_reported_to_the_controllers():
     voters = GroupVoters(1, ((2, "e2"), (3, "")), recoveries=2)
     assert CONTROLLER_COMMANDS.decode(report) == Claim(7, 1, "me", "C", voters, (1, 5))
     assert env.logged() == [Configure("C", configuration(), True)]
-
-
-@pytest.mark.parametrize("lacks_level", [False, True])
-def test_the_first_report_of_a_group_waits_for_its_feature_level(lacks_level):
-    answer = ConfigurationAnswer("C", configuration(), "me", lacks_level=lacks_level)
-    env = Env([NextConfiguration(1)], **{CTL_NEXT: answer, CTL_CLAIM: Done("me")})
-    env.group._reporter._next_report, env.replica.level = 0.0, MOVES_LEVEL
-    reports = []
-    for seconds in (0, FIRST_REPORT_SECONDS):
-        env.clock.advance(seconds)
-        env.reconciler.poke()
-        reports.append(CTL_CLAIM in [verb for _, verb, _ in env.client.requests])
-    assert reports == [lacks_level, True]
 
 
 def test_a_deposed_leader_reports_no_voters():

@@ -25,7 +25,7 @@ class Leader(FakeLeader):
     def __init__(self):
         super().__init__()
         self.clock, self.controllers = Clock(), FakeClient(**{CTL_CLAIM: Done("me")})
-        self.answer = ConfigurationAnswer("C", configuration(), "me", committed=(1, 1))
+        self.answer = ConfigurationAnswer("C", configuration(), "me")
         self.reporter = Reporter(
             7, self, partial(self.controllers, ()), lambda: succeed(self.answer), self.clock, lambda: 3
         )

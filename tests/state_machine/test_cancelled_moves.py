@@ -10,11 +10,13 @@ from tests.state_machine.scripted_groups import CLUSTER, Group, key_in, put
 from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.commands import Done, RaiseLevel, Refused
 from twisted_kv.state_machine.configuration import ShardOwner
+from twisted_kv.state_machine.controller.config_changes import moved_shards
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     Abandon,
     AdminCommand,
+    Arrive,
     Claim,
     CommitMove,
     CreateCluster,
@@ -137,6 +139,35 @@ def test_a_move_to_a_group_that_was_never_started_is_cancelled():
     controllers.change(Move(0, 4))
     controllers.change(Leave((4,)))
     assert controllers.owners == (FIRST, None)
+
+
+def test_a_move_that_cancels_another_one_pins_its_shard():
+    controllers = moving()
+    assert moved_shards(controllers.change(Move(0, 1)), controllers.machine.history) == {0}
+
+
+@pytest.mark.parametrize("level", [MOVES_LEVEL - 1, MOVES_LEVEL])
+def test_the_arrival_of_an_older_group_commits_the_moves_to_it(level):
+    controllers = Controllers()
+    controllers.change(join(4))
+    controllers.change(Move(0, 4))
+    controllers.apply(Arrive(4, 2, level))
+    assert controllers.machine.is_move_open(0) == (level == MOVES_LEVEL)
+
+
+@pytest.mark.parametrize(("level", "owners"), [(MOVES_LEVEL - 1, [1, 1, 1, 4]), (MOVES_LEVEL, [1, 4, 1, 4])])
+def test_an_older_group_does_not_see_a_move_that_was_cancelled_before_it_arrived(level, owners):
+    controllers = Controllers()
+    for change in (join(4), Move(0, 4), Move(0, 1), Move(0, 4)):
+        controllers.change(change)
+    query = controllers.machine.query
+    assert query(QueryConfiguration(2, 4, users=0, identity="group 4")).lacks_arrival
+    assert not query(QueryConfiguration(2, 4, users=0, identity="other servers")).lacks_arrival
+    for each in (level, 0):  # a late copy of an earlier request changes nothing
+        controllers.apply(Arrive(4, 2, each))
+        assert [query(QueryConfiguration(num, 4)).configuration.shards[0] for num in range(2, 6)] == owners
+    assert query(QueryConfiguration(3, 1)).configuration.shards == (4,)
+    assert controllers.commit(FIRST, ShardOwner(4, 2, 5), is_unconfirmed=True) == (level < MOVES_LEVEL)
 
 
 def test_an_old_destination_is_refused_if_its_request_may_be_for_a_cancelled_move():

@@ -197,6 +197,20 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     move: CommitMove | None = None
 
 
+class Arrive(msgspec.Struct, frozen=True, array_like=True, tag="I"):
+    """Record that a group fetches the configuration in which it joined (state_machine/controller/moves).
+
+    The leading controller logs this before it responds, from MOVES_LEVEL on. The first one counts. Result: Done.
+
+    Attributes:
+        level: the feature level of the group.
+    """
+
+    gid: int
+    joined: int
+    level: int
+
+
 class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     """Let one voter of two end their epoch alone (replica/membership/pair). The first request for an epoch wins.
 
@@ -235,7 +249,7 @@ class ChangeHosts(msgspec.Struct, frozen=True, array_like=True, tag="H"):
 
 
 ControllerCommand = (
-    CreateCluster | OpenAdminSession | AdminCommand | Claim | EndEpoch | ChangeHosts | RaiseLevel | SetMembers
+    CreateCluster | OpenAdminSession | AdminCommand | Claim | Arrive | EndEpoch | ChangeHosts | RaiseLevel | SetMembers
 )
 
 
@@ -283,6 +297,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         node_endpoint: from a kv-node, the endpoint that it advertises (transport/forwarded_node).
         lacks_level: whether the group that asks has a claim, and should report ``asks_after`` as soon as it can.
         is_abandoned: whether an administrator has abandoned the group that asks.
+        lacks_arrival: whether an Arrive must be logged before the group may have this configuration.
     """
 
     cluster: str
@@ -298,6 +313,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     node_endpoint: str = ""
     lacks_level: bool = False
     is_abandoned: bool = False
+    lacks_arrival: bool = False
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

@@ -53,6 +53,7 @@ COMMAND_NAMES: Final = {
     "E": "enroll",
     "A": "administer",
     "C": "claim",
+    "I": "arrive",
     "V": "end epoch",
     "H": "changehosts",
 }

@@ -43,6 +43,7 @@ from twisted_kv.state_machine.controller_commands import (
     USER_QUERIES,
     Abandon,
     AdminCommand,
+    Arrive,
     Claim,
     ConfigurationAnswer,
     ConfigurationChange,
@@ -79,6 +80,8 @@ from twisted_kv.transport.protocol import (
 
 LEADER_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 0.2
+LOW_LEVEL_HELD_SECONDS: Final = 0.2
+"""A new group soon raises its feature level. Until its next request says so, moves to it cannot be cancelled."""
 MAJORITY_RUNS: Final = (
     "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
     f"may lack. {NOT_LOST_ADVICE}"
@@ -266,7 +269,8 @@ class ControllerHandlers(Handlers):
             return is_newer or has_changed or needs_report or is_other_cluster(newest.cluster, query.cluster)
 
         nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
-        waited = self._long_polls.wait_until(is_ready, CONFIGURATION_HELD_SECONDS)
+        is_low = query.identity and query.level < MOVES_LEVEL
+        waited = self._long_polls.wait_until(is_ready, LOW_LEVEL_HELD_SECONDS if is_low else CONFIGURATION_HELD_SECONDS)
         return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
 
     def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:
@@ -276,6 +280,9 @@ class ControllerHandlers(Handlers):
     def _answer_group(self, query: QueryConfiguration, answer: ConfigurationAnswer | Refused) -> Any:
         replica = self._replica()
         if replica is not None and isinstance(answer, ConfigurationAnswer):
+            if answer.lacks_arrival:
+                arrival = CONTROLLER_COMMANDS.encode(Arrive(query.gid, query.num, query.level))
+                return self._submit(arrival, lambda _: self._query_with_users(query))
             self._reports.lead(replica.standing.term)
             self._reports.add(query, answer)
         return self._with_controllers(answer)

@@ -22,9 +22,6 @@ from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.transport.protocol import CTL_CLAIM
 
 REPORT_SECONDS: Final = 10.0
-FIRST_REPORT_SECONDS: Final = 1.0
-"""In a new cluster, the feature levels are raised within this time. A first report without the level would make the
-group look like an older version, so that moves to it could not be cancelled if it then died."""
 STALLED_SECONDS: Final = 0.1
 """A member that lacks committed entries, and has received none for so long, is reported at once."""
 
@@ -67,11 +64,8 @@ class Reporter:
         """Report what the controllers lack by this answer: the voters, the level, and sometimes a committed entry."""
         members, member = self._replica.members, answer.configuration.member(self._gid)
         lacks_level = answer.lacks_level and self._replica.level >= MOVES_LEVEL
-        if member is None or answer.claimed_by != members.identity:
-            return
-        if answer.committed == (0, 0) and not self._next_report:
-            self._next_report = self._clock.seconds() + FIRST_REPORT_SECONDS
-        if not (at_once or answer.lacks_voters or lacks_level or self._clock.seconds() >= self._next_report):
+        is_due = at_once or answer.lacks_voters or lacks_level or self._clock.seconds() >= self._next_report
+        if member is None or answer.claimed_by != members.identity or not is_due:
             return
         self._next_report = self._clock.seconds() + REPORT_SECONDS
         committed = await self._find_committed()

@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from twisted_kv.simulation.checkers.checkers import (
     CHANGED_ONCE,
     CONFIGURATIONS,
@@ -101,6 +103,23 @@ class ConfigurationChecker:
         """Whether the controllers have made exactly this configuration."""
         num = configuration.num
         return num < len(self._known) and self._known[num] == configuration
+
+    def is_valid_view(self, view: Configuration) -> bool:
+        """Whether the controllers have made this configuration, apart from cancelled moves to one group.
+
+        A group that starts below feature level 4 does not see those.
+        """
+        if view.num >= len(self._known) or len(view.shards) != len(self._known[view.num].shards):
+            return False
+        made, later = self._known[view.num], self._known[view.num + 1 :]
+        shards, holders, sources, gids = [*made.shards], [*made.holders], [*made.sources], set()
+        for shard, (holder, source) in enumerate(zip(made.holders, made.sources, strict=True)):
+            after = next((each for each in later if each.holders[shard] != holder), None)
+            if holder and source and view.holders[shard] == source and after and after.sources[shard] != holder:
+                shards[shard], holders[shard] = source.gid, source
+                sources[shard] = self._known[source.num].sources[shard]
+                gids.add(holder.gid)
+        return len(gids) <= 1 and view == replace(made, shards=(*shards,), holders=(*holders,), sources=(*sources,))
 
     def _on_first_applied(self, value: Any, reply: Any, newest: Configuration, machine: Any) -> None:
         """Check a command at the first controller that applies it."""

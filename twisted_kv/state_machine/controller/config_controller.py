@@ -29,6 +29,7 @@ from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     Abandon,
     AdminCommand,
+    Arrive,
     Audited,
     Change,
     ChangeHosts,
@@ -116,6 +117,9 @@ class ControllerMachine:
                 return self._apply_admin_command(admin_command)
             case Claim() as claim:
                 return self._claim(claim)
+            case Arrive() as arrival:
+                self._moves.arrive(arrival, self._newest.num)
+                return Done()
             case EndEpoch() as request:
                 return end_epoch(request, self._claims, self._recoveries.count)
             case ChangeHosts() as change_of_hosts:
@@ -155,6 +159,11 @@ class ControllerMachine:
         users = self._users if newer else None
         has_claim = query.identity != "" and query.identity == claimed_by
         voters, recoveries = self._claims.voters(claimed_by), self._recoveries.count
+        lacks_arrival = False
+        if member is not None and self.level >= MOVES_LEVEL:
+            configuration = self._moves.view(self._history, configuration.num, member)
+            is_member = query.users is not None and (has_claim or "" in (claimed_by, query.identity))
+            lacks_arrival = is_member and query.num == member.joined and not self._moves.has_arrived(member)
         return ConfigurationAnswer(
             self._cluster,
             configuration,
@@ -166,6 +175,7 @@ class ControllerMachine:
             is_successor=query.cluster in self._origins,
             lacks_level=has_claim and self.level >= MOVES_LEVEL and not self._moves.is_asking(claimed_by),
             is_abandoned=self._moves.is_abandoned(query.identity),
+            lacks_arrival=lacks_arrival,
         )
 
     def tasks(self) -> Sequence[InitCluster]:

@@ -3,7 +3,9 @@
 A source asks the controllers before it freezes a shard. Until then the move is *open*, and a configuration that assigns
 the shard anew cancels it. Both decisions are entries of the same log, so exactly one of them wins.
 
-A move is never open unless both groups follow these rules, which they do from the feature level MOVES_LEVEL on.
+A move is never open unless both groups follow these rules, which they do from the feature level MOVES_LEVEL on. But
+the level of a group is unknown until it *arrives*, which means that it fetches the configuration in which it joined.
+An older group could not apply a cancellation, so it never sees the moves that were cancelled before it arrived.
 """
 
 from __future__ import annotations
@@ -11,14 +13,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from twisted_kv.state_machine.claims import LOST, Claims
-from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner, with_holders
-from twisted_kv.state_machine.controller_commands import CommitMove
+from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, GroupEntry, ShardOwner, with_holders
+from twisted_kv.state_machine.controller_commands import Arrive, CommitMove
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 
 COMMITTED_SPACE: Final = "move"  # shard, or _ALL_SHARDS → the moves up to this configuration are not open
 ASKING_SPACE: Final = "asking"  # identity of a group → it asks before it freezes for a move after this configuration
 ABANDONED_SPACE: Final = "abandoned"  # identity of a group → the newest configuration when it was abandoned
-SPACES: Final = (ABANDONED_SPACE, ASKING_SPACE, COMMITTED_SPACE)
+ARRIVED_SPACE: Final = "arrived"  # gid.joined → the newest configuration when an older group arrived; 0: not older
+SPACES: Final = (ABANDONED_SPACE, ARRIVED_SPACE, ASKING_SPACE, COMMITTED_SPACE)
 _ALL_SHARDS: Final = "all"
 
 
@@ -44,6 +50,27 @@ class Moves:
         if not self.is_asking(identity):
             self._set(ASKING_SPACE, identity, applied)
 
+    def has_arrived(self, member: GroupEntry | Arrive) -> bool:
+        """Return whether the arrival of a group is recorded."""
+        return _name_of(member) in self._rows[ARRIVED_SPACE]
+
+    def arrive(self, arrival: Arrive, newest: int) -> None:
+        """Record the arrival of a group. Its view of the configurations never changes afterwards."""
+        if not self.has_arrived(arrival):
+            self._set(ARRIVED_SPACE, _name_of(arrival), newest if arrival.level < MOVES_LEVEL else 0)
+
+    def view(self, history: Sequence[Configuration], num: int, member: GroupEntry) -> Configuration:
+        """Return a configuration as one of its groups sees it."""
+        configuration, arrived = history[num], self._hidden_until(member)
+        if arrived <= num:
+            return configuration
+        known = history[: arrived + 1]
+        shards, holders, sources = [*configuration.shards], [*configuration.holders], [*configuration.sources]
+        for shard, (holder, source) in enumerate(zip(configuration.holders, configuration.sources, strict=True)):
+            if holder and source and holder.gid == member.gid and holder not in _owners(known, shard, holder.num):
+                shards[shard], holders[shard], sources[shard] = source.gid, source, history[source.num].sources[shard]
+        return replace(configuration, shards=tuple(shards), holders=tuple(holders), sources=tuple(sources))
+
     def is_abandoned(self, identity: str) -> bool:
         """Return whether a group was abandoned."""
         return identity in self._rows[ABANDONED_SPACE]
@@ -66,9 +93,10 @@ class Moves:
             return False
         if holder.num <= max(asks_after, committed.get(str(shard), 0), committed.get(_ALL_SHARDS, 0)):
             return False
-        # An older destination could not apply the cancellation. One that has never reported has not begun the move.
         identity = self._identity(holder)
-        return self.is_asking(identity) or self._claims.committed(identity) == (0, 0)
+        # A group that arrived under older controllers is recognized by its reports.
+        may_be_older = self._hidden_until(holder) or self._claims.committed(identity) != (0, 0)
+        return self.is_asking(identity) or not may_be_older
 
     def commit(self, history: Sequence[Configuration], move: CommitMove) -> bool:
         """Commit a move unless it was cancelled; return whether its source may hand the shard over."""
@@ -79,7 +107,8 @@ class Moves:
         if kept[-2:] != [move.taker.num, move.source_num] or move.taker not in owners:
             return False
         earlier = [each.holders[move.shard] for each in history[move.source_num + 1 : move.taker.num]]
-        cancelled = [each for each in earlier if each is not None and each.num > move.source_num]
+        unseen = max(move.source_num, self._hidden_until(move.taker))
+        cancelled = [each for each in earlier if each is not None and each.num > unseen]
         if move.is_unconfirmed and any(each.gid == move.taker.gid for each in cancelled):
             return False  # the request may belong to a cancelled move to the same group
         self._mark(str(move.shard), move.taker.num)
@@ -122,6 +151,9 @@ class Moves:
     def _identity(self, owner: ShardOwner) -> str:
         return self._claims.identity(owner.gid, owner.joined)
 
+    def _hidden_until(self, member: GroupEntry | ShardOwner) -> int:
+        return self._rows[ARRIVED_SPACE].get(_name_of(member), 0)
+
     def _mark(self, name: str, num: int) -> None:
         if num > self._rows[COMMITTED_SPACE].get(name, 0):
             self._set(COMMITTED_SPACE, name, num)
@@ -129,6 +161,10 @@ class Moves:
     def _set(self, space: str, name: str, num: int) -> None:
         self._rows[space][name] = num
         self._store(space, name, str(num))
+
+
+def _name_of(member: GroupEntry | ShardOwner | Arrive) -> str:
+    return f"{member.gid}.{member.joined}"
 
 
 def _owners(history: Sequence[Configuration], shard: int, down_to: int) -> Iterator[ShardOwner]:
