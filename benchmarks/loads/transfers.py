@@ -1,6 +1,6 @@
-"""Transfers between two keys, in several placements by turns: ``python -m benchmarks.loads.transfers TASK``.
+"""Transfers between two keys, in several interleaved placements: ``python -m benchmarks.loads.transfers TASK``.
 
-Each caller has its own accounts, so transfers do not wait for each other, except in the placement ``HOT_KEY``. The
+Each caller has its own accounts, so transfers do not wait for each other, except in those with common keys. The
 process prints a TransferSample as JSON after each turn.
 """
 
@@ -20,14 +20,18 @@ from twisted.internet.task import deferLater
 from benchmarks.loads.closed_loop import run
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from benchmarks.shared.sample_statistics import percentile
-from twisted_kv import Clerk, Configuration, Increment
+from twisted_kv import Clerk, Configuration, Enqueue, Increment
 from twisted_kv.state_machine.key_shards import shard_of
 
 ONE_SHARD: Final = "within one shard"
 ONE_GROUP: Final = "two shards of one group"
 TWO_GROUPS: Final = "two groups"
 HOT_KEY: Final = "two groups, all with one key"
-PLACEMENTS: Final = (ONE_SHARD, ONE_GROUP, TWO_GROUPS, HOT_KEY)
+HOT_KEY_FIRST: Final = "the same, with that key first"
+HOT_KEY_AND_JOB: Final = "the same, and each enqueues a job"
+TWO_HOT_KEYS: Final = "two groups, all with the same two keys"
+ONE_HOT_KEY: Final = (HOT_KEY, HOT_KEY_FIRST, HOT_KEY_AND_JOB)
+PLACEMENTS: Final = (ONE_SHARD, ONE_GROUP, TWO_GROUPS, *ONE_HOT_KEY, TWO_HOT_KEYS)
 PAIRS_PER_CALLER: Final = 16
 
 
@@ -61,13 +65,15 @@ class TransferSample:
 def pairs_of_keys(placement: str, configuration: Configuration) -> Iterator[tuple[str, str]]:
     """Yield pairs of keys that are placed like this. Their first keys are spread over all shards."""
     owners, names = configuration.shards, (f"account/{{{number}}}" for number in count())
+    if placement == TWO_HOT_KEYS:
+        yield from cycle([next(pairs_of_keys(TWO_GROUPS, configuration))])
     hot = next(names)
     for first in names:
         shard = shard_of(first, len(owners))
         if placement == ONE_SHARD:
             yield f"{first}/a", f"{first}/b"
             continue
-        for second in [hot] if placement == HOT_KEY else names:
+        for second in [hot] if placement in ONE_HOT_KEY else names:
             other = shard_of(second, len(owners))
             if other != shard and (owners[other] == owners[shard]) == (placement == ONE_GROUP):
                 yield f"{first}/a", f"{second}/b"
@@ -91,7 +97,8 @@ async def take_turn(reactor: Any, clerk: Clerk, task: TransferTask, placement: s
     def transfer(own: Iterator[tuple[str, str]]) -> Callable[[], Deferred[Any]]:
         def call() -> Deferred[Any]:
             source, target = next(own)
-            return clerk.transact((), (Increment(source, -1), Increment(target, 1)))
+            steps = [Increment(source, -1), Increment(target, 1)][:: -1 if placement == HOT_KEY_FIRST else 1]
+            return clerk.transact((), [*steps, Enqueue("receipts", source)] if placement == HOT_KEY_AND_JOB else steps)
 
         return call
 

@@ -122,7 +122,7 @@ class Env:
         """Run the tasks at this replica."""
         self.replica = replica
         parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=partial(self.client, ["c"]))
-        others = (self.client, self.asked_at, None, self.refusals.append, None, self.pauses, self.ages, None)
+        others = (self.client, self.asked_at, None, self.refusals.append, None, self.pauses, self.ages, None, None)
         self.group = group = GroupTasks(parts, replica, self.machine, *others)
         group._claim._is_confirmed = True
         group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report

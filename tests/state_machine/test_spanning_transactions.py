@@ -26,6 +26,7 @@ from twisted_kv.state_machine.commands import (
     Open,
     Operation,
     ReadSteps,
+    Refused,
     Scan,
     Write,
     WrongGroup,
@@ -34,13 +35,16 @@ from twisted_kv.state_machine.commit_commands import (
     VOTES,
     AskHome,
     Begun,
+    BranchResults,
     CommitStep,
     CommitSteps,
+    Conclude,
     Decide,
     Decided,
     FinishPart,
     Forget,
     LockPart,
+    Vote,
 )
 from twisted_kv.state_machine.group import spanning_transactions
 from twisted_kv.state_machine.key_shards import shard_of
@@ -60,8 +64,18 @@ def store():
 # ── the table of states ────────────────────────────────────────────────────────────────────────────
 
 HOME_STATES = {type(None): "none", Begun: "open", Decided: "decided"}
-HOME_TRANSITIONS = {("none", Operation): "open", ("open", Decide): "decided", ("decided", Forget): "none"}
+HOME_TRANSITIONS = {
+    ("none", Operation): "open",
+    ("open", Decide): "decided",
+    ("open", Conclude): "decided",
+    ("decided", Forget): "none",
+}
 LOCK_TRANSITIONS = {("none", LockPart): "held", ("held", FinishPart): "none"}
+
+
+def conclusion(token=7, holds=True, refusal=None):
+    then = BranchResults(() if refusal else (None,), refusal)
+    return Conclude(ID, (0,), (Vote(((1, token),), holds, then, BranchResults()),))
 
 
 def event_of(kind, token=0):
@@ -70,6 +84,7 @@ def event_of(kind, token=0):
         LockPart: CommitSteps((LockPart(ID, TRANSACTIONS.encode(TO_BOB), ""),)),
         FinishPart: CommitSteps((FinishPart(ID, ((1, token),), "then"),)),
         Decide: CommitSteps((Decide(ID, ((1, token),), "then", b"result"),)),
+        Conclude: CommitSteps((conclusion(token),)),
         Forget: CommitSteps((Forget(ID),)),
         AskHome: CommitSteps((AskHome(ID, 1, token),)),
     }[kind]
@@ -108,6 +123,35 @@ def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
     [own] = store.home.machine.spanning.locks()
     store.at_home(Decide(ID, ((own.shard, own.token), (1, 7)), "then", b"result"))
     assert store.home.get(ANN) == Done("v+") and store.row == Decided(((1, 7),), "then")
+
+
+@pytest.mark.parametrize(
+    ("version", "vote", "value", "branch"),
+    [
+        (1, {}, "v+", "then"),
+        (2, {}, "v-", "otherwise"),
+        (1, {"holds": False}, "v-", "otherwise"),
+        (1, {"refusal": Refused("WrongType", "")}, "v", "abort"),
+    ],
+)
+def test_a_conclusion_executes_the_branch_of_all_parts_once(store, version, vote, value, branch):
+    store.begin(Transaction((Condition(ANN, "version", "=", version),), TO_BOTH.then, (Step("a", ANN, "-"),)))
+    assert [store.at_home(conclusion(**vote)) for _ in range(2)] == [Done(True), Done(False)]
+    assert store.home.get(ANN) == Done(value) and store.row == Decided(((1, 7),), branch)
+    assert not store.home.machine.spanning.has_locks
+
+
+def test_a_conclusion_waits_for_a_lock(store):
+    store.begin()
+    store.at_home(LockPart(OTHER_ID, TRANSACTIONS.encode(Transaction((), (Step("g", ANN),))), ""))
+    assert store.at_home(conclusion()) == LOCKED
+    assert store.home.get(ANN) == Done("v") and type(store.row) is Begun
+
+
+def test_a_backup_notices_a_conclusion(store):
+    store.begin()
+    store.at_home(conclusion())
+    assert store.home.machine.spanning.locked == 1
 
 
 def test_a_leader_votes_only_while_it_has_the_lock(store):

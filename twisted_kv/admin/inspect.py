@@ -312,6 +312,8 @@ def _operation(operation: Any, with_values: bool) -> dict[str, Any]:
 
 def _commit_step(step: CommitStep, with_values: bool) -> dict[str, Any]:
     fields: dict[str, Any] = {"step": type(step).__name__.lower(), **msgspec.structs.asdict(step)}
+    if "votes" in fields and not with_values:
+        fields["tokens"] = [token for vote in fields.pop("votes") for token in vote.tokens]
     for name in () if with_values else fields.keys() & {"part", "result"}:
         fields[f"{name}_bytes"] = len(fields.pop(name))
     return dict(msgspec.to_builtins(fields))

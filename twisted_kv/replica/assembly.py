@@ -23,6 +23,7 @@ from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLi
 from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.move_commits import commit_move
+from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
@@ -127,7 +128,9 @@ def assemble_group(
                 pauses=pauses,
                 ages=ages,
                 long_work=keys.long_work,
+                reservations=Reservations(pauses.queue, turns, keys),
             )
+            transactions.on_awaited = tasks.coordinator.set_deadline
             context.long_polls.observe(tasks.coordinator.poke)
             return tasks
 

@@ -29,6 +29,8 @@ UNSERVED_SHARD: Final = Backoff(0.1, 0.6, step=12)
 """Before a call is retried that no group could execute, usually because its shard is moving."""
 ABORTED_TRANSACTION: Final = Backoff(0.15, 0.15)
 """Before a cross-group transaction is retried that its coordinator has aborted."""
+FULL_KEY_QUEUE: Final = Backoff(1.0, 4.0)
+"""The same, if too many transactions were waiting for one of its keys."""
 CONFLICT: Final = Backoff(0.004, 0.25)
 """Before an optimistic update is retried without a turn. Its jitter spans the whole delay."""
 REJECTED_PASSWORD: Final = Backoff(2.0, 300.0)

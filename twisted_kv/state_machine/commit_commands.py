@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from twisted_kv.codec import Codec
-from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
+from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, SHARDS_MAX
 from twisted_kv.state_machine.outcomes import Refused
 
 BATCH_STEPS_MAX: Final = 10_000
@@ -20,6 +20,12 @@ TURN_RANGES_MAX: Final = 100
 TURN_SECONDS_MAX: Final = 5.0
 ABORTED: Final = "Aborted"
 """The error of the refusal that is stored for an aborted transaction. The Clerk repeats it with a new number."""
+REDIRECT: Final = "retry it in the shard of the hot key "
+KEY_IS_LOCKED: Final = "other transactions have locked "
+QUEUE_IS_FULL: Final = "too many transactions are waiting for "
+"""Clerks look for these three in the text of that refusal. A key follows each of them."""
+SMALL_BYTES_MAX: Final = 256 * KIB
+"""A larger transaction is neither concluded nor redirected."""
 
 TransactionId = tuple[int, int, int]
 """The home, and the session and sequence number of the operation."""
@@ -80,6 +86,37 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
     finishes_later: bool = False
 
 
+class BranchResults(msgspec.Struct, frozen=True, array_like=True):
+    """The results of the steps of a branch, up to the first one that was refused."""
+
+    results: tuple[Any, ...] = ()
+    refusal: Refused | None = None
+
+
+class Vote(msgspec.Struct, frozen=True, array_like=True):
+    """What a locked part would do. ``holds``: whether its conditions hold."""
+
+    tokens: Tokens
+    holds: bool
+    then: BranchResults
+    otherwise: BranchResults
+
+
+class Conclude(msgspec.Struct, frozen=True, array_like=True, tag="c"):
+    """Execute the last part of an open transaction without a lock, and decide it (CONCLUDE_LEVEL).
+
+    Outcome: Done(whether it was open), or WrongGroup if a shard is not served here or a key is locked.
+
+    Attributes:
+        shards: those of the last part.
+        votes: those of all other shards.
+    """
+
+    id: TransactionId
+    shards: tuple[int, ...]
+    votes: tuple[Vote, ...]
+
+
 class Forget(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
     """Delete the row of a decided transaction whose locks are finished. Outcome: Done or WrongGroup."""
 
@@ -97,7 +134,7 @@ class AskHome(msgspec.Struct, frozen=True, array_like=True, tag="a", gc=False):
     token: int
 
 
-CommitStep = LockPart | FinishPart | Decide | Forget | AskHome
+CommitStep = LockPart | FinishPart | Decide | Conclude | Forget | AskHome
 
 
 class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
@@ -113,22 +150,6 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     cluster: str = ""
     seconds: float = 0.0
     is_probe: bool = False
-
-
-class BranchResults(msgspec.Struct, frozen=True, array_like=True):
-    """The results of the steps of a branch, up to the first one that was refused."""
-
-    results: tuple[Any, ...] = ()
-    refusal: Refused | None = None
-
-
-class Vote(msgspec.Struct, frozen=True, array_like=True):
-    """What a locked part would do. ``holds``: whether its conditions hold."""
-
-    tokens: Tokens
-    holds: bool
-    then: BranchResults
-    otherwise: BranchResults
 
 
 # ── rows ───────────────────────────────────────────────────────────────────────────────────────────

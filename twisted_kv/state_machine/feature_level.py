@@ -13,7 +13,7 @@ Level 1 has transactions over several shards, or with more than 128 steps. Level
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
 of Redis' collections, and consumer groups; and the memory limit. Level 3 divides long work, evicts sessions, keeps
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders. Level 4 can
-cancel moves, abandon lost groups, and rotate passwords.
+cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their home's group.
 
 Apart from small cases that stay with their subject, the code for older versions is in these modules. Each line says
 when its module is used. Two of them also run between present versions. The module older_listeners does so because a
@@ -76,6 +76,8 @@ MOVES_LEVEL: Final = 4
 """A move can be cancelled until its freeze, and a lost group can be abandoned."""
 ROTATION_LEVEL: Final = 4
 """The user table stores previous passwords, which stay valid for a grace period."""
+CONCLUDE_LEVEL: Final = 4
+"""The home's group of a transaction executes its own part in the decision, without a lock."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

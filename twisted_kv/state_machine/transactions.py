@@ -192,13 +192,20 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
 _EMPTY_LIST: Final = msgspec.Raw(b"\x90")
 
 
-class _InTurn(msgspec.Struct, frozen=True, array_like=True):
-    """A Transaction with the number of its turn (replica/handlers/turns). Its own decoder ignores that field."""
+class Hints(msgspec.Struct, frozen=True, array_like=True):
+    """An encoded Transaction with fields for the leader, which its own decoder ignores.
+
+    Attributes:
+        turn: the number of its turn (replica/handlers/turns); 0: it has none.
+        follows_redirect: whether its client would retry it with another home. None: the client knows neither redirects
+            nor the backoff for a full queue (client/batching/aborts).
+    """
 
     when: msgspec.Raw = _EMPTY_LIST
     then: msgspec.Raw = _EMPTY_LIST
     otherwise: msgspec.Raw = _EMPTY_LIST
     turn: int = 0
+    follows_redirect: bool | None = None
 
 
 class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
@@ -228,7 +235,7 @@ class LeaseFacts(msgspec.Struct, frozen=True, array_like=True):
 
 TRANSACTIONS: Codec[Transaction] = Codec(Transaction, COMMAND_BYTES_MAX)
 TRANSACTION_RESULTS: Codec[TransactionResult] = Codec(TransactionResult, 2 * VALUE_BYTES_CEILING)
-_IN_TURN: Final[Codec[Any]] = Codec(_InTurn, COMMAND_BYTES_MAX)
+_HINTS: Final[Codec[Any]] = Codec(Hints, COMMAND_BYTES_MAX)
 
 
 def encode_in_turn(transaction: Transaction, turn: int) -> bytes:
@@ -240,16 +247,26 @@ def encode_in_turn(transaction: Transaction, turn: int) -> bytes:
     """
     if not turn:
         return TRANSACTIONS.encode(transaction)
-    return _IN_TURN.encode((transaction.when, transaction.then, transaction.otherwise, turn))
+    return _HINTS.encode((transaction.when, transaction.then, transaction.otherwise, turn))
 
 
 def turn_of(encoded: Any) -> int:
     """Return the number of the turn of a valid encoded transaction; 0 if it has none."""
+    return hints_of(encoded).turn
+
+
+def hints_of(encoded: Any) -> Hints:
+    """Return the hints of a valid encoded transaction. Invalid ones are ignored."""
     try:
-        turn: int = _IN_TURN.decode(encoded).turn
+        hints: Hints = _HINTS.decode(encoded)
     except Malformed:
-        return 0
-    return turn
+        return Hints()
+    return hints
+
+
+def with_redirects(encoded: bytes, follows_redirect: bool) -> bytes:
+    """Return an encoded transaction with this hint."""
+    return _HINTS.encode(msgspec.structs.replace(_HINTS.decode(encoded), follows_redirect=follows_redirect))
 
 
 class _Outline(msgspec.Struct, frozen=True, array_like=True):

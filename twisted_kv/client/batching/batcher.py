@@ -75,8 +75,8 @@ class IRouter(Protocol):
     def retry_later(self, call: Call) -> None:
         """Retry the call a little later."""
 
-    def retry_after_pause(self, call: Call) -> None:
-        """Retry the call after a short random pause, whatever the controllers do."""
+    def on_aborted(self, call: Call, text: str) -> None:
+        """Retry an aborted transaction, whatever the controllers do."""
 
     def session_of(self, shard: int) -> Session:
         """Return the session of a shard, which may not be open yet."""

@@ -19,6 +19,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv._version import mypyc_attr
+from twisted_kv.client.batching.aborts import Aborts
 from twisted_kv.client.batching.group_client import GroupClient
 from twisted_kv.client.batching.pending_calls import (
     CONFIGURATION,
@@ -43,7 +44,7 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import KVError, Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, UNSERVED_SHARD
+from twisted_kv.scheduling.backoff import UNSERVED_SHARD
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange, Refused, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
@@ -108,6 +109,7 @@ class KeyRouter:
         )
         self._controllers = self._search.controllers
         self.calls = PendingCalls(clock, self._explain_timeout)
+        self.aborts = Aborts(random)
         self._configuration: Configuration | None = None
         self.value_bytes_max = VALUE_BYTES_CEILING
         self._groups: dict[tuple[int, tuple[str, ...]], GroupClient] = {}
@@ -322,9 +324,13 @@ class KeyRouter:
             self._retry_timer.start(UNSERVED_SHARD.longest, self._retry_waiting, None)
         self._refresh()
 
-    def retry_after_pause(self, call: Call) -> None:
-        pause = self._controllers.sleep(ABORTED_TRANSACTION.delay(0, self.random))
-        ensureDeferred(pause).addCallback(lambda _: None if call.settled else self.route(call))
+    def on_aborted(self, call: Call, text: str) -> None:
+        delay = self.aborts.prepare_retry(call, text, self.clock.seconds())
+        if delay:
+            pause = self._controllers.sleep(delay)
+            ensureDeferred(pause).addCallback(lambda _: None if call.settled else self.route(call))
+        elif delay is not None:
+            self.route(call)
 
     def session_of(self, shard: int) -> Session:
         session, now = self._sessions.get(shard), self.clock.seconds()

@@ -47,10 +47,11 @@ _INCONSISTENT: Final = (
 _Range = tuple[str, str]
 
 
-def too_many_conflicts(attempts: int) -> KVError:
-    """Return the error of a transaction that has no time for another attempt."""
+def too_many_conflicts(attempts: int, keys: Sequence[str] = ()) -> KVError:
+    """Return the error of a transaction that has no time for another attempt. ``keys``: the contended ones."""
+    named = f" ({', '.join([quote(key) for key in keys[:3]] + ['…'] * (len(keys) > 3))})" if keys else ""
     return Conflict(
-        f"other clients changed the keys that the transaction read during each of its {attempts} attempts; "
+        f"other clients changed the keys that the transaction read during each of its {attempts} attempts{named}; "
         "nothing was written. Try again, or give it a longer timeout"
     )
 
@@ -132,11 +133,19 @@ class Attempt:
         """Return the keys of a range that it has written."""
         return [key for key in self.written if start <= key < end]
 
-    def wanted(self) -> Wanted:
-        """Return the turn for another attempt that does the same."""
+    def suspects(self) -> list[str]:
+        """Return the keys and the starts of the ranges that it has read, first those that it also writes."""
+        read = [*self.entries, *[start for start, _ in self.pages.values()]]
+        return sorted(read, key=lambda key: key not in self.written)
+
+    def wanted(self, home: str | None = None) -> Wanted:
+        """Return the turn for another attempt that does the same.
+
+        ``home`` is a hot key that the commit will not lock. Unless the attempt reads it, others need not wait for it.
+        """
         ranges: Any = merge_ranges(self.pages.values())
         changed = [bounds for bounds in ranges if self.written_in(*bounds)]
-        written = [key for key in self.written if check_key(key) is None]
+        written = [key for key in self.written if check_key(key) is None and (key != home or key in self.entries)]
         return Wanted(self.entries, written, [bounds for bounds in ranges if bounds not in changed], changed)
 
 
@@ -145,7 +154,7 @@ class Attempts:
 
     Args:
         function: identifies the function among the hot keys.
-        give_up: returns the error after this number of conflicts.
+        give_up: returns the error after this number of conflicts on these keys.
 
     Attributes:
         present: the attempt that runs now.
@@ -156,7 +165,7 @@ class Attempts:
         clerk: KeyCalls,
         deadline: float,
         function: Hashable,
-        give_up: Callable[[int], KVError] = too_many_conflicts,
+        give_up: Callable[[int, Sequence[str]], KVError] = too_many_conflicts,
     ) -> None:
         self._clerk = clerk
         self._router = clerk._router
@@ -167,12 +176,13 @@ class Attempts:
         self._give_up = give_up
         self._conflicts = self._lost_turns = 0
         self._margin = self._work_seconds = 0.0
+        self._contended: Sequence[str] = ()
         self.present = Attempt(self._began)
 
     def timeout(self) -> float:
         """Return the timeout for the next request; raise the error of the call if no time is left."""
         if (left := self._deadline - self._clock.seconds()) <= self._margin:
-            raise self._give_up(max(1, self._conflicts)) if self._margin else Unavailable(_TIMED_OUT)
+            raise self._give_up(max(1, self._conflicts), self._contended) if self._margin else Unavailable(_TIMED_OUT)
         return left
 
     # ── reads ──────────────────────────────────────────────────────────────────────────────────────
@@ -286,6 +296,7 @@ class Attempts:
             # Its commit may need keys that a waiting lock of another transaction would keep, so locks do not wait.
             attempt.turn = attempt.turn or self._new_turn(max(hot.values()), delays_locks=False)
             attempt.hot_keys += hot
+            self._contended = attempt.hot_keys
             wanted = Wanted(read=hot, written=hot)
         elif attempt.turn is None or attempt.turn.is_refused:
             return
@@ -335,6 +346,7 @@ class Attempts:
             if turn is not None and self._conflicts > 0:
                 self._lost_turns += 1
             self._conflicts += 1
+            self._contended = self._contended or attempt.suspects()
             self._margin = min(max(3 * (self._clock.seconds() - ended), MARGIN_SECONDS_MIN), MARGIN_SECONDS_MAX)
             self.present = await self._snapshot_after(attempt) or await self._turn_after(attempt)
         return is_valid
@@ -359,7 +371,7 @@ class Attempts:
         attempt = Attempt(self._clock.seconds())
         turn = attempt.turn = self._new_turn(self._work_seconds, delays_locks=True)
         try:
-            await self._take(attempt, turn, last.wanted())
+            await self._take(attempt, turn, last.wanted(self._router.aborts.find_home(last.written)))
             if turn.is_refused:
                 pause = CONFLICT.delay(self._conflicts, None)
                 await self._router.pause_up_to(min(pause, self.timeout() - self._margin))
@@ -368,6 +380,7 @@ class Attempts:
             turn.end()
             raise
         changed = [key for key, entry in last.entries.items() if _revision(entry) != _revision(attempt.fetched[key])]
+        self._contended = changed or self._contended
         self._router.hot_keys.add(self._function, [key for key in changed if key in last.written], self._work_seconds)
         return attempt
 

@@ -309,9 +309,9 @@ def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key
     """Begin a transaction. With ``key`` it is an update of this key, and then does not fail with Conflict."""
     check_function(function)
 
-    def give_up(attempts: int) -> KVError:
+    def give_up(attempts: int, contended: Sequence[str]) -> KVError:
         if key is None:
-            return too_many_conflicts(attempts)
+            return too_many_conflicts(attempts, contended)
         return Unavailable(f"other clients changed {key!r} during every attempt, until the call timed out; try again")
 
     code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # also that of a partial

@@ -32,7 +32,7 @@ from twisted_kv.client.calls.transactions import (
 from twisted_kv.client.calls.turns import HotKeys, Turn
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Reason, Unavailable, by_name, reason_of
 from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Usage
-from twisted_kv.state_machine.commit_commands import TakeTurn
+from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX, TakeTurn
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.jobs import (
     JOB_CHANGES,
@@ -55,6 +55,7 @@ from twisted_kv.state_machine.transactions import (
     Condition,
     Transaction,
     TransactionResult,
+    with_redirects,
 )
 
 T = TypeVar("T")
@@ -183,6 +184,8 @@ class Router(KeyRouter):
             return self.begin(TRANSACT, key, encoded, None, timeout)
         if refused := finish(check_spanning_limits(transaction, len(encoded), self.known_shards)):
             return fail(by_name(refused.error, refused.text))
+        if len(encoded) < SMALL_BYTES_MAX:
+            key, encoded = self.aborts.find_home(keys) or key, with_redirects(encoded, True)
         return self.begin(TRANSACT_SPANNING, key, encoded, None, timeout)
 
     async def _send_when_configured(

@@ -4,6 +4,8 @@ Locks and other calls alternate. When a key becomes free, all reads and writes t
 that has waited longest goes, before the reads and writes that have come since. A request that waits for an old lock
 delays nobody, since it may wait for as long as a group is down.
 
+A reservation (replica/handlers/reservations) is admitted like a write, and locks wait until it is released.
+
 The queue is needed for fairness and for backups; the state machine checks the locks itself.
 """
 
@@ -11,8 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final, Protocol
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
@@ -20,9 +24,11 @@ from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
-from twisted_kv.state_machine.keys.footprints import Access, AccessSet
+from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
+from twisted_kv.state_machine.outcomes import LOCKED, WrongGroup
 
 _COPIED_NAMES_MAX: Final = 100
+_NO_KEYS: Final = Footprint()
 
 
 class ITurn(Protocol):
@@ -38,6 +44,8 @@ class QueuedCall:
     Attributes:
         locks_for: the transaction for which it takes a lock; None: it takes none.
         is_turn: whether it begins a turn, for which it waits like a lock.
+        is_reservation: whether it reserves its keys.
+        blind: the ``blind_writes`` of a lock or a reservation.
         turn: the number of the attempt to which it belongs; 0: none.
         has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
         behind: the turns of others for which it waits.
@@ -50,6 +58,8 @@ class QueuedCall:
     shards: Collection[int] = ()
     locks_for: TransactionId | None = None
     is_turn: bool = False
+    is_reservation: bool = False
+    blind: Footprint = _NO_KEYS
     turn: int = 0
     has_turn: bool = False
     behind: Sequence[ITurn] = ()
@@ -63,15 +73,15 @@ class QueuedCall:
 
     @property
     def is_quick(self) -> bool:
-        """Whether it leaves nothing for which others must wait."""
+        """Whether it leaves nothing for which other reads and writes must wait."""
         return self.locks_for is None and not self.is_turn
 
 
 class _Calls:
     """The accesses of some calls. Those of a large call are not copied, since this is built after each log entry."""
 
-    def __init__(self) -> None:
-        self._sets = [AccessSet()]
+    def __init__(self, *others: AccessSet) -> None:
+        self._sets = [AccessSet(), *others]
 
     def add(self, call: QueuedCall) -> None:
         if len(call.access.used.names) <= _COPIED_NAMES_MAX:
@@ -107,11 +117,50 @@ class LockQueue:
         # Those that wait; without a timer while they are checked for the first time.
         self._timers: dict[Deferred[Any], IDelayedCall | None] = {}
         self._is_paused = is_paused
+        self._reserved = AccessSet()
+        self._reserved_blind = FootprintSet()
+        self._reservations = 0
         long_polls.observe(self.admit)
 
     def is_locking(self) -> bool:
-        """Return whether a lock is on its way into the log."""
-        return any(call.is_admitted and call.locks_for for calls in self._requests.values() for call in calls)
+        """Return whether a lock is on its way into the log, or a part is reserved."""
+        return self._reservations > 0 or any(call.is_admitted and call.locks_for for call in self._lasting_calls())
+
+    def admit_at_once(self, call: QueuedCall) -> bool:
+        """Admit a reservation if nothing conflicts with it. This costs much less than ``run``."""
+        own = AccessSet(call.access)
+        is_wanted = any(own.excludes(other.access) for other in self._lasting_calls())
+        call.is_admitted = not is_wanted and self._is_free(call, _Calls())
+        return call.is_admitted
+
+    def reserve(self, call: QueuedCall) -> None:
+        """Keep locks away from the keys of an admitted call."""
+        self._reserved.add(call.access)
+        self._reserved_blind.add(call.blind)
+        self._reservations += 1
+
+    def release(self, call: QueuedCall) -> None:
+        """Undo ``reserve``."""
+        self._reserved.remove(call.access)
+        self._reserved_blind.remove(call.blind)
+        self._reservations -= 1
+        self.admit()
+
+    def explain(self, call: QueuedCall) -> WrongGroup:
+        """Return the outcome of a call that was not admitted, with the most contended of its first keys."""
+        others = [other for other in self._lasting_calls() if other is not call]
+        rivals: dict[str, int] = {}
+        for key in [each for each in islice(call.access.used.names, _COPIED_NAMES_MAX) if isinstance(each, str)]:
+            alone = Footprint((key,))
+            access = Access.exclusive(alone) if key in call.access.written.names else Access(alone)
+            writers = [each for each in others if key in each.access.written.names]
+            if writers or self._reserved.excludes(access) or self._spanning.is_locked(access, call.shards):
+                rivals[key] = 1 + self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
+        hottest = max(rivals, key=rivals.__getitem__, default=None)
+        return LOCKED if hottest is None else replace(LOCKED, key=hottest, rivals=rivals[hottest])
+
+    def _lasting_calls(self) -> list[QueuedCall]:
+        return [call for calls in self._requests.values() for call in calls if not call.is_quick]
 
     def run(self, calls: Sequence[QueuedCall], seconds: float, execute: Callable[[], Deferred[Any]]) -> Deferred[Any]:
         """Execute a request when one of its calls is admitted, or after ``seconds``; fire with its result.
@@ -144,7 +193,7 @@ class LockQueue:
         """
         calls = [(request, call) for request, some in self._requests.items() for call in some]
         ready: dict[Deferred[Any], None] = {}
-        locking, following, quick, waiting = _Calls(), _Calls(), _Calls(), _Calls()
+        locking, following, quick, waiting = _Calls(), _Calls(), _Calls(self._reserved), _Calls()
         for _, call in calls:
             if call.is_next and call.is_admitted:
                 locking.add(call)
@@ -181,7 +230,7 @@ class LockQueue:
         return (call.has_turn or call.is_next or not waiting.excludes(call)) and self._is_free(call, locking)
 
     def _is_free(self, call: QueuedCall, locking: _Calls) -> bool:
-        if call.is_behind_turn or locking.excludes(call):
+        if call.is_behind_turn or locking.excludes(call) or (call.is_reservation and self._is_paused()):
             return False
         return not self._spanning.is_locked(call.access, call.shards, call.locks_for)
 

@@ -10,7 +10,7 @@ The leader keeps the decoded part and the votes of its shards in between, so the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -75,7 +75,7 @@ class CheckedPart:
 
     def new_call(self) -> QueuedCall:
         """Return a call that has not been in the lock queue yet."""
-        return QueuedCall(self.call.access, self.call.shards, self.step.id, turn=self.call.turn)
+        return QueuedCall(self.call.access, self.call.shards, self.step.id, blind=self.call.blind, turn=self.call.turn)
 
 
 class LongParts(Handlers):
@@ -106,17 +106,17 @@ class LongParts(Handlers):
             if not (self._is_leader() and self._spanning.has_lock(id_, part.call.shards)):
                 del self._unfinished[id_]
 
-    async def lock(self, parts: Sequence[CheckedPart], admitted: Sequence[bool], needed: Sequence[bool]) -> Any:
+    async def lock(self, parts: Sequence[CheckedPart], refused: Mapping[int, Outcome], needed: Sequence[bool]) -> Any:
         """Lock parts, and answer with their votes. A part stops when one of its shards cannot be locked.
 
         Its other locks then stay until the request is repeated, or until its home says that they are not needed.
 
         Args:
-            admitted: whether the lock queue has admitted each. Otherwise it has to wait.
+            refused: the place of each part that the lock queue has not admitted → its outcome.
             needed: whether each may take locks. Otherwise it is only voted on.
         """
         steps = [part.step for part in parts]
-        failed: dict[int, Outcome] = {place: LOCKED for place, is_admitted in enumerate(admitted) if not is_admitted}
+        failed, admitted = dict(refused), [place not in refused for place in range(len(parts))]
         work = await in_turns(self._divide(parts, admitted), self._clock)
         await self._keys.prepare([each.extent for each in work])
         # After a change of leader, some shards have a lock but no vote. The missing locks come first.

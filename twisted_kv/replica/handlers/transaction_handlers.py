@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import compress
 from math import inf
@@ -20,7 +20,7 @@ from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_parts import CheckedPart, LongParts
 from twisted_kv.replica.handlers.long_work import Patience
-from twisted_kv.replica.handlers.turns import Turns
+from twisted_kv.replica.handlers.turns import LOCK_SECONDS_LEFT, Turns
 from twisted_kv.replica.log.work_queue import in_turns, never
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -42,18 +42,18 @@ from twisted_kv.state_machine.commit_commands import (
     TURNS,
     AskHome,
     CommitSteps,
+    Decide,
     FinishPart,
-    Forget,
     LockPart,
     ReadDecisions,
     TakeTurn,
 )
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL, SHARING_LEVEL, SPANNING_LEVEL
-from twisted_kv.state_machine.group.extents import may_be_long
+from twisted_kv.state_machine.group.extents import may_be_long, piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of, footprint_of
+from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of, blind_writes, footprint_of
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
 from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, turn_of
@@ -61,8 +61,6 @@ from twisted_kv.transport.protocol import KV_WAIT, SHARD_ASK, SHARD_FINISH, SHAR
 
 STEP_VERBS: Final[Mapping[type, str]] = {LockPart: SHARD_LOCK, FinishPart: SHARD_FINISH, AskHome: SHARD_ASK}
 """The steps that other groups may send. Only the home's own leader logs the others."""
-LOCK_SECONDS_LEFT: Final = 2.0
-"""Assumed for a lock that waits for a turn, since the timeout of its client is not known."""
 
 
 class TransactionHandlers(Handlers):
@@ -70,6 +68,9 @@ class TransactionHandlers(Handlers):
 
     Args:
         keys: executes the reads and writes that the queue admits.
+
+    Attributes:
+        on_awaited: called with the transactions for which a client waits, and the seconds until its first timeout.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class TransactionHandlers(Handlers):
         self._ages = ages
         self._turns = turns
         self._long_parts = LongParts(context, machine, keys)
+        self.on_awaited: Callable[[ReadDecisions, float], None] = lambda query, seconds: None
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -110,7 +112,11 @@ class TransactionHandlers(Handlers):
         seconds = _limited(held.seconds)
         if held.kind == "decisions":
             query = replace(DECISION_READS.decode(held.body), caller=held.caller)
-            return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds)
+            if wrong := self._wrong_cluster(query.cluster):
+                return wrong
+            if held.seconds_left > 0:
+                self.on_awaited(query, held.seconds_left)
+            return self._wait_for_decision(query, seconds)
         if held.kind == "turn":
             return ensureDeferred(self._take_turn(TURNS.decode(held.body), held.caller, held.seconds))
         if held.kind == "read":
@@ -244,7 +250,7 @@ class TransactionHandlers(Handlers):
             return self._reject_level()
         if type(steps[0]) is LockPart:
             return ensureDeferred(self._lock(command, is_own))
-        if type(steps[0]) is not Forget:
+        if type(steps[0]) in (FinishPart, Decide):
             work = self._long_parts.work_to_finish(steps)
             if may_be_long([each.extent for each in work]):
                 return ensureDeferred(self._long_parts.finish(steps, work))
@@ -274,6 +280,8 @@ class TransactionHandlers(Handlers):
             parts = part.when + part.then + part.otherwise
             yield len(parts) * PASS_WORK
             call = QueuedCall(access_of(parts), locks_for=step.id, turn=turn_of(step.part))
+            if len(parts) <= piece_keys():
+                call.blind = blind_writes(part)
             yield len(parts) * PASS_WORK
             checked.append(CheckedPart(step, part, self._located(call), level))
         return checked
@@ -292,13 +300,15 @@ class TransactionHandlers(Handlers):
         spanning = self._machine.spanning
         calls = [self._exclusive(part.new_call()) for part in checked]
 
+        refused: dict[int, Outcome] = {}
+
         def vote() -> Work[Any]:
             votes: list[Outcome] = []
             for part, call in zip(checked, calls, strict=True):
                 outcome = None
                 if self._machine.held.isdisjoint(call.shards):
                     outcome = yield from spanning.vote(part.step, part.transaction, sorted(call.shards))
-                votes.append(outcome or LOCKED)
+                votes.append(outcome or refused.get(len(votes), LOCKED))
             return self._outcomes(tuple(votes))
 
         def end_turns(answer: Any) -> Any:
@@ -310,11 +320,13 @@ class TransactionHandlers(Handlers):
         def log() -> Deferred[Any]:
             pairs = [*zip(steps, calls, strict=True)]
             is_needed = [call.is_admitted and spanning.needs_lock(step.id, call.shards) for step, call in pairs]
+            refused.update(
+                {place: self._queue.explain(call) for place, call in enumerate(calls) if not call.is_admitted}
+            )
             if may_be_long(extents):
-                admitted = [call.is_admitted for call in calls]
                 has_begun = is_own or any(spanning.has_lock(step.id, call.shards) for step, call in pairs)
                 refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))
-                return refusal or ensureDeferred(self._long_parts.lock(checked, admitted, is_needed))
+                return refusal or ensureDeferred(self._long_parts.lock(checked, refused, is_needed))
             if needed := tuple(compress(steps, is_needed)):
                 return self._submit(GROUP_COMMANDS.encode(CommitSteps(needed)), lambda _: self._run(vote(), never))
             return self._refer_to_leader() or self._run(vote(), never)

@@ -33,6 +33,8 @@ TIMEOUT_SHARE: Final = 1 / 3
 """A waiting call ends a turn that has lasted this part of the time that the call has left."""
 UNHELD_SECONDS: Final = 0.25
 """The same time for a client that is too old to send held requests, and whose timeout is therefore unknown."""
+LOCK_SECONDS_LEFT: Final = 2.0
+"""Assumed for a lock that waits for a turn, since the timeout of its client is not known."""
 _NO_TURN: Final = Done(None)
 
 
@@ -65,7 +67,7 @@ class _Turn:
 
     def delays(self, call: QueuedCall) -> bool:
         """Return whether a write or a lock must wait for the end of this turn."""
-        if call.locks_for is not None and not self.request.delays_locks:
+        if (call.locks_for is not None or call.is_reservation) and not self.request.delays_locks:
             return False
         if call.turn:  # this attempt may be waiting for the turn of that one, in a later group
             return self.read.overlaps(call.access.written)

@@ -10,7 +10,6 @@ as in Spanner, would need a trusted clock or a central counter, for which every 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -20,33 +19,50 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.constants import ENTRY_BYTES_MAX, VALUE_BYTES_CEILING
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.handlers.long_work import LongWork
+from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.tasks.key_queues import KeyQueues
 from twisted_kv.replica.tasks.step_sender import StepSender
+from twisted_kv.replica.tasks.voting import Voting
+from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, Outcome, Refused, Undecided, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
+    KEY_IS_LOCKED,
+    QUEUE_IS_FULL,
+    REDIRECT,
+    SMALL_BYTES_MAX,
     VOTES,
     AskHome,
     Begun,
+    Conclude,
     Decide,
     Decided,
     FinishPart,
     Forget,
     LockPart,
+    ReadDecisions,
     Tokens,
     TransactionId,
-    Vote,
 )
+from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
+from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
-from twisted_kv.state_machine.group.votes import join_results
-from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome
-from twisted_kv.state_machine.slices import PASS_WORK, Work
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, encode_in_turn, turn_of
+from twisted_kv.state_machine.group.votes import decision
+from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.slices import Work
+from twisted_kv.state_machine.transactions import (
+    READ_VERBS,
+    TRANSACTIONS,
+    hints_of,
+)
 
 _log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
 CHECK_SECONDS: Final = 0.1
@@ -63,11 +79,13 @@ DOUBT_SECONDS = 30.0
 PROBE_SECONDS: Final = 0.1
 DOUBTING_MAX = OPEN_MAX // 2
 """So many transactions wait for doubted groups. Further ones are aborted, so that their homes have room for others."""
-IN_ORDER_SECONDS_MAX = 1.5
-"""If it would take longer to ask the remaining groups one after the other, all are asked at once."""
+QUEUED_MAX = OPEN_MAX // 2
+"""The same limit for the transactions that wait for one key."""
+HOT_FACTOR = 3
+"""A transaction is redirected to a key that this many times more transactions want than any of its keys here."""
 
 _SILENT: Final = "it has not answered"
-_LOCKED: Final = "other transactions have locked them"
+_LOCKED: Final = KEY_IS_LOCKED + "them"
 
 
 class Voted(NamedTuple):
@@ -87,61 +105,6 @@ class Voted(NamedTuple):
     locked_key: str | None
 
 
-@dataclass(slots=True)
-class _Voting:
-    """The votes of an open transaction.
-
-    Attributes:
-        shards: key → shard.
-        extra_seconds: the time that its size and ``--round-trip-ms`` add to each limit.
-        advanced_at: when it has last made progress.
-        votes: shard → the vote of its group.
-        parts: the shards of one group → their step.
-        waits_for: each group that is asked → why it has not voted.
-        probed: the groups whose probe has succeeded.
-        vote_seconds: how long each vote has taken that did not wait in a queue.
-    """
-
-    id: TransactionId
-    transaction: Transaction
-    shards: dict[str, int]
-    extra_seconds: float
-    advanced_at: float = inf
-    abort_at: float = inf
-    votes: dict[int, Vote] = field(default_factory=dict)
-    parts: dict[tuple[int, ...], LockPart] = field(default_factory=dict)
-    waits_for: dict[int, str] = field(default_factory=dict)
-    probed: set[int] = field(default_factory=set)
-    vote_seconds: list[float] = field(default_factory=list)
-
-    @property
-    def tokens(self) -> Tokens:
-        return tuple(sorted({token for vote in self.votes.values() for token in vote.tokens}))
-
-    def advance(self, now: float, seconds: float) -> None:
-        """Note some progress, and allow so much time for the next."""
-        self.advanced_at, self.abort_at = now, now + seconds + self.extra_seconds
-
-    def divide(self, row: Begun, groups: Sequence[tuple[int, ...]]) -> Work[None]:
-        """Make the steps for these groups of shards."""
-        if len(groups) == 1 and not self.votes:
-            self.parts = {groups[0]: LockPart(self.id, row.transaction, row.caller)}
-            return
-        places = {shard: number for number, shards in enumerate(groups) for shard in shards}
-        turn = turn_of(row.transaction)
-        yield len(self.shards) * PASS_WORK
-        parts = self.transaction.split({key: places[shard] for key, shard in self.shards.items() if shard in places})
-        self.parts = {}
-        for number, part in parts.items():
-            yield (len(part.when) + len(part.then) + len(part.otherwise)) * PASS_WORK
-            self.parts[groups[number]] = LockPart(self.id, encode_in_turn(part, turn), row.caller)
-
-    def is_slow_in_order(self, groups_left: int) -> bool:
-        """Return whether the remaining groups should be asked at once. One slow vote may be an accident."""
-        seconds = sorted(self.vote_seconds)
-        return len(seconds) > 2 and groups_left > 1 and groups_left * seconds[1] > IN_ORDER_SECONDS_MAX
-
-
 class Coordinator:
     """The two-phase commits of one member of a group.
 
@@ -156,6 +119,7 @@ class Coordinator:
         sender: StepSender,
         ages: LockAges,
         long_work: LongWork,
+        reservations: Reservations,
         is_leader: Callable[[], bool],
         clock: IReactorTime,
     ) -> None:
@@ -166,11 +130,15 @@ class Coordinator:
         self._is_leader = is_leader
         self._clock = clock
         self._running: dict[tuple[Any, Any], Deferred[None]] = {}
-        self._votings: dict[TransactionId, _Voting] = {}
+        self._votings: dict[TransactionId, Voting] = {}
         self._ages = ages
         self._long_work = long_work
         self._doubted_until: dict[int, float] = {}
         self._doubting = 0
+        self._reservations = reservations
+        self._queues = KeyQueues()
+        self._blind = FootprintSet()
+        self._deadlines: Deadlines[Voting] = Deadlines(clock, self._on_deadline)
         self.on_voted: Callable[[Voted], None] = lambda _: None
         self._checks = Periodic(clock, CHECK_SECONDS, self._check)
 
@@ -189,6 +157,15 @@ class Coordinator:
             self._spanning.changed = []
             if self._checks.is_running and self._is_leader():
                 self._continue(changed)
+
+    def set_deadline(self, query: ReadDecisions, seconds: float) -> None:
+        """Record that a client waits for the results of its transactions only this long."""
+        deadline = self._clock.seconds() + seconds
+        for id_ in query.ids:
+            if (voting := self._votings.get(id_)) is not None and voting.row.caller == query.caller:
+                voting.deadline = deadline
+                if _LOCKED in voting.waits_for.values():
+                    self._watch_deadline(voting)
 
     def oldest_lock(self) -> dict[str, Any] | None:
         """Describe the lock that this leader has known longest; None if there is none.
@@ -218,7 +195,9 @@ class Coordinator:
                 self._long_work.end(id_)  # other long work need not wait for a transaction that is stuck
             elif now >= voting.advanced_at + FIRST_VOTE_SECONDS:
                 self._run(self._end_permit_if_silent, id_, voting)
-            if now >= voting.abort_at and self._is_open(id_):
+            if not self._is_open(id_):
+                self._release(voting)
+            elif now >= voting.abort_at:
                 self._run(self._time_out, id_, voting)
         old: dict[TransactionId, dict[AskHome, SeenLock]] = {}
         for lock, seen in self._ages.update(now):
@@ -247,6 +226,7 @@ class Coordinator:
         self._sender.cancel()
         for running in [*self._running.values()]:
             running.cancel()
+        self._deadlines.stop()
         self._ages.clear()
 
     # ── the home ───────────────────────────────────────────────────────────────────────────────────
@@ -255,26 +235,44 @@ class Coordinator:
         """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
         voting = self._votings[id_] = await in_turns(self._begin_voting(id_, row), self._clock)
         voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
-        all_shards, began = sorted({*voting.shards.values()}), self._clock.seconds()
+        all_shards = sorted({*voting.shards.values()})
+        blind = blind_writes(voting.transaction) if voting.written else Footprint()
+        self._blind.add(blind)
         try:
             while self._is_open(id_):
-                groups = self._groups_of([shard for shard in all_shards if shard not in voting.votes])
-                if not groups:
+                left = [shard for shard in all_shards if shard not in voting.votes and shard not in voting.reserved]
+                groups = self._groups_of(left)
+                if not groups and voting.reserved:
+                    await self._conclude(voting)
+                elif not groups:
                     await self._decide(await in_turns(self._decision(voting), self._clock))
                 elif any(shards not in voting.parts for shards in groups.values()):
-                    await in_turns(voting.divide(row, [*groups.values()]), self._clock)
+                    await in_turns(voting.divide([*groups.values()]), self._clock)
                 else:
-                    await self._ask(voting, {gid: voting.parts[shards] for gid, shards in sorted(groups.items())})
-            gid = min(voting.waits_for, default=self._gid)
-            self.on_voted(Voted(id_, row.caller, self._clock.seconds() - began, gid, None))
+                    await self._ask(voting, dict(sorted(groups.items())))
+            gid = max(voting.waited, key=voting.waited.__getitem__, default=self._gid)
+            self.on_voted(Voted(id_, row.caller, self._clock.seconds() - voting.began, gid, voting.locked_key))
         finally:
             del self._votings[id_]
+            self._blind.remove(blind)
+            self._deadlines.drop(voting)
+            self._release(voting)
 
-    def _begin_voting(self, id_: TransactionId, row: Begun) -> Work[_Voting]:
-        yield len(row.transaction)
-        transaction = TRANSACTIONS.decode(row.transaction)
-        shards = yield from self._spanning.shards_of(transaction)
-        return _Voting(id_, transaction, shards, self._sender.seconds_for(len(row.transaction)))
+    def _begin_voting(self, id_: TransactionId, row: Begun) -> Work[Voting]:
+        size = len(row.transaction)
+        yield size
+        whole, hints = TRANSACTIONS.decode(row.transaction), hints_of(row.transaction)
+        shards = yield from self._spanning.shards_of(whole)
+        voting = Voting(id_, row, whole, hints, shards, self._sender.seconds_for(size), self._clock.seconds())
+        if size <= SMALL_BYTES_MAX and len(whole.when) + len(whole.then) + len(whole.otherwise) <= piece_keys():
+            voting.written = [*{step.key: None for step in whole.then + whole.otherwise if step.verb not in READ_VERBS}]
+            voting.concludes = self._machine.level >= CONCLUDE_LEVEL
+        return voting
+
+    def _release(self, voting: Voting) -> None:
+        """Let others pass a transaction that has ended."""
+        self._end_reservation(voting)
+        self._queues.leave(voting.id)
 
     def _groups_of(self, shards: Iterable[int]) -> dict[int, tuple[int, ...]]:
         groups: dict[int, list[int]] = {}
@@ -282,34 +280,39 @@ class Coordinator:
             groups.setdefault(self._sender.gid_of(shard), []).append(shard)
         return {gid: tuple(some) for gid, some in groups.items()}
 
-    async def _ask(self, voting: _Voting, steps: dict[int, LockPart]) -> None:
+    async def _ask(self, voting: Voting, groups: dict[int, tuple[int, ...]]) -> None:
         """Take the next step with the groups that have not voted, which are given in ascending order."""
-        now, gids = self._clock.seconds(), [*steps]
-        if not self._sender.silent.isdisjoint(gids):
+        now, gids = self._clock.seconds(), [*groups]
+        if is_silent := not self._sender.silent.isdisjoint(gids):
             self._long_work.end(voting.id)
         doubted = [gid for gid in gids if self._doubted_until.get(gid, 0.0) > now and gid not in voting.probed]
         # To wait for the first group costs others nothing, since the transaction has no lock until that has voted.
-        unprobed = [gid for gid in doubted if voting.votes or gid != gids[0]]
+        unprobed = [gid for gid in doubted if voting.holds_keys or gid != gids[0]]
+        if unprobed or is_silent:
+            self._queues.leave(voting.id)
+        elif voting.locked_key is None and (key := self._queues.longest(voting.written)) is not None:
+            await self._on_contention(voting, key, 0)
+            return
         is_slow = voting.is_slow_in_order(len(gids))
         asked = unprobed or (gids if is_slow else gids[:1])
         voting.waits_for = {gid: voting.waits_for.get(gid, _SILENT) for gid in asked}
         is_crowded = bool(doubted) and self._doubting >= DOUBTING_MAX
-        if (unprobed and voting.votes) or (is_crowded and not self._sender.silent.isdisjoint(asked)):
+        if (unprobed and voting.holds_keys) or (is_crowded and not self._sender.silent.isdisjoint(asked)):
             await self._abort(voting)
             return
         self._doubting += bool(doubted)
         try:
             if unprobed:
-                await self._probe(voting, {gid: steps[gid] for gid in unprobed}, is_crowded)
+                await self._probe(voting, {gid: voting.step_for(groups[gid]) for gid in unprobed}, is_crowded)
             elif len(asked) == 1:
-                await self._lock(voting, asked[0], steps[asked[0]], is_slow)
+                await self._lock(voting, asked[0], groups[asked[0]], is_slow)
             else:
-                locking = [ensureDeferred(self._lock(voting, gid, steps[gid], is_slow)) for gid in asked]
+                locking = [ensureDeferred(self._lock(voting, gid, groups[gid], is_slow)) for gid in asked]
                 await gather(locking)
         finally:
             self._doubting -= bool(doubted)
 
-    async def _probe(self, voting: _Voting, steps: dict[int, LockPart], is_crowded: bool) -> None:
+    async def _probe(self, voting: Voting, steps: dict[int, LockPart], is_crowded: bool) -> None:
         """Ask groups whether they answer, and whether their parts are free of old locks."""
         for gid, answer in [(gid, self._sender.send(gid, step, is_probe=True)) for gid, step in steps.items()]:
             outcome = await answer
@@ -319,7 +322,7 @@ class Coordinator:
             voting.probed.add(gid)
             del voting.waits_for[gid]
             if outcome.value is not None:  # an older server has locked the part
-                await self._count_vote(voting, gid, outcome.value, is_slow=False)
+                await self._count_vote(voting, outcome.value, is_slow=False)
         if not voting.waits_for:
             voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
         elif is_crowded:
@@ -327,42 +330,55 @@ class Coordinator:
         else:
             await deferLater(self._clock, PROBE_SECONDS + voting.extra_seconds / 10)
 
-    async def _lock(self, voting: _Voting, gid: int, step: LockPart, is_slow: bool) -> None:
+    async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], is_slow: bool) -> None:
         """Ask one group for its vote, once. Only a part that has met a lock waits in the queue of that group."""
         began, is_queued = self._clock.seconds(), voting.waits_for[gid] == _LOCKED
         seconds = voting.abort_at - VOTE_SECONDS - began if is_queued else 0.0
         if is_queued and seconds < RETRY_SECONDS:
             await self._time_out(voting.id, voting)
             return
-        outcome = await self._sender.send(gid, step, seconds)
+        if is_queued:
+            self._watch_deadline(voting)
+        if gid == self._gid and await self._can_reserve(voting, shards):
+            part = voting.parts[shards]
+            outcome = await self._reservations.reserve(voting.id, part, shards, voting.hints.turn, seconds)
+        else:
+            outcome = await self._sender.send(gid, voting.step_for(shards), seconds)
+        voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
+        if type(outcome) is Done and outcome.value is None:
+            voting.reserved = shards
+            voting.waits_for.pop(gid, None)
+            voting.advance(self._clock.seconds(), (1 + is_slow) * OTHER_VOTES_SECONDS)
+            return
         if type(outcome) is Done:
             if not is_queued:
                 voting.vote_seconds.append(self._clock.seconds() - began)
             voting.waits_for.pop(gid, None)
-            await self._count_vote(voting, gid, outcome.value, is_slow)
+            await self._count_vote(voting, outcome.value, is_slow)
             return
         if type(outcome) is Undecided:  # the group has locked some more keys (replica/handlers/long_parts)
             voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
             return
         voting.waits_for[gid] = _reason(outcome)
+        if type(outcome) is WrongGroup and outcome.key in voting.shards and self._is_open(voting.id):
+            await self._on_contention(voting, outcome.key, outcome.rivals)
         # A part does not wait in a queue that is full.
         if voting.waits_for[gid] != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
             await deferLater(self._clock, RETRY_SECONDS)
 
-    async def _count_vote(self, voting: _Voting, gid: int, encoded: bytes, is_slow: bool) -> None:
+    async def _count_vote(self, voting: Voting, encoded: bytes, is_slow: bool) -> None:
         """``is_slow``: the transaction locks out of order, so in a deadlock it must outlast the other one."""
         vote, id_ = VOTES.decode(encoded), voting.id
         voting.advance(self._clock.seconds(), (1 + is_slow) * OTHER_VOTES_SECONDS)
         voting.votes.update({shard: vote for shard, _ in vote.tokens})
+        voting.vote_bytes += len(encoded)
         if not self._is_open(id_):
-            # The vote came too late. Without this, its keys would stay locked until their leader asks.
-            unused = [each for each in vote.tokens if self._spanning.answer(AskHome(id_, *each)) == Done("abort")]
-            await self._sender.send(gid, FinishPart(id_, tuple(unused), "abort"))
+            await self._unlock_unused(id_, vote.tokens)
 
-    def _decision(self, voting: _Voting) -> Work[Decide]:
+    def _decision(self, voting: Voting) -> Work[Decide]:
         return decision(voting.id, voting.transaction, voting.shards, voting.votes, voting.tokens, self._machine.level)
 
-    async def _end_permit_if_silent(self, id_: TransactionId, voting: _Voting) -> None:
+    async def _end_permit_if_silent(self, id_: TransactionId, voting: Voting) -> None:
         """Ask the groups for which a large transaction waits whether they answer at all.
 
         The requests of the transaction have long timeouts, so this small question finds a dead group sooner. A
@@ -375,16 +391,29 @@ class Coordinator:
             if gid in self._sender.silent:
                 self._long_work.end(id_)
 
-    async def _time_out(self, _: TransactionId, voting: _Voting) -> None:
+    async def _time_out(self, _: TransactionId, voting: Voting) -> None:
         """Abort a transaction because of the groups for which it waits, and doubt these."""
         if voting.waits_for:  # else all have voted
             self._doubted_until.update(dict.fromkeys(voting.waits_for, self._clock.seconds() + DOUBT_SECONDS))
             await self._abort(voting)
 
-    async def _abort(self, voting: _Voting) -> None:
-        gid, reason = min(voting.waits_for.items())
-        refusal = Refused(ABORTED, f"group {gid} did not lock the keys of the transaction in time: {reason}")
-        await self._decide(Decide(voting.id, voting.tokens, "abort", refusal=refusal))
+    async def _abort(self, voting: Voting, text: str = "") -> None:
+        if not text:
+            gid, reason = min(voting.waits_for.items())
+            if reason == _LOCKED and voting.locked_key is not None:
+                reason = KEY_IS_LOCKED + quote(voting.locked_key)
+            text = f"group {gid} did not lock the keys of the transaction in time: {reason}"
+        named = voting.tokens
+        await self._decide(Decide(voting.id, named, "abort", refusal=Refused(ABORTED, text)))
+        if not self._is_open(voting.id):
+            self._release(voting)
+            await self._unlock_unused(voting.id, [each for each in voting.tokens if each not in named])
+
+    async def _unlock_unused(self, id_: TransactionId, tokens: Iterable[tuple[int, int]]) -> None:
+        """Release the locks of votes that came too late. Otherwise they would stay until their leader asks."""
+        unused = [each for each in tokens if self._spanning.answer(AskHome(id_, *each)) == Done("abort")]
+        for gid, some in self._by_group(unused).items():
+            await self._sender.send(gid, FinishPart(id_, some, "abort"))
 
     async def _decide(self, step: Decide) -> None:
         if type(await self._sender.send(self._gid, step)) is not Done:
@@ -411,6 +440,85 @@ class Coordinator:
 
     def _is_open(self, id_: TransactionId) -> bool:
         return type(self._spanning.row_of(id_)) is Begun
+
+    # ── the part of the home's group ───────────────────────────────────────────────────────────────
+
+    async def _can_reserve(self, voting: Voting, shards: tuple[int, ...]) -> bool:
+        """Return whether a part of this group can be executed in the decision. A former leader may have locked it."""
+        if not voting.concludes or voting.reserved or self._spanning.has_lock(voting.id, shards):
+            return False
+        if not all(map(self._machine.serves, shards)) or not self._machine.held.isdisjoint(shards):
+            return False
+        voting.reserved_keys = await self._reservations.count_keys(voting.parts[shards])
+        return voting.reserved_keys <= piece_keys()
+
+    async def _conclude(self, voting: Voting) -> None:
+        """Log the decision with the reserved part. If that has moved or was locked meanwhile, lock it instead."""
+        if voting.vote_bytes <= VALUE_BYTES_CEILING:
+            step = Conclude(
+                voting.id, voting.reserved, tuple({id(each): each for each in voting.votes.values()}.values())
+            )
+            size = voting.vote_bytes + len(voting.row.transaction)
+            weight = max(size, ENTRY_BYTES_MAX * voting.reserved_keys // piece_keys())
+            outcome = await self._sender.send(self._gid, step, weight=weight)
+            if type(outcome) is Refused:
+                await deferLater(self._clock, RETRY_SECONDS)
+            if type(outcome) is not WrongGroup:
+                return
+        voting.concludes = False
+        self._end_reservation(voting)
+
+    def _end_reservation(self, voting: Voting) -> None:
+        voting.reserved = ()
+        self._reservations.release(voting.id)
+
+    # ── contended keys ─────────────────────────────────────────────────────────────────────────────
+
+    async def _on_contention(self, voting: Voting, key: str, rivals: int) -> None:
+        """Redirect a transaction to a key of another group that others want too, or queue it for that key."""
+        voting.locked_key, gid, follows = key, self._sender.gid_of(voting.shards[key]), voting.hints.follows_redirect
+        if follows and voting.concludes and gid != self._gid and self._is_hot(voting, key, rivals):
+            await self._abort(voting, REDIRECT + key)
+            return
+        if key == self._queues.key_of(voting.id):
+            return
+        self._queues.leave(voting.id)
+        # The transactions in the queue may be waiting for its turn.
+        if gid == self._gid or key not in voting.written or voting.hints.turn or not voting.queues_left:
+            return
+        if follows is not None and self._queues.length(key) >= QUEUED_MAX:
+            await self._abort(voting, QUEUE_IS_FULL + quote(key))
+            return
+        voting.queues_left -= 1
+        at_front = self._queues.join(voting.id, key)
+        if not at_front.called and not voting.votes:
+            await self._wait_in_queue(voting, gid, at_front)
+
+    def _is_hot(self, voting: Voting, key: str, rivals: int) -> bool:
+        own = [self._blind.count(each) for each, shard in voting.shards.items() if self._machine.serves(shard)]
+        return max(rivals, self._blind.count(key)) >= HOT_FACTOR * max([1, *own])
+
+    async def _wait_in_queue(self, voting: Voting, gid: int, at_front: Deferred[None]) -> None:
+        began = self._clock.seconds()
+        self._end_reservation(voting)
+        voting.is_queued, voting.waits_for = True, {gid: _LOCKED}
+        voting.advance(inf, 0.0)
+        self._watch_deadline(voting)
+        await at_front
+        voting.is_queued = False
+        await deferLater(self._clock, 0)  # it may leave the queue at once, and the next one too
+        voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
+        voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
+
+    def _watch_deadline(self, voting: Voting) -> None:
+        if voting.deadline < inf:
+            self._deadlines.add(voting, voting.gives_up_at)
+
+    def _on_deadline(self, voting: Voting) -> None:
+        if self._clock.seconds() < voting.gives_up_at:  # it has left the queue
+            self._watch_deadline(voting)
+        elif _LOCKED in voting.waits_for.values() and self._is_open(voting.id):
+            self._run(self._abort, voting, "")
 
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
 
@@ -442,26 +550,3 @@ def _reason(outcome: Outcome) -> str:
     if type(outcome) is WrongGroup:
         return _LOCKED if outcome.is_locked else "a shard is moving"
     return outcome.text if type(outcome) is Refused else _SILENT
-
-
-def decision(
-    id_: TransactionId,
-    transaction: Transaction,
-    shards: dict[str, int],
-    votes: dict[int, Vote],
-    tokens: Tokens,
-    level: int,
-) -> Work[Decide]:
-    """Return the decision after all votes: the result that one group with all the shards would have computed.
-
-    Args:
-        shards: key → shard.
-        votes: shard → the vote of its group.
-    """
-    holds = all(vote.holds for vote in votes.values())
-    branches = {shard: vote.then if holds else vote.otherwise for shard, vote in votes.items()}
-    joined = yield from join_results(transaction.then if holds else transaction.otherwise, shards, branches)
-    outcome = joined.refusal or spanning_outcome(holds, joined.results, level)
-    if isinstance(outcome, Refused):
-        return Decide(id_, tokens, "abort", refusal=outcome)
-    return Decide(id_, tokens, "then" if holds else "otherwise", outcome.value)

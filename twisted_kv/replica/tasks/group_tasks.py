@@ -19,6 +19,7 @@ from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_work import LongWork
+from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
@@ -92,6 +93,7 @@ class GroupTasks(Tasks):
         pauses: BackupPauses,
         ages: LockAges,
         long_work: LongWork,
+        reservations: Reservations,
     ) -> None:
         gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
         assert ask_controllers is not None
@@ -114,7 +116,9 @@ class GroupTasks(Tasks):
         fetch_newest = partial(self._configuration, -1, gid)
         self._reporter = Reporter(gid, replica, ask_controllers, fetch_newest, clock, lambda: machine.configuration.num)
         sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock, parts.extra_seconds)
-        self.coordinator = Coordinator(gid, machine, sender, ages, long_work, lambda: replica.is_leader, clock)
+        self.coordinator = Coordinator(
+            gid, machine, sender, ages, long_work, reservations, lambda: replica.is_leader, clock
+        )
         self._controllers_answered_at = 0.0
         self._is_contradicted = False
         self._has_whole_users = False

@@ -42,7 +42,7 @@ FORGET_SECONDS: Final = 0.1
 REFRESH_SECONDS: Final = 0.2
 """The controllers are asked for the newest configuration at most so often."""
 
-_Batch = list[tuple[CommitStep, "Deferred[Outcome]"]]
+_Batch = list[tuple[CommitStep, "Deferred[Outcome]", int]]
 
 
 class StepSender:
@@ -96,22 +96,25 @@ class StepSender:
         gid, num = self._hints.get(shard, (0, -1))
         return gid if num == configuration.num else configuration.shards[shard]
 
-    def send(self, gid: int, step: CommitStep, seconds: float = 0.0, is_probe: bool = False) -> Deferred[Outcome]:
+    def send(
+        self, gid: int, step: CommitStep, seconds: float = 0.0, is_probe: bool = False, weight: int = 0
+    ) -> Deferred[Outcome]:
         """Send a step once. Fires with its outcome, or with a Refused that says why there is none.
 
         Args:
             seconds: how long a LockPart may wait in the queue of the leader. It then has a request of its own.
             is_probe: as in CommitSteps.
+            weight: in a batch, a Conclude counts for this many bytes.
         """
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
         if seconds:
-            self._requests.start(self._request(gid, [(step, outcome)], seconds))
+            self._requests.start(self._request(gid, [(step, outcome, weight)], seconds))
         elif (gid, kind, is_probe) in self._batches:
-            self._batches[gid, kind, is_probe][0].append((step, outcome))
+            self._batches[gid, kind, is_probe][0].append((step, outcome, weight))
         else:
             timer = self._clock.callLater(FORGET_SECONDS if kind is Forget else 0, self._flush, gid, kind, is_probe)
-            self._batches[gid, kind, is_probe] = ([(step, outcome)], timer)
+            self._batches[gid, kind, is_probe] = ([(step, outcome, weight)], timer)
         return outcome
 
     def cancel(self) -> None:
@@ -129,17 +132,17 @@ class StepSender:
     def _flush(self, gid: int, kind: type, is_probe: bool) -> None:
         batch: _Batch = []
         size = 0
-        for step, outcome in self._batches.pop((gid, kind, is_probe))[0]:
-            more = len(step.part) if type(step) is LockPart else len(step.result) if type(step) is Decide else 0
+        for step, outcome, weight in self._batches.pop((gid, kind, is_probe))[0]:
+            more = len(step.part) if type(step) is LockPart else len(step.result) if type(step) is Decide else weight
             if batch and (size + more > ENTRY_BYTES_MAX or len(batch) == REQUEST_STEPS_MAX):
                 self._requests.start(self._request(gid, batch, is_probe=is_probe))
                 batch, size = [], 0
-            batch.append((step, outcome))
+            batch.append((step, outcome, weight))
             size += more
         self._requests.start(self._request(gid, batch, is_probe=is_probe))
 
     async def _request(self, gid: int, batch: _Batch, seconds: float = 0.0, is_probe: bool = False) -> None:
-        steps = tuple([step for step, _ in batch])
+        steps = tuple([step for step, _, _ in batch])
         answer = await self._call(gid, CommitSteps(steps, self._machine.cluster, seconds, is_probe))
         outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
         self.silent.discard(gid)
@@ -148,7 +151,7 @@ class StepSender:
             self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
             self._refresh()
         text = answer.text if isinstance(answer, Rejected | KVError) else "it has not answered"
-        for place, (_, waiting) in enumerate(batch):
+        for place, (_, waiting, _) in enumerate(batch):
             outcome = outcomes[place] if place < len(outcomes) else Refused("Unavailable", text)
             if type(outcome) is WrongGroup and not outcome.is_locked:
                 self._follow(outcome)

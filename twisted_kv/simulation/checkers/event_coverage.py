@@ -25,7 +25,16 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import ABORTED, CommitStep, CommitSteps, Decide, LockPart, TransactionId
+from twisted_kv.state_machine.commit_commands import (
+    ABORTED,
+    REDIRECT,
+    CommitStep,
+    CommitSteps,
+    Conclude,
+    Decide,
+    LockPart,
+    TransactionId,
+)
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured, EndEpoch
 from twisted_kv.state_machine.members import parse_membership
@@ -270,8 +279,14 @@ class _GroupCoverage:
             if isinstance(step, Decide) and outcome == Done(True):
                 decided.add(step.id)
                 if step.refusal is not None and step.refusal.error == ABORTED:
-                    self._coverage.reach("transaction aborted")
+                    is_redirect = step.refusal.text.startswith(REDIRECT)
+                    self._coverage.reach("transaction redirected" if is_redirect else "transaction aborted")
                 elif is_refused_as_full(step.refusal):
+                    self._coverage.reach("vote refused by a full group")
+            elif isinstance(step, Conclude) and outcome == Done(True):
+                decided.add(step.id)
+                self._coverage.reach("transaction concluded")
+                if any(is_refused_as_full(vote.then.refusal) for vote in step.votes):
                     self._coverage.reach("vote refused by a full group")
             elif isinstance(step, LockPart) and isinstance(outcome, Done) and step.id in decided:
                 self._coverage.reach("lock taken after the decision")

@@ -23,7 +23,13 @@ from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL, ReportViolati
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, may_execute, shard_of_key
 from twisted_kv.simulation.checkers.model_history import ModelHistory, wrong_changes
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
-from twisted_kv.simulation.checkers.model_transactions import execute_together, new_locks, shards_used, wrong_decision
+from twisted_kv.simulation.checkers.model_transactions import (
+    conclude,
+    execute_together,
+    new_locks,
+    shards_used,
+    wrong_decision,
+)
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNDECIDED,
@@ -47,7 +53,7 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import CommitSteps, Decide, FinishPart, LockPart
+from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart
 from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
@@ -171,6 +177,8 @@ class ReferenceModel:
                 self._check_lock(step, outcome, machine, name)
             elif isinstance(step, Decide) and step.id[0] in machine.serving:
                 self._check_decision(step, outcome, machine, name)
+            elif isinstance(step, Conclude) and self._check_conclusion(step, outcome, machine, name):
+                finished.update(step.shards)
             if isinstance(step, FinishPart) or (
                 isinstance(step, Decide) and outcome == Done(True) and not step.finishes_later
             ):
@@ -215,6 +223,35 @@ class ReferenceModel:
             transaction, limit = TRANSACTIONS.decode(request[2]), machine.configuration.value_bytes_max
             if wrong := wrong_decision(step, transaction, partial(self._keys_of, machine), limit, caller):
                 self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
+
+    def _check_conclusion(self, step: Conclude, outcome: Outcome, machine: Any, name: str) -> bool:
+        """Return whether the step has decided its transaction. It must equal a lock and a decision in one moment."""
+        own, tokens = {step.id[0], *step.shards}, [token for vote in step.votes for token in vote.tokens]
+        if not own <= machine.serving:
+            self._compare(isinstance(outcome, WrongGroup), step, outcome, "WrongGroup", name)
+            return False
+        if self._forgotten & {*own, *dict(tokens)}:
+            self.forget(own)
+            return False
+        home, keys_of = self._shard(step.id[0]), partial(self._keys_of, machine)
+        if (begun := home.begun.get(step.id[1:])) is None:
+            self._compare(outcome == Done(False), step, outcome, "not open", name)
+            return False
+        self._follow_level(own, machine)
+        (request, caller), limit = begun, machine.configuration.value_bytes_max
+        transaction = TRANSACTIONS.decode(request[2])
+        parts = shards_used(transaction, keys_of)
+        last = {keys: parts[keys] for keys in [self._shard(shard).keys for shard in step.shards]}
+        expected = LOCKED if any(keys.must_wait(part.parts()) for keys, part in last.items()) else Done(True)
+        self._compare(outcome == expected, step, outcome, expected, name)
+        if outcome != Done(True):
+            return False
+        del home.begun[step.id[1:]]
+        answer, wrong = conclude(step, transaction, last, keys_of, limit, caller, machine)
+        home.store_answer(*step.id[1:], request, answer)
+        if wrong:
+            self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
+        return True
 
     def _keys_of(self, machine: Any, key: str) -> ModelKeys:
         return self._shard(shard_of_key(key, len(machine.configuration.shards))).keys

@@ -47,6 +47,7 @@ from twisted_kv.simulation.workloads.spanning import (
     ACCOUNTS,
     LISTS,
     BackupClient,
+    BuyerClient,
     ListClient,
     RandomStepsClient,
     RangeClient,
@@ -214,6 +215,7 @@ class RunClients:
             yield TransferClient(self._context(f"payer-{number}", number + 1), self.transactions)
             yield RandomStepsClient(self._context(f"stepper-{number}", number + 2), self.transactions, self._keys)
             yield RangeClient(self._context(f"booker-{number}", number), self.transactions)
+        yield BuyerClient(self._context("buyer"), self.transactions)
         controllers = partial(self._cluster.endpoints, CONTROLLERS)
         if self._plan.shape.bystanders:
             yield Bystander(

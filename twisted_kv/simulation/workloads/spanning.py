@@ -14,14 +14,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter
 from twisted_kv.client.calls.optimistic import Tx
-from twisted_kv.client.calls.transactions import Append, Get, Increment
+from twisted_kv.client.calls.transactions import Append, Get, Increment, Put
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import CommandRefused, KVError
+from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.simulation.checkers.serializability import TransactionHistory
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.workloads.keys import SharedKeys
@@ -40,6 +42,8 @@ RANGES: Final = [f"{PREFIX}{{range{number}}}/" for number in range(3)]
 COINS: Final = f"{PREFIX}{{coins}}/"
 """Keys whose values have the sum 0, and which are replaced by others."""
 PAUSE_SECONDS: Final = (0.0, 0.15)
+BUYERS: Final = 8
+BURST_PAUSE_SECONDS: Final = (0.1, 0.8)
 TTL_MS: Final = (50, 300, 1500)
 BACKUP_PAUSE_SECONDS: Final = (0.2, 2.5)
 BACKUP_SECONDS: Final = 1.0
@@ -116,6 +120,30 @@ class TransferClient(SpanningClient):
                     else:
                         balances = await self._clerk.transaction(_read_one_by_one, timeout=self._timeout)
                     recorded.read_balances(map(int, balances.values()))
+
+
+class BuyerClient(SpanningClient):
+    """Sends bursts of transactions that each write a key of their own, and all write the same one or two hot keys."""
+
+    _count = 0
+
+    async def _transact(self) -> None:
+        buy = one_of(self._random, (self._append, self._pay))
+        await wait_for_all([ensureDeferred(buy(Put(f"{PREFIX}order{number}", ""))) for number in range(BUYERS)])
+        await deferLater(self._clock, between(self._random, *BURST_PAUSE_SECONDS))
+
+    async def _append(self, order: Put) -> None:
+        self._count += 1
+        key, item = LISTS[0], f"<{self._name}.{self._count}>"
+        with suppress(KVError), self._history.transaction(self._name) as recorded:
+            recorded.appends(key, item)
+            done = await self._clerk.transact((), [order, Get(key), Append(key, item)], timeout=self._timeout)
+            recorded.read(key, re.findall("<.*?>", done.results[1].value) if done.results[1] else ())
+
+    async def _pay(self, order: Put) -> None:
+        with suppress(KVError):
+            steps = (order, Increment(ACCOUNTS[0], -1), Increment(ACCOUNTS[1], 1))
+            await self._clerk.transact((), steps, timeout=self._timeout)
 
 
 async def _transfer(source: str, target: str, amount: int, tx: Tx) -> None:

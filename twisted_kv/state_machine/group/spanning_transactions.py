@@ -20,12 +20,14 @@ from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation, Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
+    REDIRECT,
     VOTES,
     AskHome,
     Begun,
     Branch,
     BranchResults,
     CommitSteps,
+    Conclude,
     Decide,
     Decided,
     FinishPart,
@@ -40,11 +42,12 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SHARING_LEVEL
 from twisted_kv.state_machine.group.extents import Extent, extent_of
 from twisted_kv.state_machine.group.group_state import GroupState
+from twisted_kv.state_machine.group.votes import decision
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import End
-from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_spanning, try_part
+from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_last_part, execute_spanning, try_part
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.sessions import request_digest
@@ -74,7 +77,7 @@ class SpanningTransactions:
 
     Attributes:
         begun, aborted: transactions over several groups since this object was created; not part of the state.
-        locked: locks that were taken, likewise.
+        locked: locks that were taken and parts that were concluded, likewise. Backups compare this count.
         changed: the transactions that were begun or decided since the coordinator has emptied this list.
     """
 
@@ -86,6 +89,7 @@ class SpanningTransactions:
             LockPart: self._lock,
             FinishPart: self._finish,
             Decide: self._decide,
+            Conclude: self._conclude,
             Forget: lambda step: returning(self._forget(step)),
             AskHome: lambda step: returning(self.answer(step)),
         }
@@ -252,9 +256,39 @@ class SpanningTransactions:
             left = yield from self._finish_served(step.id, step.tokens, step.branch)
         home.keys.homed.set(step.id, Decided(left, step.branch) if left else None)
         self.changed.append(step.id)
-        if step.refusal is not None and step.refusal.error == ABORTED:
+        if step.refusal is not None and step.refusal.error == ABORTED and not step.refusal.text.startswith(REDIRECT):
             self.aborted += 1
         return Done(True)
+
+    def _conclude(self, step: Conclude) -> Work[Outcome]:
+        for shard in (step.id[0], *step.shards):
+            if self._served(shard) is None:
+                return self._wrong_group(shard)
+        begun = self.row_of(step.id)
+        if not isinstance(begun, Begun):
+            return Done(False)
+        whole, serving = TRANSACTIONS.decode(begun.transaction), self.shard_table.serving
+        shards = yield from self.shards_of(whole)
+        votes = {shard: vote for vote in step.votes for shard, _ in vote.tokens}
+        tables = {key: serving[shard].contents.keys for key, shard in shards.items() if shard not in votes}
+        last = whole.split(dict.fromkeys(tables, 0))[0]
+        if (yield from _is_blocked(last, tables, self._level)):
+            return LOCKED
+        others_hold = all(each.holds for each in step.votes)
+        holds, results, effect = yield from execute_last_part(
+            last, others_hold, tables, self._value_bytes_max, begun.caller, self._level
+        )
+        branch = Transaction((), last.then if holds else last.otherwise)
+        if results.refusal is None and (refusal := self._refuse_growth(branch, effect, tables)):
+            results = BranchResults((), refusal)
+        votes.update(dict.fromkeys(step.shards, Vote((), holds, results, results)))
+        locks = tuple(sorted([token for vote in step.votes for token in vote.tokens]))
+        decided = yield from decision(step.id, whole, shards, votes, locks, self._level)
+        if decided.refusal is None:
+            self.locked += 1
+            yield from self._store(effect)
+        outcome = yield from self._decide(replace(decided, finishes_later=True))
+        return outcome
 
     def _finish(self, step: FinishPart) -> Work[Outcome]:
         left = yield from self._finish_served(step.id, step.tokens, step.branch)

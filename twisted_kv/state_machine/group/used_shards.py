@@ -21,7 +21,7 @@ from twisted_kv.state_machine.commands import (
     Scan,
     Write,
 )
-from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps, Decide, FinishPart, LockPart
+from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps, Conclude, Decide, FinishPart, LockPart
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullRows
 from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS
@@ -73,5 +73,7 @@ def _named_keys(transaction: Any) -> list[str]:
 def _shards_of_step(step: CommitStep, count: int) -> Collection[int]:
     if isinstance(step, LockPart):
         return shards_of(_named_keys(step.part), count)
+    if isinstance(step, Conclude):
+        return [step.id[0], *step.shards]
     finished = [shard for shard, _ in step.tokens] if isinstance(step, FinishPart | Decide) else []
     return finished if isinstance(step, FinishPart) else [step.id[0], *finished]

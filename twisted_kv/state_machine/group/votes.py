@@ -8,8 +8,9 @@ from typing import Any
 import msgspec
 
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.state_machine.commit_commands import BranchResults, Vote
-from twisted_kv.state_machine.keys.transaction_execution import spanning_too_large
+from twisted_kv.state_machine.commit_commands import BranchResults, Decide, Tokens, TransactionId, Vote
+from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome, spanning_too_large
+from twisted_kv.state_machine.outcomes import Refused
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 from twisted_kv.state_machine.transactions import Step, Transaction
 
@@ -33,6 +34,29 @@ def join_results(
         results.append(branch.results[place])
         yield KEY_WORK
     return BranchResults(tuple(results))
+
+
+def decision(
+    id_: TransactionId,
+    transaction: Transaction,
+    shards: dict[str, int],
+    votes: dict[int, Vote],
+    tokens: Tokens,
+    level: int,
+) -> Work[Decide]:
+    """Return the decision after all votes: the result that one group with all the shards would have computed.
+
+    Args:
+        shards: key → shard.
+        votes: shard → the vote of its group.
+    """
+    holds = all(vote.holds for vote in votes.values())
+    branches = {shard: vote.then if holds else vote.otherwise for shard, vote in votes.items()}
+    joined = yield from join_results(transaction.then if holds else transaction.otherwise, shards, branches)
+    outcome = joined.refusal or spanning_outcome(holds, joined.results, level)
+    if isinstance(outcome, Refused):
+        return Decide(id_, tokens, "abort", refusal=outcome)
+    return Decide(id_, tokens, "then" if holds else "otherwise", outcome.value)
 
 
 class ShardVotes:

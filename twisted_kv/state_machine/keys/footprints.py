@@ -17,6 +17,7 @@ from twisted_kv.state_machine.transactions import (
     TRANSACTIONS,
     Condition,
     Step,
+    Transaction,
     keys_written,
 )
 
@@ -66,6 +67,13 @@ def access_of(parts: Sequence[Condition | Step], leases: Collection[int] = ()) -
     return Access(used, used if len(writes) == len(parts) else footprint_of(writes, leases))
 
 
+def blind_writes(transaction: Transaction) -> Footprint:
+    """Return the keys that a transaction writes whatever their revision. Such writes cannot make each other fail."""
+    read = {each.key for each in transaction.when if each.fact == "revision" and each.relation == "="}
+    keys = [step.key for step in transaction.then if step.verb not in READ_VERBS and step.key not in read]
+    return Footprint(dict.fromkeys(keys))
+
+
 def access_of_write(operation: Operation) -> Access:
     """Return the access of an operation. The renewal of a lease has none: a lock must not let a lease expire."""
     if operation.verb in TRANSACTION_VERBS:
@@ -107,6 +115,10 @@ class FootprintSet:
                 self._names[name] = count
         if footprint.ranges:
             self._ranges.remove((footprint.ranges, merge_ranges(footprint.ranges)))
+
+    def count(self, name: str | int) -> int:
+        """Return how many footprints name a key or a lease."""
+        return self._names.get(name, 0)
 
     def __contains__(self, name: str | int) -> bool:
         if name in self._names:

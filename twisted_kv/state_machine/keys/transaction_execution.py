@@ -149,6 +149,18 @@ def try_part(
     return holds, branches
 
 
+def execute_last_part(
+    part: Transaction, others_hold: bool, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
+) -> Work[tuple[bool, BranchResults, Effect]]:
+    """Return whether the conditions of all parts hold, and the results and the changes of that branch of this part."""
+    execution = _Execution(next(iter(tables.values())), value_bytes_max, caller, level)
+    holds = False
+    if others_hold:
+        holds = yield from execution.hold_in(tables, part.when)
+    results, refusal = yield from execution.execute_in(tables, part.then if holds else part.otherwise)
+    return holds, BranchResults(tuple(results), refusal), Effect(execution.changed, execution.ends, Done())
+
+
 def spanning_outcome(succeeded: bool, results: Sequence[Any], level: int) -> Done | Refused:
     """Return the outcome of a spanning transaction whose steps have these results."""
     encoded = TRANSACTION_RESULTS.encode(TransactionResult(succeeded, tuple(results), 0))

@@ -1,0 +1,65 @@
+"""What a Clerk does after a coordinator has aborted a cross-group transaction (docs/internals/two-phase-commit.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from twisted_kv.client.batching.pending_calls import Call
+from twisted_kv.interfaces import Random
+from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, FULL_KEY_QUEUE
+from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.transactions import with_redirects
+
+HOMES_MAX: Final = 1000
+RETRY_SECONDS_MIN: Final = 1.5
+RETRY_SHARE_MIN: Final = 1 / 3
+"""A transaction that waited in vain for a key is retried only if it has this much time, or this share of its timeout,
+left. A later attempt could still be undecided at the deadline."""
+
+
+class Aborts:
+    """The hot keys to which coordinators have redirected a Clerk.
+
+    They need no expiry: a transaction can have any of its keys as its home, and is redirected if another one is hotter.
+    """
+
+    def __init__(self, random: Random) -> None:
+        self._random = random
+        self._count = 0
+        self._homes: dict[str, int] = {}
+
+    def find_home(self, keys: Iterable[str]) -> str | None:
+        """Return the key that a redirect has named most recently; None if none of these was named."""
+        homes = self._homes
+        return max([key for key in keys if key in homes], key=homes.__getitem__, default=None) if homes else None
+
+    def prepare_retry(self, call: Call, text: str, now: float) -> float | None:
+        """Return the delay before an aborted call is retried; None if it is left to time out."""
+        call.last_failure, delay = text, 0.0
+        if text.startswith(REDIRECT):
+            assert isinstance(call.value, bytes)
+            call.key, call.value = text.removeprefix(REDIRECT), with_redirects(call.value, False)
+            call.last_failure = KEY_IS_LOCKED + quote(call.key)
+            self._remember(call.key)
+        elif QUEUE_IS_FULL in text:
+            delay = FULL_KEY_QUEUE.delay(call.waits, self._random)
+            call.waits += 1
+        else:
+            delay = ABORTED_TRANSACTION.delay(0, self._random)
+            if KEY_IS_LOCKED not in text:
+                return delay
+        return delay if has_time_to_retry(call, now + delay) else None
+
+    def _remember(self, key: str) -> None:
+        self._count += 1
+        self._homes.pop(key, None)
+        self._homes[key] = self._count
+        if len(self._homes) > HOMES_MAX:
+            del self._homes[next(iter(self._homes))]
+
+
+def has_time_to_retry(call: Call, at: float) -> bool:
+    """Return whether a contended transaction that is sent at this time would be decided before its deadline."""
+    return call.deadline - at > min(RETRY_SECONDS_MIN, RETRY_SHARE_MIN * call.timeout)

@@ -1,0 +1,67 @@
+"""Reserves the part of a transaction that its home's group executes in the decision (Conclude).
+
+A reservation takes the place of a lock in the order of the groups, so it cannot cause a deadlock. It delays only locks
+and turns. Any number of transactions can reserve a key together, and other reads and writes pass.
+
+Reservations are in the leader's memory only. Correctness does not depend on them: Conclude checks the locks itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import inf
+
+from twisted.internet.defer import Deferred, succeed
+
+from twisted_kv.replica.handlers.group_writes import GroupWrites
+from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
+from twisted_kv.replica.handlers.turns import LOCK_SECONDS_LEFT, Turns
+from twisted_kv.state_machine.commit_commands import TransactionId
+from twisted_kv.state_machine.group.extents import extent_of
+from twisted_kv.state_machine.keys.footprints import access_of, blind_writes
+from twisted_kv.state_machine.outcomes import Done, Outcome
+from twisted_kv.state_machine.transactions import Transaction
+
+
+class Reservations:
+    """The reservations of one member of a group.
+
+    Args:
+        keys: orders and counts the keys of ranges.
+    """
+
+    def __init__(self, queue: LockQueue, turns: Turns, keys: GroupWrites) -> None:
+        self._queue = queue
+        self._turns = turns
+        self._keys = keys
+        self._calls: dict[TransactionId, QueuedCall] = {}
+
+    async def count_keys(self, part: Transaction) -> int:
+        """Return how many keys a part visits. The ranges of a held shard are not counted."""
+        extent = extent_of(part)
+        await self._keys.prepare([extent])
+        return extent.keys
+
+    def reserve(
+        self, id_: TransactionId, part: Transaction, shards: Collection[int], turn: int, seconds: float
+    ) -> Deferred[Outcome]:
+        """Reserve a part within ``seconds``. Fires with Done, or with the outcome for a locked key."""
+        access = access_of(part.when + part.then + part.otherwise)
+        call = self._turns.mark(QueuedCall(access, shards, is_reservation=True, blind=blind_writes(part), turn=turn))
+
+        def answer() -> Deferred[Outcome]:
+            if not call.is_admitted:
+                return succeed(self._queue.explain(call))
+            self._calls[id_] = call
+            self._queue.reserve(call)
+            return succeed(Done())
+
+        if self._queue.admit_at_once(call):
+            return answer()
+        return self._turns.hold([call], seconds, LOCK_SECONDS_LEFT if seconds else inf, answer)
+
+    def release(self, id_: TransactionId) -> None:
+        """End the reservation of a transaction, if it has one, and its turn."""
+        if (call := self._calls.pop(id_, None)) is not None:
+            self._queue.release(call)
+            self._turns.end(call.turn)

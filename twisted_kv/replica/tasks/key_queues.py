@@ -1,0 +1,60 @@
+"""The queues in which a coordinator's transactions wait for a contended key of another group.
+
+Such transactions can only run one at a time. A few of them ask for the lock, so that it is never idle. The others wait
+here, where they hold no lock, send no request and are not aborted. So additional callers cost almost nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from twisted.internet.defer import Deferred
+
+from twisted_kv.state_machine.commit_commands import TransactionId
+
+ACTIVE_MAX: Final = 4
+"""This many transactions at the front of a queue proceed."""
+
+
+class KeyQueues:
+    """The queues of one leader. A transaction is in at most one of them."""
+
+    def __init__(self) -> None:
+        self._queues: dict[str, dict[TransactionId, Deferred[None]]] = {}
+        self._keys: dict[TransactionId, str] = {}
+
+    def length(self, key: str) -> int:
+        """Return the number of transactions in the queue of a key."""
+        return len(self._queues.get(key, ()))
+
+    def longest(self, keys: Iterable[str]) -> str | None:
+        """Return the key with the longest queue; None if none of these has a queue."""
+        if not self._queues:
+            return None
+        return max([key for key in keys if key in self._queues], key=self.length, default=None)
+
+    def key_of(self, id_: TransactionId) -> str | None:
+        """Return the key in whose queue a transaction is."""
+        return self._keys.get(id_)
+
+    def join(self, id_: TransactionId, key: str) -> Deferred[None]:
+        """Append a transaction that is in no queue. Fires when it may proceed, or has left."""
+        queue = self._queues.setdefault(key, {})
+        queue[id_], self._keys[id_] = Deferred(), key
+        if len(queue) <= ACTIVE_MAX:
+            queue[id_].callback(None)
+        return queue[id_]
+
+    def leave(self, id_: TransactionId) -> None:
+        """Remove a transaction from its queue, if it is in one."""
+        if (key := self._keys.pop(id_, None)) is None:
+            return
+        queue = self._queues[key]
+        proceeding = [queue.pop(id_), *islice(queue.values(), ACTIVE_MAX)]
+        if not queue:
+            del self._queues[key]
+        for each in proceeding:
+            if not each.called:
+                each.callback(None)

@@ -1,0 +1,114 @@
+"""What a coordinator knows about one open transaction (replica/tasks/coordinator). This is in memory only."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from twisted_kv.state_machine.commit_commands import Begun, LockPart, Tokens, TransactionId, Vote
+from twisted_kv.state_machine.slices import PASS_WORK, Work
+from twisted_kv.state_machine.transactions import Hints, Transaction, encode_in_turn
+
+IN_ORDER_SECONDS_MAX = 1.5
+"""If it would take longer to ask the remaining groups one after the other, all are asked at once."""
+MARGIN_SECONDS_MAX: Final = 1.0
+MARGIN_SHARE: Final = 1 / 4
+
+
+@dataclass(slots=True, eq=False)
+class Voting:
+    """The progress of an open transaction.
+
+    Attributes:
+        shards: key → shard.
+        extra_seconds: the time that its size and ``--round-trip-ms`` add to each limit.
+        written: the keys that it may write; empty unless it is small.
+        concludes: whether the home's group reserves its part instead of locking it.
+        reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
+        advanced_at: when it has last made progress.
+        deadline: when its client stops waiting.
+        votes: shard → the vote of its group.
+        parts: the shards of one group → their part.
+        waits_for: each group that is asked → why it has not voted.
+        locked_key: the last key for which it had to wait.
+        is_queued: whether it waits in the queue of that key.
+        queues_left: how many more times it may wait in a queue. Otherwise it could alternate between two keys.
+        probed: the groups whose probe has succeeded.
+        vote_seconds: how long each vote has taken that did not wait in a queue.
+        waited: gid → the total time for which it has waited for that group.
+    """
+
+    id: TransactionId
+    row: Begun
+    transaction: Transaction
+    hints: Hints
+    shards: dict[str, int]
+    extra_seconds: float
+    began: float
+    written: Sequence[str] = ()
+    concludes: bool = False
+    reserved: tuple[int, ...] = ()
+    reserved_keys: int = 0
+    advanced_at: float = inf
+    abort_at: float = inf
+    deadline: float = inf
+    votes: dict[int, Vote] = field(default_factory=dict)
+    vote_bytes: int = 0
+    parts: dict[tuple[int, ...], Transaction] = field(default_factory=dict)
+    waits_for: dict[int, str] = field(default_factory=dict)
+    locked_key: str | None = None
+    is_queued: bool = False
+    queues_left: int = 2
+    probed: set[int] = field(default_factory=set)
+    vote_seconds: list[float] = field(default_factory=list)
+    waited: dict[int, float] = field(default_factory=dict)
+    _steps: dict[tuple[int, ...], LockPart] = field(default_factory=dict)
+
+    @property
+    def tokens(self) -> Tokens:
+        return tuple(sorted({token for vote in self.votes.values() for token in vote.tokens}))
+
+    @property
+    def holds_keys(self) -> bool:
+        """Whether others may be waiting for it."""
+        return bool(self.votes or self.reserved)
+
+    @property
+    def gives_up_at(self) -> float:
+        """When it stops waiting for a key, so that its client learns of the abort in time.
+
+        It leaves a key's queue earlier. Otherwise, under overload, every lock would go to a transaction without time.
+        """
+        margin = min(MARGIN_SECONDS_MAX + self.extra_seconds, MARGIN_SHARE * (self.deadline - self.began))
+        return self.deadline - (margin if self.is_queued else margin / 2)
+
+    def advance(self, now: float, seconds: float) -> None:
+        """Note some progress, and allow so much time for the next."""
+        self.advanced_at, self.abort_at = now, now + seconds + self.extra_seconds
+
+    def divide(self, groups: Sequence[tuple[int, ...]]) -> Work[None]:
+        """Make the parts for these groups of shards."""
+        row = self.row
+        if len(groups) == 1 and not self.holds_keys:
+            self.parts = {groups[0]: self.transaction}
+            self._steps = {groups[0]: LockPart(self.id, row.transaction, row.caller)}
+            return
+        places = {shard: number for number, shards in enumerate(groups) for shard in shards}
+        yield len(self.shards) * PASS_WORK
+        parts = self.transaction.split({key: places[shard] for key, shard in self.shards.items() if shard in places})
+        self.parts, self._steps = {}, {}
+        for number, part in parts.items():
+            yield (len(part.when) + len(part.then) + len(part.otherwise)) * PASS_WORK
+            self.parts[groups[number]] = part
+            self._steps[groups[number]] = LockPart(self.id, encode_in_turn(part, self.hints.turn), row.caller)
+
+    def step_for(self, shards: tuple[int, ...]) -> LockPart:
+        """Return the step that locks one of ``parts``."""
+        return self._steps[shards]
+
+    def is_slow_in_order(self, groups_left: int) -> bool:
+        """Return whether the remaining groups should be asked at once. One slow vote may be an accident."""
+        seconds = sorted(self.vote_seconds)
+        return len(seconds) > 2 and groups_left > 1 and groups_left * seconds[1] > IN_ORDER_SECONDS_MAX
