@@ -130,7 +130,7 @@ def assemble_group(
                 long_work=keys.long_work,
                 reservations=Reservations(pauses.queue, turns, keys),
             )
-            transactions.on_awaited = tasks.coordinator.set_deadline
+            transactions.subscribe = tasks.coordinator.subscribe
             context.long_polls.observe(tasks.coordinator.poke)
             return tasks
 

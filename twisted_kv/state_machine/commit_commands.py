@@ -24,6 +24,7 @@ REDIRECT: Final = "retry it in the shard of the hot key "
 KEY_IS_LOCKED: Final = "other transactions have locked "
 QUEUE_IS_FULL: Final = "too many transactions are waiting for "
 """Clerks look for these three in the text of that refusal. A key follows each of them."""
+TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 SMALL_BYTES_MAX: Final = 256 * KIB
 """A larger transaction is neither concluded nor redirected."""
 

@@ -50,7 +50,7 @@ class Aborts:
             delay = ABORTED_TRANSACTION.delay(0, self._random)
             if KEY_IS_LOCKED not in text:
                 return delay
-        return delay if has_time_to_retry(call, now + delay) else None
+        return delay if call.deadline - now - delay > min(RETRY_SECONDS_MIN, RETRY_SHARE_MIN * call.timeout) else None
 
     def _remember(self, key: str) -> None:
         self._count += 1
@@ -58,8 +58,3 @@ class Aborts:
         self._homes[key] = self._count
         if len(self._homes) > HOMES_MAX:
             del self._homes[next(iter(self._homes))]
-
-
-def has_time_to_retry(call: Call, at: float) -> bool:
-    """Return whether a contended transaction that is sent at this time would be decided before its deadline."""
-    return call.deadline - at > min(RETRY_SECONDS_MIN, RETRY_SHARE_MIN * call.timeout)

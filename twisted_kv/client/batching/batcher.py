@@ -76,7 +76,7 @@ class IRouter(Protocol):
         """Retry the call a little later."""
 
     def on_aborted(self, call: Call, text: str) -> None:
-        """Retry an aborted transaction, whatever the controllers do."""
+        """Retry a transaction that its coordinator has aborted or had no room for."""
 
     def session_of(self, shard: int) -> Session:
         """Return the session of a shard, which may not be open yet."""

@@ -7,7 +7,6 @@ from typing import Any, ClassVar, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.batching.aborts import has_time_to_retry
 from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, IRouter, Request, count_answers
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
@@ -25,9 +24,14 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import ABORTED, DECISION_READS, ReadDecisions
+from twisted_kv.state_machine.commit_commands import (
+    ABORTED,
+    DECISION_READS,
+    QUEUE_IS_FULL,
+    TOO_MANY_OPEN,
+    ReadDecisions,
+)
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
-from twisted_kv.state_machine.operations import TRANSACT_SPANNING
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, Rejected
 
@@ -109,9 +113,9 @@ class WriteBatcher(Batcher):
             elif outcome.error == "Overloaded":
                 # Servers do not store this refusal as a result, so the same ids can be used again.
                 call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
-                if call.verb == TRANSACT_SPANNING:
-                    call.last_failure += f" (the shard of {quote(call.key)})"
-                if call.verb != TRANSACT_SPANNING or has_time_to_retry(call, self._clock.seconds()):
+                if outcome.text.endswith(TOO_MANY_OPEN):
+                    self._router.on_aborted(call, f"{QUEUE_IS_FULL}the shard of {quote(call.key)}: {outcome.text}")
+                else:
                     self._router.retry_later(call)
             elif outcome.error == ABORTED:
                 # The abort is stored in the session, so no attempt with these ids can have an effect any more.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Hashable, Iterable, Sequence
+from math import inf
 from operator import attrgetter
 from typing import Any, Final
 
@@ -37,6 +38,8 @@ REREADS_MAX: Final = 100
 MARGIN_SECONDS_MIN: Final = 0.05
 MARGIN_SECONDS_MAX: Final = 1.0
 """After a conflict the call ends three commits early: a commit that meets the deadline has an unknown outcome."""
+SPARE_SHARE: Final = 1 / 8
+"""A call stops waiting for a turn when it has this share of its timeout left, or MARGIN_SECONDS_MAX if that is less."""
 
 _TIMED_OUT: Final = (
     "the timeout of the transaction has passed; nothing was written. The time of its function counts too"
@@ -310,9 +313,17 @@ class Attempts:
 
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()
-        await turn.take(wanted, self._deadline - max(self._margin, MARGIN_SECONDS_MIN))
-        if turn.has_waited:
-            self._margin = max(self._margin, MARGIN_SECONDS_MIN)
+        # The oldest call gets the next turn. Under overload, no turn would be of use if it waited until its deadline.
+        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began))
+        spare = max(self._margin, share, MARGIN_SECONDS_MIN)
+        await turn.take(wanted, self._deadline - spare / 2, spare / 2)
+        if turn.is_late:
+            self._margin = inf
+            self._router.hot_keys.add(
+                self._function, [key for key in self._contended if key in wanted.written], self._work_seconds
+            )
+        elif turn.has_waited:
+            self._margin = max(spare / 3, MARGIN_SECONDS_MIN)
         waited = self._clock.seconds() - began  # that is not the time of the function
         attempt.began += waited
         attempt.validated_at += waited

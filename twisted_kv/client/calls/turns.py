@@ -55,6 +55,7 @@ class Turn:
     Attributes:
         has_waited: whether another turn was in the way.
         is_refused: whether a group has given no turn, for example because its leader is too old for that.
+        is_late: whether it was refused because others had the turn for as long as it could wait.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, request: TakeTurn, began: float) -> None:
@@ -64,10 +65,10 @@ class Turn:
         self._began = began
         self._taken: dict[LeaderClient, list[str]] = {}
         self.number = request.number
-        self.has_waited = self.is_refused = False
+        self.has_waited = self.is_refused = self.is_late = False
 
-    async def take(self, wanted: Wanted, deadline: float) -> None:
-        """Wait for the turn on further keys, at most until the deadline.
+    async def take(self, wanted: Wanted, deadline: float, margin: float = 0.0) -> None:
+        """Wait for the turn on further keys, at most until ``margin`` seconds before the deadline.
 
         The groups are asked in the order in which transactions lock them, so that the two cannot wait for each other.
         """
@@ -87,7 +88,7 @@ class Turn:
                 read_ranges=tuple(read_ranges[:TURN_RANGES_MAX]),
                 written_ranges=tuple(written_ranges[:TURN_RANGES_MAX]),
             )
-            if await self._ask(leader, request, deadline):
+            if not self.is_late and await self._ask(leader, request, deadline, margin):
                 self._taken.setdefault(leader, []).extend(read + written)
             else:
                 self.is_refused = True
@@ -99,9 +100,9 @@ class Turn:
             if not any(key in committed for key in keys):
                 leader.send(KV_WAIT, self._encode(TakeTurn(self.number), 0.0))
 
-    async def _ask(self, leader: LeaderClient, request: TakeTurn, deadline: float) -> bool:
+    async def _ask(self, leader: LeaderClient, request: TakeTurn, deadline: float, margin: float) -> bool:
         while (now := self._clock.seconds()) < deadline:
-            body = self._encode(replace(request, age=now - self._began), deadline - now)
+            body = self._encode(replace(request, age=now - self._began), max(0.0, deadline - margin - now))
             try:
                 answer, _ = await leader.call(KV_WAIT, body, deadline, False)
             except Closed:
@@ -112,6 +113,9 @@ class Turn:
             self.has_waited |= outcome != Done(False) and outcome != Done()
             if type(outcome) is Done:
                 return outcome.value is not None
+            if self._clock.seconds() >= deadline - margin:
+                self.is_late = True
+                break
         return False
 
     def _encode(self, request: TakeTurn, seconds: float) -> bytes:

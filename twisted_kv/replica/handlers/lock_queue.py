@@ -22,6 +22,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
@@ -114,9 +115,12 @@ class LockQueue:
         self._long_polls = long_polls
         self._is_leader = is_leader
         self._requests: dict[Deferred[Any], Sequence[QueuedCall]] = {}
+        # Those for locks or turns.
+        self._lasting: dict[Deferred[Any], None] = {}
         # Those that wait; without a timer while they are checked for the first time.
         self._timers: dict[Deferred[Any], IDelayedCall | None] = {}
         self._is_paused = is_paused
+        self._next_pass = Timer(long_polls.clock)
         self._reserved = AccessSet()
         self._reserved_blind = FootprintSet()
         self._reservations = 0
@@ -144,7 +148,7 @@ class LockQueue:
         self._reserved.remove(call.access)
         self._reserved_blind.remove(call.blind)
         self._reservations -= 1
-        self.admit()
+        self._admit_soon()
 
     def explain(self, call: QueuedCall) -> WrongGroup:
         """Return the outcome of a call that was not admitted, with the most contended of its first keys."""
@@ -160,7 +164,7 @@ class LockQueue:
         return LOCKED if hottest is None else replace(LOCKED, key=hottest, rivals=rivals[hottest])
 
     def _lasting_calls(self) -> list[QueuedCall]:
-        return [call for calls in self._requests.values() for call in calls if not call.is_quick]
+        return [call for request in self._lasting for call in self._requests[request]]
 
     def run(self, calls: Sequence[QueuedCall], seconds: float, execute: Callable[[], Deferred[Any]]) -> Deferred[Any]:
         """Execute a request when one of its calls is admitted, or after ``seconds``; fire with its result.
@@ -170,20 +174,29 @@ class LockQueue:
         request: Deferred[Any] = Deferred()
         request.addCallback(lambda _: execute()).addBoth(self._leave, request)
         self._requests[request], self._timers[request] = calls, None
-        self.admit()
-        if request in self._timers and seconds > 0 and len(self._timers) <= HELD_MAX:
+        if calls and not calls[0].is_quick:
+            self._lasting[request] = None
+        if seconds > 0 and len(self._timers) <= HELD_MAX and not self._long_polls.is_closed:
             self._timers[request] = self._long_polls.clock.callLater(seconds, self._start, request)
+            self._admit_soon()
         else:
+            self.admit()
             self._start(request)
         return request
 
     def admit(self) -> None:
         """Execute the requests whose turn it is."""
+        self._next_pass.stop()
         if not self._timers:
             return
         is_leading = self._is_leader() and not self._long_polls.is_closed
         for request in self._find_ready() if is_leading else [*self._timers]:
             self._start(request)
+
+    def _admit_soon(self) -> None:
+        """Each pass examines the whole queue, so all changes in one iteration of the reactor share one."""
+        if self._timers and not self._next_pass.is_running and not self._long_polls.is_closed:
+            self._next_pass.start(0, self.admit)
 
     def _find_ready(self) -> list[Deferred[Any]]:
         """Admit the calls that can begin now, and return their requests.
@@ -245,8 +258,9 @@ class LockQueue:
 
     def _leave(self, result: Any, request: Deferred[Any]) -> Any:
         del self._requests[request]
+        self._lasting.pop(request, None)
         timer = self._timers.pop(request, None)
         if timer is not None:  # the request was cancelled
             timer.cancel()
-        self.admit()
+        self._admit_soon()
         return result

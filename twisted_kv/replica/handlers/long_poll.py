@@ -17,7 +17,8 @@ class LongPolls:
 
     def __init__(self, clock: IReactorTime) -> None:
         self.clock = clock
-        self._held: dict[Deferred[bool], tuple[Callable[[], bool], IDelayedCall]] = {}
+        self._held: dict[Deferred[bool], IDelayedCall] = {}
+        self._conditions: dict[Deferred[bool], Callable[[], bool]] = {}
         self._observers: list[Callable[[], None]] = []
         self._closed = False
 
@@ -29,13 +30,17 @@ class LongPolls:
         """Whether the member stops."""
         return self._closed
 
-    def wait_until(self, is_ready: Callable[[], bool], seconds: float) -> Deferred[bool]:
-        """Fire when ``is_ready()`` is true or the time is over; with False if the member stops."""
-        if self._closed or is_ready() or len(self._held) >= HELD_MAX:
+    def wait_until(self, is_ready: Callable[[], bool] | None, seconds: float) -> Deferred[bool]:
+        """Fire when ``is_ready()`` is true or the time is over; with False if the member stops.
+
+        Without ``is_ready``, the request waits for ``release`` instead, and costs nothing meanwhile.
+        """
+        if self._closed or (is_ready is not None and is_ready()) or len(self._held) >= HELD_MAX:
             return succeed(not self._closed)
         waiting: Deferred[bool] = Deferred(self._forget)
-        late = self.clock.callLater(seconds, self._release, waiting)
-        self._held[waiting] = (is_ready, late)
+        self._held[waiting] = self.clock.callLater(seconds, self.release, waiting)
+        if is_ready is not None:
+            self._conditions[waiting] = is_ready
         return waiting
 
     def observe(self, observer: Callable[[], None]) -> None:
@@ -46,24 +51,26 @@ class LongPolls:
         """Check all conditions again, after a change of state."""
         for observer in self._observers:
             observer()
-        for waiting, (is_ready, _) in list(self._held.items()):
+        for waiting, is_ready in list(self._conditions.items()):
             if is_ready():
-                self._release(waiting)
+                self.release(waiting)
 
     def close(self) -> None:
         """Answer all requests."""
         self._closed = True
         for waiting in list(self._held):
-            self._release(waiting)
+            self.release(waiting)
         for observer in self._observers:
             observer()
 
-    def _release(self, waiting: Deferred[bool]) -> None:
+    def release(self, waiting: Deferred[bool]) -> None:
+        """Answer a request, if it is still held."""
         if waiting in self._held:
             self._forget(waiting)
             waiting.callback(not self._closed)
 
     def _forget(self, waiting: Deferred[bool]) -> None:
-        _, late = self._held.pop(waiting)
+        late = self._held.pop(waiting)
+        self._conditions.pop(waiting, None)
         if late.active():
             late.cancel()

@@ -9,7 +9,6 @@ Reservations are in the leader's memory only. Correctness does not depend on the
 from __future__ import annotations
 
 from collections.abc import Collection
-from math import inf
 
 from twisted.internet.defer import Deferred, succeed
 
@@ -56,9 +55,9 @@ class Reservations:
             self._queue.reserve(call)
             return succeed(Done())
 
-        if self._queue.admit_at_once(call):
+        if self._queue.admit_at_once(call) or not seconds:
             return answer()
-        return self._turns.hold([call], seconds, LOCK_SECONDS_LEFT if seconds else inf, answer)
+        return self._turns.hold([call], seconds, LOCK_SECONDS_LEFT, answer)
 
     def release(self, id_: TransactionId) -> None:
         """End the reservation of a transaction, if it has one, and its turn."""

@@ -70,7 +70,7 @@ class TransactionHandlers(Handlers):
         keys: executes the reads and writes that the queue admits.
 
     Attributes:
-        on_awaited: called with the transactions for which a client waits, and the seconds until its first timeout.
+        subscribe: ``Coordinator.subscribe``, once there is a coordinator.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class TransactionHandlers(Handlers):
         self._ages = ages
         self._turns = turns
         self._long_parts = LongParts(context, machine, keys)
-        self.on_awaited: Callable[[ReadDecisions, float], None] = lambda query, seconds: None
+        self.subscribe: Callable[[ReadDecisions, float, Callable[[], None]], bool] = lambda *_: False
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -112,11 +112,7 @@ class TransactionHandlers(Handlers):
         seconds = _limited(held.seconds)
         if held.kind == "decisions":
             query = replace(DECISION_READS.decode(held.body), caller=held.caller)
-            if wrong := self._wrong_cluster(query.cluster):
-                return wrong
-            if held.seconds_left > 0:
-                self.on_awaited(query, held.seconds_left)
-            return self._wait_for_decision(query, seconds)
+            return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds, held.seconds_left)
         if held.kind == "turn":
             return ensureDeferred(self._take_turn(TURNS.decode(held.body), held.caller, held.seconds))
         if held.kind == "read":
@@ -215,8 +211,8 @@ class TransactionHandlers(Handlers):
         index = replica.last_waiting_index
         return self._long_polls.wait_until(lambda: replica.applied >= index or not self._is_leader(), LOCK_HELD_SECONDS)
 
-    def _wait_for_decision(self, query: ReadDecisions, seconds: float) -> Deferred[Any]:
-        spanning = self._machine.spanning
+    def _wait_for_decision(self, query: ReadDecisions, seconds: float, seconds_left: float) -> Deferred[Any]:
+        spanning, polls = self._machine.spanning, self._long_polls
 
         def is_ready() -> bool:
             return not self._is_leader() or not spanning.are_open(query.ids)
@@ -226,7 +222,11 @@ class TransactionHandlers(Handlers):
             is_useless = all(outcome is UNDECIDED for outcome in outcomes)
             return (is_useless and self._refer_to_leader()) or self._outcomes(outcomes)
 
-        return self._refer_to_leader() or self._long_polls.wait_until(is_ready, seconds).addCallback(answer)
+        if referred := self._refer_to_leader():
+            return referred
+        is_subscribed = not is_ready() and self.subscribe(query, seconds_left, lambda: polls.release(held))
+        held: Deferred[bool] = polls.wait_until(None if is_subscribed else is_ready, seconds)
+        return held.addCallback(answer)
 
     # ── steps of two-phase commit ──────────────────────────────────────────────────────────────────
 

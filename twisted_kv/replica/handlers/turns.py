@@ -12,9 +12,11 @@ for another turn only if it writes a key that the other attempt reads.
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_left, insort
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import count
 from operator import attrgetter
 from typing import Any, Final
 
@@ -22,12 +24,13 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
-from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
+from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.state_machine.commands import LOCKED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX, TakeTurn
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 
-TURNS_MAX = 2000
+TURNS_MAX = HELD_MAX
 """Further requests get no turn. Tests lower it."""
 TIMEOUT_SHARE: Final = 1 / 3
 """A waiting call ends a turn that has lasted this part of the time that the call has left."""
@@ -36,6 +39,7 @@ UNHELD_SECONDS: Final = 0.25
 LOCK_SECONDS_LEFT: Final = 2.0
 """Assumed for a lock that waits for a turn, since the timeout of its client is not known."""
 _NO_TURN: Final = Done(None)
+_RANK: Final = attrgetter("rank")
 
 
 @dataclass(slots=True, eq=False)
@@ -43,7 +47,9 @@ class _Turn:
     """One request of an attempt.
 
     Attributes:
-        since: when its call began.
+        rank: when its call began, and a serial number. The lowest rank goes first.
+        decided: fires when it is reserved, or has ended without that.
+        blocked: the waiting turns that are examined again when it ends. So no event examines the whole queue.
         read: the part of its keys that the attempt reads.
         reserved_at: since when it delays others.
         delayed_at: when a write first met it. Readers then no longer join it, so that the write gets through.
@@ -52,7 +58,10 @@ class _Turn:
 
     request: TakeTurn
     access: Access
-    since: float
+    rank: tuple[float, int]
+    decided: Deferred[None] = field(default_factory=Deferred)
+    blocked: dict[_Turn, None] = field(default_factory=dict)
+    blocker: _Turn | None = None
     keys: AccessSet = field(init=False)
     read: FootprintSet = field(default_factory=FootprintSet)
     is_reserved: bool = False
@@ -64,6 +73,13 @@ class _Turn:
     def __post_init__(self) -> None:
         self.keys = AccessSet(self.access)
         self.read.add(Footprint(self.request.read, self.access.used.ranges))
+
+    def wait_for(self, blocker: _Turn | None) -> None:
+        if self.blocker is not None:
+            del self.blocker.blocked[self]
+        self.blocker = blocker
+        if blocker is not None:
+            blocker.blocked[self] = None
 
     def delays(self, call: QueuedCall) -> bool:
         """Return whether a write or a lock must wait for the end of this turn."""
@@ -96,7 +112,11 @@ class Turns:
         self._waiting: list[_Turn] = []
         self._reserved_keys = AccessSet()
         self._count = 0
+        self._serials = count()
+        self._of_attempt: dict[int, list[_Turn]] = {}
+        self._deadlines: Deadlines[_Turn] = Deadlines(long_polls.clock, lambda turn: self._end([turn]))
         self.reserved: dict[int, list[_Turn]] = {}
+        long_polls.observe(self._end_if_deposed)
 
     def mark(self, call: QueuedCall) -> QueuedCall:
         """Note in a write or a lock that arrives now for which turns it must wait; return it."""
@@ -150,21 +170,22 @@ class Turns:
                 each other until none commits.
             after_commands: fires when the commands that are in the log now have been applied.
         """
-        if self._count >= TURNS_MAX or self._ages.is_behind_old_lock(access):
+        if self._count >= TURNS_MAX or self._long_polls.is_closed or self._ages.is_behind_old_lock(access):
             return _NO_TURN
         polls, began = self._long_polls, self._long_polls.clock.seconds()
         call = QueuedCall(access, shards, is_turn=True, has_turn=request.number in self.reserved)
-        turn = _Turn(request, access, began - request.age)
+        turn = _Turn(request, access, (began - request.age, next(self._serials)))
         self._count += 1
-        insort(self._waiting, turn, key=attrgetter("since"))
-        self._reserve()
+        insort(self._waiting, turn, key=_RANK)
+        self._of_attempt.setdefault(request.number, []).append(turn)
+        self._deadlines.add(turn, began + seconds)
+        self._reserve([turn])
         has_waited = not turn.is_reserved
         others = self._all_reserved() if has_waited else []
         longer = [each for each in others if each.request.seconds > 2 * request.seconds and each.excludes(turn)]
         try:
-            reserved = polls.wait_until(lambda: turn.is_reserved or not self._is_leader(), seconds)
-            await self._end_while(reserved, longer, seconds_left)
-            if turn.is_reserved:
+            await self._end_while(turn.decided, longer, seconds_left)
+            if turn.is_reserved and not turn.has_ended:
                 # The writes that came earlier must be over before the attempt reads.
                 await self._queue.run([call], began + seconds - polls.clock.seconds(), after_commands)
         finally:
@@ -172,8 +193,8 @@ class Turns:
                 self._end([turn])
         if not call.is_admitted:
             return LOCKED
-        ending = polls.wait_until(lambda: turn.has_ended, min(request.seconds, TURN_SECONDS_MAX))
-        ending.addCallback(lambda _: self._end([turn]))
+        if not turn.has_ended:
+            self._deadlines.add(turn, polls.clock.seconds() + min(request.seconds, TURN_SECONDS_MAX))
         return Done(has_waited)
 
     def end(self, number: int) -> None:
@@ -184,38 +205,64 @@ class Turns:
     def _all_reserved(self) -> list[_Turn]:
         return [turn for turns in self.reserved.values() for turn in turns]
 
+    def _end_if_deposed(self) -> None:
+        if self._count and (self._long_polls.is_closed or not self._is_leader()):
+            self._end(self._waiting + self._all_reserved())
+
     def _end(self, turns: list[_Turn]) -> None:
         turns = [turn for turn in turns if not turn.has_ended]
         for turn in turns:
             turn.has_ended = True
             self._count -= 1
-            if not turn.is_reserved:
-                self._waiting.remove(turn)
-                continue
-            self._reserved_keys.remove(turn.access)
-            self.reserved[turn.request.number].remove(turn)
-            if not self.reserved[turn.request.number]:
-                del self.reserved[turn.request.number]
-        if turns:
-            self._reserve()
+            if turn.is_reserved:
+                self._deadlines.drop(turn)
+                self._reserved_keys.remove(turn.access)
+                _remove(self.reserved, turn)
+            else:
+                self._stop_waiting(turn)
+        if not self._count:
+            self._deadlines.stop()
+        self._reserve([each for turn in turns for each in turn.blocked], turns)
 
-    def _reserve(self) -> None:
-        """Give their turn to the requests that conflict with no other turn, and with no request of an older call."""
-        older, waiting = AccessSet(), []
-        for turn in self._waiting:
-            # An attempt that has a turn may be the reason why the older ones wait.
-            is_first = turn.request.number in self.reserved or not older.excludes(turn.access)
-            if is_first and not self._is_excluded(turn):
+    def _stop_waiting(self, turn: _Turn) -> None:
+        del self._waiting[bisect_left(self._waiting, turn.rank, key=_RANK)]
+        _remove(self._of_attempt, turn)
+        self._deadlines.drop(turn)
+        turn.wait_for(None)
+
+    def _reserve(self, candidates: list[_Turn], ended: Sequence[_Turn] = ()) -> None:
+        """Give their turn to those that conflict with no other turn, and with no request of an older call."""
+        left, given = deque(sorted(candidates, key=_RANK)), []
+        while left:
+            turn = left.popleft()
+            if turn.is_reserved:
+                continue
+            turn.wait_for(self._find_blocker(turn))
+            if turn.blocker is None:
+                self._stop_waiting(turn)
                 turn.is_reserved, turn.reserved_at = True, self._long_polls.clock.seconds()
                 self._reserved_keys.add(turn.access)
                 self.reserved.setdefault(turn.request.number, []).append(turn)
-            else:
-                older.add(turn.access)
-                waiting.append(turn)
-        self._waiting = waiting
-        self._long_polls.check()
+                given.append(turn)
+                left += self._of_attempt.get(turn.request.number, ())
+        if any(each.is_reserved for each in ended):
+            self._queue.admit()
+        for turn in (*ended, *given):
+            if not turn.decided.called:
+                turn.decided.callback(None)
 
-    def _is_excluded(self, turn: _Turn) -> bool:
+    def _find_blocker(self, turn: _Turn) -> _Turn | None:
+        # An attempt that has a turn may be the reason why the older ones wait.
+        if turn.request.number not in self.reserved:
+            for place in reversed(range(bisect_left(self._waiting, turn.rank, key=_RANK))):
+                if self._waiting[place].keys.excludes(turn.access):
+                    return self._waiting[place]
         if not self._reserved_keys.used.overlaps(turn.access.used):
-            return False
-        return any(other.excludes(turn) for other in self._all_reserved())
+            return None
+        return next((other for other in self._all_reserved() if other.excludes(turn)), None)
+
+
+def _remove(by_attempt: dict[int, list[_Turn]], turn: _Turn) -> None:
+    by_attempt[turn.request.number].remove(turn)
+    if not by_attempt[turn.request.number]:
+        del by_attempt[turn.request.number]

@@ -53,7 +53,7 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
 from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
+from twisted_kv.state_machine.group.spanning_transactions import LEVEL_3_OPEN_MAX, OPEN_MAX
 from twisted_kv.state_machine.group.votes import decision
 from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
 from twisted_kv.state_machine.quoting import quote
@@ -77,10 +77,12 @@ transaction that is aborted before its vote arrives."""
 DOUBT_SECONDS = 30.0
 """For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
 PROBE_SECONDS: Final = 0.1
-DOUBTING_MAX = OPEN_MAX // 2
+DOUBTING_MAX = LEVEL_3_OPEN_MAX // 2
 """So many transactions wait for doubted groups. Further ones are aborted, so that their homes have room for others."""
 QUEUED_MAX = OPEN_MAX // 2
 """The same limit for the transactions that wait for one key."""
+SUBSCRIBERS_MAX: Final = 4
+"""A client has one request for each result, but late copies of its earlier ones can follow that."""
 HOT_FACTOR = 3
 """A transaction is redirected to a key that this many times more transactions want than any of its keys here."""
 
@@ -153,19 +155,28 @@ class Coordinator:
 
     def poke(self) -> None:
         """The state has changed: continue the transactions that were begun or decided."""
+        if self._votings and not self._is_leader():
+            self._cancel()
         if changed := self._spanning.changed:
             self._spanning.changed = []
             if self._checks.is_running and self._is_leader():
                 self._continue(changed)
 
-    def set_deadline(self, query: ReadDecisions, seconds: float) -> None:
-        """Record that a client waits for the results of its transactions only this long."""
-        deadline = self._clock.seconds() + seconds
-        for id_ in query.ids:
-            if (voting := self._votings.get(id_)) is not None and voting.row.caller == query.caller:
-                voting.deadline = deadline
+    def subscribe(self, query: ReadDecisions, seconds_left: float, on_end: Callable[[], None]) -> bool:
+        """Call ``on_end`` when one of a client's open transactions ends here; return False if one is not known yet.
+
+        Args:
+            seconds_left: how long the client still waits; 0: unknown.
+        """
+        known = [self._votings[id_] for id_ in query.ids if id_ in self._votings]
+        own = [voting for voting in known if voting.row.caller == query.caller]
+        for voting in own:
+            voting.on_end = [*voting.on_end[-SUBSCRIBERS_MAX + 1 :], on_end]
+            if seconds_left > 0:
+                voting.deadline = self._clock.seconds() + seconds_left
                 if _LOCKED in voting.waits_for.values():
                     self._watch_deadline(voting)
+        return len(own) == len(query.ids)
 
     def oldest_lock(self) -> dict[str, Any] | None:
         """Describe the lock that this leader has known longest; None if there is none.
@@ -270,9 +281,11 @@ class Coordinator:
         return voting
 
     def _release(self, voting: Voting) -> None:
-        """Let others pass a transaction that has ended."""
+        """Let others pass a transaction that has ended here, and respond to its client."""
         self._end_reservation(voting)
         self._queues.leave(voting.id)
+        while voting.on_end:
+            voting.on_end.pop()()
 
     def _groups_of(self, shards: Iterable[int]) -> dict[int, tuple[int, ...]]:
         groups: dict[int, list[int]] = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
@@ -38,6 +38,7 @@ class Voting:
         probed: the groups whose probe has succeeded.
         vote_seconds: how long each vote has taken that did not wait in a queue.
         waited: gid → the total time for which it has waited for that group.
+        on_end: the functions that respond to the requests for its result.
     """
 
     id: TransactionId
@@ -64,6 +65,7 @@ class Voting:
     probed: set[int] = field(default_factory=set)
     vote_seconds: list[float] = field(default_factory=list)
     waited: dict[int, float] = field(default_factory=dict)
+    on_end: list[Callable[[], None]] = field(default_factory=list)
     _steps: dict[tuple[int, ...], LockPart] = field(default_factory=dict)
 
     @property

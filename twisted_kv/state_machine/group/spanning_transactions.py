@@ -21,6 +21,7 @@ from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     REDIRECT,
+    TOO_MANY_OPEN,
     VOTES,
     AskHome,
     Begun,
@@ -39,7 +40,7 @@ from twisted_kv.state_machine.commit_commands import (
     TransactionId,
     Vote,
 )
-from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SHARING_LEVEL
+from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL, LARGE_LEVEL, SHARING_LEVEL
 from twisted_kv.state_machine.group.extents import Extent, extent_of
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.group.votes import decision
@@ -57,15 +58,16 @@ from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work, returning
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
-OPEN_MAX = 256
+OPEN_MAX = 1024
 """Open transactions of one home. Further ones wait in their Clerks, and time out with Overloaded. Tests lower it."""
+LEVEL_3_OPEN_MAX: Final = 256
+"""The limit below CONCLUDE_LEVEL, where the transactions on a hot key are not redirected to one home."""
 OPEN_BYTES_MAX = 64 * MIB
 """A large transaction does not begin while the open ones of the group have so many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
 _HASHED_AT_ONCE = 2000
 
 _DONE: Final = Done()
-_TOO_MANY_OPEN: Final = Refused("Overloaded", f"{OPEN_MAX} transactions of this shard wait for other groups")
 _TOO_LARGE_OPEN: Final = Refused("Overloaded", "too many large transactions of this group wait for other groups")
 
 
@@ -137,8 +139,9 @@ class SpanningTransactions:
 
     def _begin(self, home: Shard, id_: TransactionId, begun: Begun) -> Outcome:
         rows = home.keys.homed.rows
-        if len(rows) >= OPEN_MAX and sum(type(row) is Begun for row in rows.values()) >= OPEN_MAX:
-            return _TOO_MANY_OPEN
+        limit = OPEN_MAX if self._level >= CONCLUDE_LEVEL else min(OPEN_MAX, LEVEL_3_OPEN_MAX)
+        if len(rows) >= limit and [*map(type, rows.values())].count(Begun) >= limit:
+            return Refused("Overloaded", f"{limit}{TOO_MANY_OPEN}")
         if len(begun.transaction) > _LARGE_BYTES and self._level >= LARGE_LEVEL and self._is_full_of_open():
             return _TOO_LARGE_OPEN
         home.keys.homed.set(id_, begun)

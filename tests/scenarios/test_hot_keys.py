@@ -1,0 +1,142 @@
+"""Cross-group transactions share one hot key at full speed, and degrade gracefully where they must be serial."""
+
+from itertools import count
+
+import pytest
+from twisted.internet.defer import DeferredList, gatherResults
+
+from tests.scenarios.bank_cluster import opened_bank
+from twisted_kv import Enqueue, Increment, Is, Put
+from twisted_kv.client.calls import router
+from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.replica import running_member
+from twisted_kv.replica.tasks import coordinator
+from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def bank():
+    with opened_bank() as opened:
+        opened.cluster.pass_time(1)  # until the groups have raised their feature level
+        yield opened
+
+
+def run_callers(bank, call, callers, seconds):
+    """Run callers in a closed loop. Return the results of the second half of the time, and all errors."""
+    cluster, results, errors = bank.cluster, [], []
+    end, numbers = cluster.now + seconds, count()
+
+    async def repeat():
+        while cluster.now < end:
+            try:
+                result = await call(next(numbers))
+            except KVError as error:
+                errors.append(error)
+            else:
+                results.extend([result] * (end - seconds / 2 < cluster.now < end))
+
+    cluster.run(gatherResults([cluster.start(repeat()) for _ in range(callers)]))
+    return results, errors
+
+
+def purchase(bank, counter, number, place=1):
+    steps = [Put(bank.key_in(101, f"order{number}-"), ""), Enqueue("receipts", "")]
+    steps.insert(place, Increment(counter))
+    return bank.clerk.transact((), steps).addCallback(lambda done: done.results[place])
+
+
+def count_aborts(bank):
+    return sum(bank.state_of(gid).aborted for gid in bank.cluster.groups)
+
+
+@pytest.mark.parametrize(("gid", "place"), [(100, 0), (100, 2), (102, 1)])
+def test_a_shared_counter_does_not_slow_purchases(bank, gid, place):
+    apart, _ = run_callers(bank, lambda n: purchase(bank, bank.key_in(gid, f"sold{n}-"), n, place), 16, 0.4)
+    shared, errors = run_callers(bank, lambda n: purchase(bank, bank.key_in(gid), n, place), 16, 0.4)
+    assert len(shared) > 0.7 * len(apart) > 30 and not errors
+
+
+@pytest.mark.parametrize("older", [None, "client", "servers"])
+def test_the_returned_sums_are_exact(monkeypatch, older):
+    if older == "client":
+        monkeypatch.setattr(router, "with_redirects", lambda encoded, _: encoded)
+    elif older == "servers":
+        monkeypatch.setattr(
+            running_member, "LevelRaiser", lambda r, **named: LevelRaiser(r, **named | {"understood": 3})
+        )
+    with opened_bank() as bank:
+        sums = bank.cluster.run(gatherResults([purchase(bank, bank.ann, number) for number in range(30)]))
+        assert sorted(sums) == [*range(11, 41)] and bank.balances() == [40, 10, 10]
+        assert bank.clerk.router.aborts.find_home([bank.ann]) == (None if older else bank.ann)
+
+
+def test_only_the_purchases_that_overflow_the_counter_fail(bank):
+    bank.cluster.run(bank.clerk.put(bank.ann, str(2**63 - 11)))
+    ended = bank.cluster.run(DeferredList([purchase(bank, bank.ann, n) for n in range(20)], consumeErrors=True))
+    assert [result.type for succeeded, result in ended if not succeeded] == [BadRequest] * 10
+    assert bank.cluster.run(bank.clerk.count("order")) == 10
+
+
+def test_only_one_of_the_transactions_that_have_reserved_a_key_meets_its_condition(bank):
+    steps = [[Put(bank.ann, "taken"), Put(bank.key_in(101, f"order{n}-"), "")] for n in range(10)]
+    done = bank.cluster.run(gatherResults([bank.clerk.transact([Is(bank.ann, value="10")], each) for each in steps]))
+    assert sum(map(bool, done)) == bank.cluster.run(bank.clerk.count("order")) == 1
+
+
+def test_readers_of_a_hot_key_do_not_starve(bank, monkeypatch):
+    monkeypatch.setattr(router, "with_redirects", lambda encoded, _: encoded)  # so the atomic read needs a lock
+    reader, seconds = bank.cluster.clerk(), []
+
+    async def read():
+        for call in [lambda: reader.get(bank.ann), lambda: reader.get_many([bank.eve, bank.ann], atomic=True)] * 3:
+            began = bank.cluster.now
+            await call()
+            seconds.append(bank.cluster.now - began)
+
+    bank.cluster.start(read())
+    run_callers(bank, lambda number: purchase(bank, bank.ann, number, 0), 16, 0.6)
+    assert len(seconds) == 6 and max(seconds) < 0.2
+
+
+def test_opposite_transfers_do_not_deadlock(bank):
+    pair = [bank.ann, bank.bob]
+    done, errors = run_callers(bank, lambda number: bank.transfer(*pair[:: 1 if number % 2 else -1]), 4, 1.0)
+    assert len(done) > 15 and not errors and not count_aborts(bank)
+
+
+@pytest.mark.parametrize("kind", ["two counters", "full queue", "read and write"])
+def test_excess_callers_get_a_definite_error_with_the_key_and_cost_no_throughput(bank, monkeypatch, kind):
+    if kind == "full queue":
+        monkeypatch.setattr(coordinator, "QUEUED_MAX", 20)
+
+    def call(number):
+        async def add(tx):
+            tx.put(bank.bob, str(int(await tx.get(bank.bob)) + 1))
+            tx.put(bank.key_in(100, f"order{number}-"), "")
+
+        if kind == "read and write":
+            return bank.clerk.transaction(add, timeout=1.0)
+        return bank.transfer(bank.ann, bank.bob, timeout=1.0)
+
+    few, errors = run_callers(bank, call, 6, 4.0)
+    assert few and not errors
+    many, errors = run_callers(bank, call, 150, 4.0)
+    assert len(many) > 0.85 * len(few)
+    assert errors and [str(each) for each in errors if not each.definite or repr(bank.bob) not in str(each)] == []
+
+
+def test_a_conflict_on_another_key_does_not_stop_the_purchases_on_the_counter(bank):
+    bank.cluster.run(gatherResults([purchase(bank, bank.ann, number) for number in range(8)]))
+    seconds = []
+
+    async def buy(tx):
+        tx.put(bank.eve, await tx.get(bank.eve))
+        tx.increment(bank.ann)
+        began = bank.cluster.now
+        await (purchase(bank, bank.ann, 9) if seconds else bank.clerk.increment(bank.eve))
+        seconds.append(bank.cluster.now - began)
+
+    bank.cluster.run(bank.clerk.transaction(buy))
+    assert len(seconds) == 2 and seconds[1] < 0.1
