@@ -124,6 +124,8 @@ FULL_TEXT: Final = (
     "(--memory-max)"
 )
 """It is stored in sessions, so it must never change."""
+USAGE_ADVICE: Final = "; twisted-kv usage shows the largest prefixes"
+"""Clients append this to FULL_TEXT."""
 _FULL: Final = re.compile(r"group (\d+) is full: ")
 
 
@@ -236,7 +238,7 @@ def by_name(name: str, text: str) -> KVError:
     KeyTooLong('5000 bytes')
     """
     if name == "Unavailable" and _FULL.match(text):  # servers send the name that older clients know
-        return GroupFull(text)
+        return GroupFull(text if USAGE_ADVICE in text else text + USAGE_ADVICE)
     return _BY_NAME.get(name, KVError)(text)
 
 

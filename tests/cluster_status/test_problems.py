@@ -99,7 +99,8 @@ def test_every_problem_has_a_message() -> None:
         "shard 4 cannot move to group 8: group 7 continues to serve it. Repair group 8, or cancel the move with "
         "twisted-kv move or twisted-kv leave 8",
         "WARNING: group 6 is full, and refuses further data (node 1 has 621 MiB, and can hold 620 MiB within its limit "
-        "of 1,024 MiB): delete keys, add a group or a host, or give the servers more memory (--memory-max)",
+        "of 1,024 MiB): delete keys, add a group or a host, or give the servers more memory (--memory-max); "
+        "twisted-kv usage shows the largest prefixes",
         "a transaction has locked keys of group 6 (shard 3) for 12 s, and waits for an answer of group 8 (shard 5)",
         "node 4 is being added to group 7: it copies the data",
         "node 5 is being added to the controllers: it does not answer",

@@ -18,6 +18,7 @@ from twisted_kv import Delete, Enqueue, Get, Is, KVError, Put
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.admin.compare_replicas import ReplicaComparison
+from twisted_kv.admin.prefix_usage import measure_usage
 from twisted_kv.admin.restore import restore
 from twisted_kv.client.coordination.stored_jobs import FailedJob, count_queues, steps_to_fail
 from twisted_kv.cluster_status.collector import cluster_status
@@ -730,6 +731,7 @@ TABLE = [
             RESTART,
             COMPARISON,
             BACKUP,
+            linear("usage", lambda c: measure_usage(c.clerk.router, "", 10, 10, lambda *_: None)),
             linear("leave, join, move", leave, after=join),
             linear("trimming: of the history", lambda c: c.sleep(4), before=wait_for_trimming),
             linear(

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import pytest
+from twisted.logger import Logger
 
 from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.admin.import_export import dump, load
@@ -12,6 +14,7 @@ from twisted_kv.redis.commands import sorted_set_commands
 from twisted_kv.redis.execution import commits, pages, sweeper
 from twisted_kv.redis_values.paged_values import PagedValue
 from twisted_kv.redis_values.stored_keys import PAGE_MARK
+from twisted_kv.replica.handlers import deletion_log
 from twisted_kv.state_machine.keys import transaction_checks
 
 pytestmark = [pytest.mark.usefixtures("small_nodes"), pytest.mark.pure]
@@ -152,6 +155,15 @@ def test_a_flush_reads_no_keys_and_is_finished_after_its_client_has_left(server:
     client.protocol._serving.cancel()
     server.cluster.pass_time(1)
     assert [key for key in server.stored_keys() if not key.startswith(sweeper.REGISTER)] == ["{redis:2}kept"]
+
+
+def test_a_flush_is_logged_for_each_database(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts: Counter[str] = Counter()
+    observe: Any = lambda event: counts.update({event["prefix"]: event["count"]})  # noqa: E731
+    monkeypatch.setattr(deletion_log, "_log", Logger(observer=observe))
+    server.connect().ask_all(["MSET", *range(20)], "SELECT 3", "SET a 1", "FLUSHALL")
+    server.cluster.pass_time(2)
+    assert counts == {"redis:": 10, "{redis:3}": 1}
 
 
 def test_a_flush_works_with_older_leaders(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:

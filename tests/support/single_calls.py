@@ -2,6 +2,8 @@
 
 from twisted.internet.task import Clock
 
+from twisted_kv.errors import Unavailable
+
 
 class SingleCalls:
     def __init__(self, clerk):
@@ -24,3 +26,6 @@ class SingleCalls:
     def transact(self, when, then, otherwise, timeout):
         (put,) = then
         return self._clerk.put(put.key, put.value, ttl=put.ttl, timeout=timeout)
+
+    async def report_restore(self, report, timeout):
+        raise Unavailable("there is no server to log this")

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -34,7 +35,9 @@ from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
 from twisted_kv.interfaces import INetwork
 from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
+from twisted_kv.state_machine.commands import LOGGED_CHARACTERS_MAX, LOGGED_PREFIXES_MAX, RestoreReport
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
 from twisted_kv.state_machine.operations import size_of
@@ -142,6 +145,8 @@ async def restore(
     done.deleted, done.others = len(added), done.others - len(added)
     confirm(done)
     await before_writes()
+    log = partial(_log_restore, clerk, archive.manifest, selection.prefixes, timeout)
+    await log("started", done.keys - done.same - done.kept, done.deleted)
     try:
         for keys in filter(None, (offers, added)):  # no worker may find a job without its value
             await clerk.delete_many(keys, timeout=timeout)
@@ -159,7 +164,26 @@ async def restore(
     await writer.run(run_read)
     unused_pages = await check_collections(clerk, collections.former_pages(), timeout, report)
     done.others -= 0 if mode == "replace" else unused_pages
+    await log("finished", done.written, done.deleted)
     return done
+
+
+async def _log_restore(
+    clerk: Clerk,
+    manifest: Manifest,
+    prefixes: Sequence[str],
+    timeout: float,
+    stage: Literal["started", "finished"],
+    written: int,
+    deleted: int,
+) -> None:
+    """Have a server log the restore. A missing log line is no reason to fail it."""
+    if len(prefixes) > LOGGED_PREFIXES_MAX:
+        prefixes = [common_prefix(min(prefixes), max(prefixes) + "\0")]
+    backup, *shown = [text[:LOGGED_CHARACTERS_MAX] for text in (manifest.begun, *prefixes)]
+    report = RestoreReport(stage, backup, tuple(shown), written, deleted)
+    with suppress(KVError):
+        await clerk.router.report_restore(report, timeout)
 
 
 class _Collections:

@@ -22,6 +22,7 @@ COMMANDS_OF_OTHER_STORES: Final = {
     "list": "scan",
     "ls": "scan",
     "items": "scan",
+    "du": "usage",
     "import": "load",
     "export": "dump",
     "snapshot": "backup",
@@ -34,6 +35,7 @@ COMMON_OPTIONS_HELP: Final = (
 )
 COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
+    "usage": ("usage",),
     "backups": ("load", "dump", "copy-redis", "backup", "verify-backup", "restore"),
     "coordination": ("watch", "lock", "once", "elect", "holders"),
     "queues": ("queue",),

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.report import Members, MemberStatus, leader_of, representative_member
 from twisted_kv.constants import MIB
+from twisted_kv.errors import USAGE_ADVICE
 from twisted_kv.memory.process_memory import FILLING_SHARE
 
 _MORE_MEMORY = "give the servers more memory (--memory-max)"
@@ -31,7 +32,7 @@ def fill_warning(gid: int, members: Members) -> str:
     """Return a message if a group is full, or soon will be; otherwise ""."""
     if not members:
         return ""
-    fullest, advice = fullest_member(members), f"delete keys, add a group or a host, or {_MORE_MEMORY}"
+    fullest, advice = fullest_member(members), f"delete keys, add a group or a host, or {_MORE_MEMORY}{USAGE_ADVICE}"
     if is_full(members):
         return f"group {gid} is full, and refuses further data ({_figures(fullest)}): {advice}"
     if (fill := fill_of(fullest) or 0.0) >= FILLING_SHARE and not fullest.memory_demanded:

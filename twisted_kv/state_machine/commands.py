@@ -42,6 +42,8 @@ from twisted_kv.state_machine.users import Users
 OPERATIONS_PER_REQUEST_MAX: Final = 10_000
 RANGES_PER_REQUEST_MAX: Final = 1000
 SCAN_BYTES_MAX: Final = 1 << 16
+LOGGED_CHARACTERS_MAX: Final = 100
+LOGGED_PREFIXES_MAX: Final = 20
 
 # ── operations on keys ─────────────────────────────────────────────────────────────────────────────
 
@@ -299,8 +301,8 @@ KeyRange = tuple[str, str | None]
 """The first key, and the key before which the range ends; None: it has no end."""
 
 
-RangeContent = Literal["items", "keys", "count", "entries", "usage"]
-"""What to read of each key in a range: its value or not; its Entry; or only the number of keys, or the Usage."""
+RangeContent = Literal["items", "keys", "count", "entries", "usage", "sizes"]
+"""What to read of each key in a range: its value or not; its Entry; or only a count, the Usage or the RangeSizes."""
 
 
 class DatabaseUsage(NamedTuple):
@@ -329,6 +331,40 @@ class Usage(msgspec.Struct, array_like=True):
         self.databases[prefix] = DatabaseUsage(keys + more.keys, expiring + more.expiring, left_ms + more.left_ms)
 
 
+class RangeSizes(msgspec.Struct, array_like=True):
+    """The sizes of the keys in one page. A size is the number of bytes in a key's name and value.
+
+    Attributes:
+        prefixes: each prefix one level down (key_prefixes) → the number and total size of its keys.
+        bytes: the total size, including keys without such a prefix.
+        largest: key → size, for the largest keys that are not pages of Redis collections.
+        collections: the key of a Redis collection → the total size of its pages.
+    """
+
+    prefixes: dict[str, tuple[int, int]] = {}
+    bytes: int = 0
+    largest: dict[str, int] = {}
+    collections: dict[str, int] = {}
+
+
+_LoggedText = Annotated[str, msgspec.Meta(max_length=LOGGED_CHARACTERS_MAX)]
+
+
+class RestoreReport(msgspec.Struct, frozen=True, array_like=True):
+    """Describes a restore for the server's log, since its writes look like any others.
+
+    Attributes:
+        backup: the time of the backup.
+        written, deleted: the numbers of keys, planned or final.
+    """
+
+    stage: Literal["started", "finished"]
+    backup: _LoggedText
+    prefixes: Annotated[tuple[_LoggedText, ...], msgspec.Meta(max_length=LOGGED_PREFIXES_MAX)]
+    written: int
+    deleted: int
+
+
 class OtherRange(msgspec.Struct, frozen=True, array_like=True):
     """A further range in a ReadRange, which explains the fields; no ``shards``: the same as there."""
 
@@ -351,12 +387,15 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
         bytes_max: approximate size of the page; a single value may be larger.
         what: "items": keys and values; "entries": keys, and an Entry of each as value; "keys"; "count": only their
             number. "usage": the one value is the Usage of the shards, and the range says only whose locks it waits for.
-            Older servers refuse that with BadRequest.
+            "sizes": the values are the encoded RangeSizes, with the ``keys_max`` largest keys and the level below the
+            first ``length_max`` characters, and the approximate number of keys in later pages.
+            Older servers refuse these two with BadRequest.
         caller: the user who reads; keys that this user may not read are left out.
         others: ranges to read at the same moment.
         by_follower: whether a follower may answer, too (replica/handlers/follower_reads). Older ones refuse that as any
             read.
         length_max: with "items" and without ``others``: values may be cut to this length; 0: not.
+        restore: the leader logs this, in a query without shards. Older servers ignore the field.
     """
 
     shards: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -371,6 +410,7 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
     others: Annotated[tuple[OtherRange, ...], msgspec.Meta(max_length=RANGES_PER_REQUEST_MAX)] = ()
     by_follower: bool = False
     length_max: int = 0
+    restore: RestoreReport | None = None
 
 
 class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
@@ -554,6 +594,7 @@ OPENS: Codec[Open] = Codec(Open, 1 << 16)
 CLOSE_SESSIONS: Codec[CloseSessions] = Codec(CloseSessions, 1 << 17)
 READS: Codec[Read] = Codec(Read, COMMAND_BYTES_MAX)
 SCANS: Codec[Scan | ReadRange | ReadSteps | ReadAt] = Codec(Scan | ReadRange | ReadSteps | ReadAt, SCAN_BYTES_MAX)
+RANGE_SIZES: Codec[RangeSizes] = Codec(RangeSizes, COMMAND_BYTES_MAX)
 WATCHES: Codec[ReadChanges] = Codec(ReadChanges, 1 << 20)
 
 

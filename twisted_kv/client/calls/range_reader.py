@@ -35,6 +35,7 @@ from twisted_kv.state_machine.commands import (
     ReadRange,
     ReadSteps,
     Refused,
+    RestoreReport,
     Scan,
     Scanned,
     Usage,
@@ -171,7 +172,33 @@ class RangeReader:
                 total.add(name, counters)
         return total
 
-    async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
+    async def sizes(
+        self, prefix: str, start: str, shards: Collection[int], largest: int, deadline: float
+    ) -> list[Covered[RangePage]]:
+        """Read one page of RangeSizes from each group that serves some of these shards, beginning at ``start``.
+
+        An older server refuses this with BadRequest.
+        """
+
+        async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[Covered[RangePage]] | None:
+            end, names = end_of_prefix(prefix), (self._router.caller, self._router.cluster)
+            query = ReadRange(tuple(asked), start, end, False, largest, 0, "sizes", *names, length_max=len(prefix))
+            page = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
+            page = await self._after_locks(leader, query, page, deadline)
+            served = set(asked).difference(page.missing) if isinstance(page, RangePage) else None
+            return ((page, served), served) if served else None
+
+        return await self._ask_all(shards, ask, deadline)
+
+    async def report_restore(self, report: RestoreReport, deadline: float) -> None:
+        """Have the leader of the first shard log a restore."""
+        await self._router.count_shards(deadline)
+        query = ReadRange((), "", "", False, 0, 0, "count", self._router.caller, self._router.cluster, restore=report)
+        await self._read_shard(0, query, RangePage, deadline)
+
+    async def _read_shard(
+        self, shard: int, query: Scan | ReadRange | ReadSteps | ReadAt, kind: type[T], deadline: float
+    ) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[T] | None:
             answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
             answer = await self._after_locks(leader, query, answer, deadline)

@@ -31,7 +31,7 @@ from twisted_kv.client.calls.transactions import (
 )
 from twisted_kv.client.calls.turns import HotKeys, Turn
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Reason, Unavailable, by_name, reason_of
-from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Usage
+from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, RestoreReport, Usage
 from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX, TakeTurn
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.jobs import (
@@ -167,6 +167,10 @@ class Router(KeyRouter):
 
     async def _read_page(self, request: PageRequest, timeout: float | None) -> RangePage:
         return await self.reader.page(request, self.deadline_after(timeout))
+
+    async def report_restore(self, report: RestoreReport, timeout: float) -> None:
+        """Have a server log a restore."""
+        await self.reader.report_restore(report, self.deadline_after(timeout))
 
     def execute(self, key: str, transaction: Transaction, timeout: float | None = None) -> Deferred[TransactionResult]:
         """Execute a transaction."""

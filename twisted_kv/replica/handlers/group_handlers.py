@@ -87,6 +87,8 @@ from twisted_kv.transport.protocol import (
 _CHUNK_WORK = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 READ_WINDOW_BYTES: Final = 2 * MIB
+SIZES_SORT_SECONDS: Final = 0.25
+"""A query for sizes then gets an empty page and is sent again, so that sorting a large group cannot time it out."""
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
 """A command without an effect. A long read holds its shards from this place in the log on."""
 
@@ -263,8 +265,14 @@ class GroupHandlers(GroupWrites):
             await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
         elif isinstance(query, Scan):
             await self._sort((query.shard,))
+        elif query.restore is not None:
+            if self._is_leader() and self._machine.users.prefixes_to_write(query.caller):
+                self._deletion_log.log_restore(query.caller, query.restore)
         elif query.what == "usage":
             return await self._read_page(query, self._with_capacity)
+        elif query.what == "sizes":
+            until = self._clock.seconds() + SIZES_SORT_SECONDS
+            await self._sort(query.shards, lambda: self._is_leader() and self._clock.seconds() < until)
         else:
             if query.by_follower and self._can_follow():
                 assert self._follower_reads is not None

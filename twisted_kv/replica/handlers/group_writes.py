@@ -22,6 +22,8 @@ from twisted_kv.replica.handlers.base import (
     HandlerContext,
     Handlers,
 )
+from twisted_kv.replica.handlers.deletion_counts import may_delete_many
+from twisted_kv.replica.handlers.deletion_log import DeletionLog
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
 from twisted_kv.replica.handlers.long_work import LARGE_VALUE, LongWork, NeedsPermit, Patience, lane_keys
 from twisted_kv.replica.handlers.turns import Turns
@@ -31,7 +33,7 @@ from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns, never
 from twisted_kv.scheduling.callers import BEGUN_WORK, CALLER, Caller
-from twisted_kv.state_machine.bulk_writes import check_bulk_write
+from twisted_kv.state_machine.bulk_writes import BulkWrite, check_bulk_write
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
@@ -55,9 +57,9 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
-from twisted_kv.state_machine.operations import CHANGE_JOB, PUT, WRITE_BULK, size_of
+from twisted_kv.state_machine.operations import CHANGE_JOB, DELETE, PUT, WRITE_BULK, size_of
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, Transaction, turn_of
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     Outcomes,
@@ -77,6 +79,8 @@ class CheckedWrite(NamedTuple):
     Attributes:
         body: the encoded command.
         extents: place of an operation → its extent, unless it changes just one key.
+        deletions: place of an operation that may delete many keys → its decoded value.
+        has_delete: whether the batch may contain the deletion of a single key.
         end_permit: given if the batch is one long operation that has a permit (long_work).
         is_large_value: whether that permit is for its bytes only.
     """
@@ -85,14 +89,17 @@ class CheckedWrite(NamedTuple):
     body: bytes
     extents: dict[int, Extent]
     caller: Caller | None
+    deletions: dict[int, Transaction | BulkWrite]
+    has_delete: bool
     end_permit: Callable[[], None] | None = None
     is_large_value: bool = False
 
     def part(self, is_kept: Iterable[bool]) -> CheckedWrite:
-        """Return a batch with some of the operations, and without extents."""
+        """Return a batch with some of the operations, and without extents or deletions."""
         command = replace(self.command, operations=tuple(compress(self.command.operations, is_kept)))
         is_whole = len(command.operations) == len(self.command.operations)
-        return CheckedWrite(command, self.body if is_whole else GROUP_COMMANDS.encode(command), {}, self.caller)
+        body = self.body if is_whole else GROUP_COMMANDS.encode(command)
+        return CheckedWrite(command, body, {}, self.caller, {}, self.has_delete)
 
 
 Proceed = Callable[[CheckedWrite], "Deferred[Any]"]
@@ -154,6 +161,7 @@ class GroupWrites(Handlers):
         super().__init__(context)
         self._machine = machine
         self._turns = turns
+        self._deletion_log = DeletionLog(context)
         self.long_work = LongWork(self._long_polls, self._is_leader)
 
     def write(self, body: bytes) -> Deferred[Any]:
@@ -175,14 +183,15 @@ class GroupWrites(Handlers):
         if referred := self._refer_to_leader():
             return referred
         (value_bytes_max, shards), level = self._limits(), self._machine.level
-        is_composite = False
+        is_composite = has_delete = False
         for operation in command.operations:
             refused = check_request(operation, value_bytes_max, shards, level)
             if refused is not None:
                 return self.refuse(refused)
-            if operation.verb != PUT and operation.verb in _COMPOSITE_VERBS:
-                is_composite = True
-        write = CheckedWrite(command, body, {}, CALLER.get())
+            if operation.verb != PUT:
+                is_composite = is_composite or operation.verb in _COMPOSITE_VERBS
+                has_delete = has_delete or operation.verb == DELETE
+        write = CheckedWrite(command, body, {}, CALLER.get(), {}, has_delete)
         if not is_composite and len(body) <= proposals.LARGE_BYTES:
             return proceed(write)
         sizes = [self._size_if_long(operation, write.caller) for operation in command.operations]
@@ -296,7 +305,7 @@ class GroupWrites(Handlers):
         return await self._write_long(write, keys, proceed, patience)
 
     def _check_composite(self, write: CheckedWrite) -> Work[Refused | None]:
-        """Check the steps of transactions, and fill in the extents."""
+        """Check the steps of transactions, and fill in the extents and deletions."""
         (value_bytes_max, shards), level = self._limits(), self._machine.level
         for place, operation in enumerate(write.command.operations):
             if operation.verb == CHANGE_JOB:
@@ -309,6 +318,8 @@ class GroupWrites(Handlers):
                 if isinstance(bulk, Refused):
                     return bulk
                 write.extents[place] = Extent(len(bulk.values), [])
+                if None in bulk.values.values():
+                    write.deletions[place] = bulk
                 yield len(bulk.values) * KEY_WORK + len(operation.value or "")
             elif operation.verb in TRANSACTION_VERBS:
                 key = operation.key if operation.verb == TRANSACT else None
@@ -316,6 +327,8 @@ class GroupWrites(Handlers):
                 if isinstance(checked, Refused):
                     return checked
                 write.extents[place] = extent_of(checked, key)
+                if may_delete_many(checked, write.extents[place]):
+                    write.deletions[place] = checked
         return None
 
     def refuse(self, refused: Refused) -> Deferred[Any]:
@@ -328,12 +341,22 @@ class GroupWrites(Handlers):
         """Order the keys of the ranges of a batch, and log it. ``calls``: its operations in the queue for locks."""
         if write.extents and any(extent.ranges for extent in write.extents.values()):
             prepared = ensureDeferred(self.prepare(write.extents.values()))
-            return prepared.addCallback(lambda _: self._refer_to_leader() or self._log_write(write, calls))
-        return self._log_write(write, calls)
+            done = prepared.addCallback(lambda _: self._refer_to_leader() or self._log_write(write, calls))
+        else:
+            done = self._log_write(write, calls)
+        if write.has_delete or write.deletions:
+            done.addCallback(self._count_deletions, write, self._clock.seconds())
+        return done
+
+    def _count_deletions(self, answer: Any, write: CheckedWrite, requested_at: float) -> Any:
+        if type(answer) is Outcomes:
+            shards, spanning = self._limits()[1] or 1, self._machine.spanning
+            self._deletion_log.count(write.command, write.deletions, answer.outcomes, requested_at, shards, spanning)
+        return answer
 
     def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
         """Log the operations that can be executed now. The others get LOCKED, and come again in a held request."""
-        command, body, extents, caller, end_permit, _ = write
+        command, body, extents, caller, _, _, end_permit, _ = write
         turned_away = self._machine.wrong_group_outcomes(command)
         if turned_away is not None:
             return self._answer(self._outcomes(turned_away))

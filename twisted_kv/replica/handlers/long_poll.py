@@ -19,6 +19,7 @@ class LongPolls:
         self.clock = clock
         self._held: dict[Deferred[bool], tuple[Callable[[], bool], IDelayedCall]] = {}
         self._observers: list[Callable[[], None]] = []
+        self._closers: list[Callable[[], None]] = []
         self._closed = False
 
     def __len__(self) -> int:
@@ -42,6 +43,10 @@ class LongPolls:
         """Call ``observer`` after each change of state, and when the member stops."""
         self._observers.append(observer)
 
+    def on_close(self, function: Callable[[], None]) -> None:
+        """Call a function when the member stops."""
+        self._closers.append(function)
+
     def check(self) -> None:
         """Check all conditions again, after a change of state."""
         for observer in self._observers:
@@ -55,7 +60,7 @@ class LongPolls:
         self._closed = True
         for waiting in list(self._held):
             self._release(waiting)
-        for observer in self._observers:
+        for observer in self._observers + self._closers:
             observer()
 
     def _release(self, waiting: Deferred[bool]) -> None:

@@ -43,6 +43,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.group.range_reads import read_at, read_range
+from twisted_kv.state_machine.group.range_sizes import read_sizes
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
@@ -243,9 +244,13 @@ class ClientRequests:
 
     def read_range(self, query: ReadRange) -> Work[RangePage]:
         """Return keys of several shards in order, without those that the caller may not read."""
-        users = self.group_state.users
-        visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
-        page = read_range(query, self.shard_table, len(self.group_state.applied.configuration.shards), visible)
+        users, shards = self.group_state.users, len(self.group_state.applied.configuration.shards)
+        if query.what == "sizes":
+            page = read_sizes(query, self.shard_table, shards, users.readable(query.caller))
+            yield page.count * KEY_WORK
+        else:
+            visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
+            page = read_range(query, self.shard_table, shards, visible)
         for each in (page, *(page.others or ())):
             yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)
         readable = users.readable_in_pages(query.caller)

@@ -3,7 +3,7 @@
 The numbers are the revision of the last change, that of the creation, and the number of changes since then. They stand
 before the value because a separate object for each key would need several times as much memory.
 
-A record with text beyond ASCII is made in its packed form (state_machine/packed_records). All functions take both.
+A record with text beyond ASCII is made in its packed form (state_machine/packed_records). Most functions take both.
 
 >>> record = next_record(None, "a", 17)
 >>> record
@@ -16,7 +16,9 @@ b'20 17 2\\nb'
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterable, Sequence
+from operator import sub
+from typing import Any, Final
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.operations import size_of
@@ -67,6 +69,13 @@ def value_size(record: Value) -> int:
     if type(record) is str and record.isascii():
         return len(record) - record.find("\n") - 1
     return size_of(record) - line_length(record)
+
+
+def value_sizes(records: Sequence[Any]) -> Iterable[int]:
+    """Return the value sizes of packed records, faster than one by one."""
+    # A separate loop in C lets the CPU fetch many records from memory at the same time.
+    lengths = [*map(len, records)]
+    return map(sub, lengths, [record.find("\n" if type(record) is str else b"\n") + 1 for record in records])
 
 
 def numbers_of(record: Value) -> tuple[int, int, int]:

@@ -1,0 +1,181 @@
+"""Mass deletions and restores appear in the log, and routine deletions cannot flood it."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+
+import pytest
+from twisted.logger import Logger, formatEvent
+
+from tests.admin.test_restore import no_preparation, take_backup
+from tests.etcd.etcd_server import EtcdTestServer
+from tests.support.handler_context import context_of
+from twisted_kv import NotAuthorized
+from twisted_kv.admin.restore import restore
+from twisted_kv.admin.restore_comparison import KeySelection
+from twisted_kv.replica.handlers import deletion_log
+from twisted_kv.replica.handlers.deletion_counts import DeletedKeys
+from twisted_kv.replica.handlers.deletion_log import BURST_LINES, SUMS_MAX, DeletionLog
+from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
+from twisted_kv.state_machine.commands import RestoreReport
+from twisted_kv.state_machine.group import extents
+from twisted_kv.testing import SimulatedCluster
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"app/cart/secret{number}" for number in range(600)]
+
+
+@pytest.fixture
+def events(monkeypatch):
+    logged = []
+    monkeypatch.setattr(deletion_log, "_log", Logger(observer=logged.append))
+    return logged
+
+
+@pytest.fixture
+def cluster():
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as made:
+        yield made
+
+
+@pytest.fixture
+def clerk(cluster):
+    prefixes = ["app/", "queue/"]
+    cluster.run(cluster.controller_clerk().set_user("app", reads=prefixes, writes=prefixes))
+    cluster.pass_time(2)
+    made = cluster._open_cluster.clerk("app", authenticated_user("app"))
+    cluster.run(made.put_many(dict.fromkeys(KEYS, "x")))
+    return made
+
+
+def deletions(events):
+    return [(each["prefix"], each["count"]) for each in events]
+
+
+CALLS = {
+    "prefix": (lambda clerk: clerk.delete_prefix("app/ca"), "app/ca", 2),
+    "many": (lambda clerk: clerk.delete_many([*KEYS, "app/cart/absent"]), "app/cart/", 2),
+    "atomic": (lambda clerk: clerk.delete_many([*KEYS, "app/absent"], atomic=True), "app/cart/", 1),
+}
+
+
+@pytest.mark.parametrize(("name", "is_long"), [*[(name, False) for name in CALLS], ("prefix", True), ("atomic", True)])
+def test_a_call_is_logged_once_per_group_despite_retries(cluster, clerk, events, monkeypatch, name, is_long):
+    call, prefix, lines = CALLS[name]
+    if is_long:
+        monkeypatch.setattr(extents, "LONG_KEYS", 40)
+    cluster.network(duplicates=0.9)
+    assert cluster.run(call(clerk)) == len(KEYS)
+    cluster.pass_time(2)
+    assert [(each["caller"], each["prefix"]) for each in events] == [("user:app", prefix)] * lines
+    assert sum(each["count"] for each in events) == len(KEYS)
+
+
+def test_a_restart_does_not_log_a_deletion_again(cluster, clerk, events):
+    cluster.run(cluster.clerk().delete_prefix("", everything=True))
+    cluster.pass_time(2)
+    cluster.kill(*cluster.groups[100])
+    cluster.restart(*cluster.groups[100])
+    assert cluster.run(clerk.count()) == 0
+    cluster.pass_time(2)
+    assert [(each["caller"], each["prefix"]) for each in events] == [("anonymous", "")] * 2
+
+
+def test_small_empty_and_rejected_deletions_are_not_logged(cluster, clerk, events):
+    cluster.run(clerk.delete_many(KEYS[:99]))
+    cluster.run(clerk.delete_prefix("app/absent/"))
+    with pytest.raises(NotAuthorized):
+        cluster.run(clerk.delete_prefix("a"))
+    pages = [f"app/list\uffff{number}" for number in range(600)]
+    cluster.run(clerk.put_many(dict.fromkeys(pages, "")))
+    cluster.run(clerk.delete_many(pages))
+    cluster.pass_time(2)
+    assert not events
+
+
+def test_clearing_a_queue_is_logged(cluster, clerk, events):
+    cluster.run(clerk.queue("mail").put("job"))
+    keys = cluster.run(clerk.count("queue/"))
+    cluster.run(clerk.queue("mail").clear())
+    cluster.pass_time(2)
+    assert deletions(events) == [("queue/{mail}/", keys)]
+
+
+@pytest.mark.parametrize("prev_kv", [False, True])
+def test_only_the_executed_range_of_an_etcd_transaction_is_logged(events, prev_kv):
+    def deletion(start, end):
+        bounds = {"key": b64encode(start).decode(), "range_end": b64encode(end).decode()}
+        return [{"request_delete_range": bounds | {"prev_kv": prev_kv}}]
+
+    server = EtcdTestServer()
+    for key in ("/pods/a1", "/pods/a2", "/pods/b", "z"):
+        server.put(key)
+    is_absent = {"key": "eg==", "target": "VERSION", "version": 0}
+    inner = {"compare": [is_absent], "success": deletion(b"z", b"zz"), "failure": deletion(b"/pods/a1", b"/pods/a3")}
+    server.ask("/v3/kv/txn", success=[{"request_txn": inner}])
+    server.run(2)
+    assert deletions(events) == [("{etcd:default}/pods/", 2)]
+
+
+def test_a_restore_is_logged_when_it_starts_and_finishes(cluster, clerk, events, tmp_path):
+    archive, configuration = take_backup(cluster, tmp_path / "backup"), cluster.run(clerk.configuration())
+    cluster.run(clerk.put_many(dict.fromkeys([*KEYS[:2], "app/added"], "wrong")))
+    selection = KeySelection(["app/"])
+    cluster.run(restore(clerk, configuration, archive, "replace", 5, print, no_preparation, selection=selection))
+    common = "by user:app under ['app/'] from the backup of '2026-01-01T00:00:00Z': 2 keys"
+    assert [*map(formatEvent, events)] == [
+        f"Restore started {common} to write, 1 to delete",
+        f"Restore finished {common} written, 1 deleted",
+    ]
+
+
+def test_restore_reports_need_write_permission_and_are_rate_limited(cluster, clerk, events):
+    def report(sender):
+        cluster.run(sender.router.report_restore(RestoreReport("started", "", (), 0, 0), 10))
+
+    report(cluster._open_cluster.clerk("guest", authenticated_user("guest")))
+    assert not events
+    for _ in range(BURST_LINES + 5):
+        report(clerk)
+    assert len(events) == BURST_LINES
+
+
+class Member:
+    def __init__(self):
+        context = context_of(lambda: None)
+        self.log, self.clock, self.stop = DeletionLog(context), context.long_polls.clock, context.long_polls.close
+
+    def delete(self, name, count, seconds, is_range=True):
+        self.log.add("user:app", DeletedKeys(count, name, name, is_range), self.clock.seconds())
+        self.clock.advance(seconds)
+
+
+def test_routine_deletions_neither_flood_the_log_nor_hide_a_large_one(events):
+    member = Member()
+    for number in range(1000):
+        member.delete(f"cart/{number}/", 5000 if number == 700 else 3, 0.05)
+        assert len(member.log._sums) <= SUMS_MAX
+    assert ("cart/700/", 5000) in deletions(events) and len(events) <= BURST_LINES + 5
+    member.clock.pump([1] * 80)
+    assert not member.clock.getDelayedCalls()
+    member.delete("last/", 1, 2)
+    assert len(events) + sum(each["suppressed"] for each in events) == 1001
+
+
+def test_a_steady_rate_is_logged_once_a_minute_and_only_if_it_is_high(events):
+    member = Member()
+    for _ in range(260):
+        member.delete("slow/key", 20, 0, is_range=False)
+        member.delete("fast/key", 60, 0.5, is_range=False)
+    assert deletions(events) == [("fast/", 7200)] * 2 and events[1]["seconds"] == 60
+
+
+def test_a_stopping_member_logs_at_once_and_escapes_the_prefix(events):
+    member = Member()
+    member.delete("{a}\n\x1b" + "b" * 200, 4, 0.1)
+    member.stop()
+    assert [*map(formatEvent, events)] == [
+        rf"Mass deletion: user:app deleted 4 keys under '{{a}}\n\x1b{'b' * 95}' in group 7, starting 1 s ago"
+    ]
+    assert not member.clock.getDelayedCalls()

@@ -1,0 +1,94 @@
+"""Help section "Data": the command that shows which prefixes and keys use the most memory."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import click
+
+from twisted_kv.admin.prefix_usage import Size, UsageReport, measure_usage
+from twisted_kv.cli import render
+from twisted_kv.cli.command_clients import CommandClients, pass_clients
+from twisted_kv.cli.command_runner import ExitStatus, write_error
+from twisted_kv.cli.commands.data import DATA
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange
+from twisted_kv.constants import KIB
+
+_OWNERS: Final = {
+    r"redis:": "Redis database 0",
+    r"\{redis:([0-9]+)\}": r"Redis database \1",
+    r"\{redis:[a-z]+\}": "Redis listeners",
+    r"\{etcd:[^}]*\}": "etcd space",
+}
+"""A pattern for prefixes that the store adds to keys → their description."""
+
+
+@DATA.command()
+@click.argument("prefix", default="")
+@click.option("--limit", type=IntegerRange(1, 1000), default=10, help="Number of prefixes and keys (default 10).")
+@pass_clients
+async def usage(options: ConnectionOptions, clients: CommandClients, prefix: str, limit: int) -> int:
+    """Show the largest prefixes and keys, like du.
+
+    Groups the keys that start with PREFIX by the next / or :. Pass one of the listed prefixes to look inside it.
+    'bytes' is the size of the names and values, and 'memory' adds the estimated overhead of each key. A large Redis
+    collection is stored as many keys, but appears once among the largest keys.
+
+    Only keys that you may read are counted, and no values are transferred. The result is not a point-in-time snapshot.
+
+    \b
+    twisted-kv usage
+    twisted-kv usage queue/
+    twisted-kv usage --limit 50 redis:cache:
+    """
+    with render.progress_bar("measuring keys", None) as on_progress:
+        report = await measure_usage(clients.clerk.router, prefix, limit, options.timeout_seconds, on_progress)
+    if report.is_restricted:
+        write_error("only the keys that this user may read are counted")
+    if options.as_json:
+        render.write_json(_json_report(prefix, report))
+    else:
+        render.write_line("\n".join(_report_lines(report)))
+    return ExitStatus.DONE
+
+
+def _json_report(prefix: str, report: UsageReport) -> dict[str, Any]:
+    def fields(name: str, size: Size) -> dict[str, Any]:
+        return {"prefix": name, **size._asdict(), "memory": size.memory}
+
+    return fields(prefix, report.total) | {
+        "prefix_count": report.prefix_count,
+        "prefixes": [fields(*each) for each in report.prefixes.items()],
+        "largest_keys": [{"key": key, "bytes": size} for key, size in report.largest_keys.items()],
+    }
+
+
+def _report_lines(report: UsageReport) -> list[str]:
+    """Return plain lines rather than a drawn table, which would truncate the names that the user has to copy."""
+    rows = [(_describe(prefix), size) for prefix, size in report.prefixes.items()]
+    if rows and report.other.keys:
+        cut = f"; showing {len(rows)} of {report.prefix_count:,} prefixes" if report.prefix_count > len(rows) else ""
+        rows.append((f"(other keys{cut})", report.other))
+    lines = [f"{'memory':>10}  {'bytes':>10}  {'keys':>11}  prefix"]
+    for name, size in [*rows, ("(total)", report.total)]:
+        lines.append(f"{_format_bytes(size.memory):>10}  {_format_bytes(size.bytes):>10}  {size.keys:>11,}  {name}")
+    if report.largest_keys:
+        lines += ["", f"{'bytes':>10}  largest keys"]
+        lines += [f"{_format_bytes(size):>10}  {render.one_line(key)}" for key, size in report.largest_keys.items()]
+    return lines
+
+
+def _describe(prefix: str) -> str:
+    notes = [f"  ({found.expand(text)})" for form, text in _OWNERS.items() if (found := re.fullmatch(form, prefix))]
+    return render.one_line(prefix) + "".join(notes)
+
+
+def _format_bytes(size: int) -> str:
+    """Return a size with a binary unit.
+
+    >>> _format_bytes(0), _format_bytes(1023), _format_bytes(1536), _format_bytes(5 << 30)
+    ('0 B', '1023 B', '1.5 KiB', '5.0 GiB')
+    """
+    power = (size.bit_length() - 1) // 10
+    return f"{size} B" if size < KIB else f"{size / KIB**power:.1f} {'KMGTPE'[power - 1]}iB"

@@ -1,0 +1,92 @@
+"""Sums the sizes of the keys in a range by prefix, one page at a time, for ``twisted-kv usage``.
+
+A page is at most one slice of work, and the server keeps nothing between pages. Transaction locks are ignored, so
+the sizes are available even while a transaction is stuck.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from heapq import nlargest
+from itertools import accumulate, chain, compress, islice
+from operator import add, getitem
+from typing import Any, Final
+
+from twisted_kv.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
+from twisted_kv.state_machine.commands import RANGE_SIZES, KeyRange, RangePage, RangeSizes, ReadRange
+from twisted_kv.state_machine.key_prefixes import next_level
+from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.records import value_sizes
+from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.shards.shard_table import ShardTable
+
+PAGE_KEYS = 3000
+"""Not a constant: tests use small pages."""
+PAGE_CHARACTERS: Final = 256 * KIB
+"""The approximate limit on the total length of a page's keys."""
+
+
+def read_sizes(query: ReadRange, copies: ShardTable, shards: int, readable: Iterable[str]) -> RangePage:
+    """Return the next page of a query for "sizes". While the keys are being sorted, the page is empty.
+
+    Args:
+        shards: the number of shards in the cluster.
+        readable: the prefixes that the caller may read, in ascending order and without overlap.
+    """
+    tables = {shard: copies.serving[shard].contents.keys.records for shard in query.shards if shard in copies.serving}
+    missing = tuple(sorted({*query.shards} - tables.keys()))
+    if not tables or not (order := copies.order_of(tables, shards)).advance():
+        return RangePage((), (RANGE_SIZES.encode(RangeSizes()), 0), 0, (query.start, query.end), missing)
+    ranges = [_within(query, prefix) for prefix in readable]
+    keys = [*islice(chain.from_iterable(order.range(*bounds) for bounds in ranges), PAGE_KEYS)]
+    if sum(map(len, keys)) > PAGE_CHARACTERS:
+        del keys[bisect_left([*accumulate(map(len, keys))], PAGE_CHARACTERS) + 1 :]
+    keys_left = sum([order.count(*bounds) for bounds in ranges]) - len(keys)
+    rest = (keys[-1] + "\0", query.end) if keys_left else None
+    owners = shards_of(keys, shards)
+    if len(tables) < len(copies.serving):  # the order may contain the keys of all served shards
+        is_requested = [shard in tables for shard in owners]
+        keys, owners = [*compress(keys, is_requested)], [*compress(owners, is_requested)]
+    lookups: dict[int, Any] = {shard: each.parts[0] if len(each.parts) == 1 else each for shard, each in tables.items()}
+    records: list[Any] = [*map(getitem, map(lookups.__getitem__, owners), keys)]
+    text, length = "".join(keys), max(0, min(query.length_max, len(query.start)))
+    sizes: list[int] = [*map(add, value_sizes(records), map(len, keys) if text.isascii() else map(size_of, keys))]
+    found = RangeSizes(_sum_by_prefix(keys, sizes, length), sum(sizes))
+    places = _sum_collections(keys, sizes, found.collections) if REDIS_PAGE_MARK in text else range(len(keys))
+    found.largest = {keys[place]: sizes[place] for place in nlargest(query.keys_max, places, key=sizes.__getitem__)}
+    return RangePage((), (RANGE_SIZES.encode(found), keys_left), len(keys), rest, missing)
+
+
+def _within(query: ReadRange, prefix: str) -> KeyRange:
+    """Return the part of the query's range that has a prefix."""
+    ends = [end for end in (query.end, end_of_prefix(prefix)) if end is not None]
+    return max(query.start, prefix), min(ends, default=None)
+
+
+def _sum_by_prefix(keys: Sequence[str], sizes: Sequence[int], length: int) -> dict[str, tuple[int, int]]:
+    """Return ``RangeSizes.prefixes`` for sorted keys."""
+    sums: dict[str, tuple[int, int]] = {}
+    first, count = 0, len(keys)
+    while first < count:
+        prefix, end = next_level(keys[first], length), first + 1
+        if prefix and end < count and keys[end].startswith(prefix):
+            end = bisect_left(keys, end_of_prefix(prefix) or "", end)
+            sums[prefix] = end - first, sum(sizes[first:end])
+        elif prefix:
+            sums[prefix] = 1, sizes[first]
+        first = end
+    return sums
+
+
+def _sum_collections(keys: Sequence[str], sizes: Sequence[int], collections: dict[str, int]) -> Sequence[int]:
+    """Add the pages of Redis collections to ``collections``, and return the indexes of the other keys."""
+    others = []
+    for place, key in enumerate(keys):
+        owner, mark, _ = key.partition(REDIS_PAGE_MARK)
+        if mark and owner.startswith(REDIS_PREFIXES):
+            collections[owner] = collections.get(owner, 0) + sizes[place]
+        else:
+            others.append(place)
+    return others
