@@ -21,7 +21,7 @@ from twisted_kv.redis_values.stored_keys import prefix_of_pages
 from twisted_kv.replica.handlers import group_handlers
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
 from twisted_kv.state_machine.group import range_sizes
-from twisted_kv.state_machine.key_prefixes import next_level
+from twisted_kv.state_machine.key_prefixes import next_level, next_levels
 from twisted_kv.state_machine.keys import key_order, key_table
 from twisted_kv.testing import SimulatedCluster
 
@@ -65,6 +65,13 @@ def test_all_keys_under_a_level_have_that_level(key, suffix, length):
     """The server relies on this when it skips to the end of a prefix."""
     if level := next_level(key, length):
         assert key.startswith(level) and len(level) > length and next_level(level + suffix, length) == level
+
+
+@pytest.mark.slow
+@settings(derandomize=True, deadline=None, max_examples=300)
+@given(st.lists(st.text("a/:\r", max_size=6) | TEXTS, max_size=3), st.integers(0, 3))
+def test_the_levels_of_many_keys_are_those_of_each(keys, length):
+    assert next_levels(keys, length) == [next_level(key, length) for key in keys]
 
 
 def test_keys_are_summed_in_utf_8_by_the_next_level(cluster):

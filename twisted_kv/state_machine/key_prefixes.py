@@ -6,6 +6,7 @@ The name of an etcd space, a Redis database, a queue or a lock is one level, eve
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
 from twisted_kv.constants import REDIS_PAGE_MARK
@@ -30,6 +31,14 @@ def next_level(key: str, length: int = 0) -> str:
             return key[: length + 1] if length < len(key) else ""
     level = _LEVEL.match(key, length)
     return key[: level.end()] if level else ""
+
+
+def next_levels(keys: Sequence[str], length: int) -> list[str]:
+    """Return the ``next_level`` of each key, faster than one by one."""
+    lines = "\n".join([*keys, ""])
+    if "{" in lines or REDIS_PAGE_MARK in lines or lines.count("\n") > len(keys):
+        return [next_level(key, length) for key in keys]
+    return re.findall(f"(.{{{length + 1}}}[^/:\n]*[/:]|).*\n", lines)
 
 
 def whole_levels(prefix: str) -> str:

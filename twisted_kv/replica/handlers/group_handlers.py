@@ -87,8 +87,9 @@ from twisted_kv.transport.protocol import (
 _CHUNK_WORK = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 READ_WINDOW_BYTES: Final = 2 * MIB
-SIZES_SORT_SECONDS: Final = 0.25
-"""A query for sizes then gets an empty page and is sent again, so that sorting a large group cannot time it out."""
+SIZES_SORT_SECONDS = 0.25
+"""A query for sizes then gets an empty page and is sent again, so that sorting a large group cannot time it out.
+Tests lower it."""
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
 """A command without an effect. A long read holds its shards from this place in the log on."""
 

@@ -7,15 +7,16 @@ the sizes are available even while a transaction is stuck.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from heapq import nlargest
-from itertools import accumulate, chain, compress, islice
+from itertools import accumulate, chain, compress, islice, repeat
 from operator import add, getitem
 from typing import Any, Final
 
 from twisted_kv.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
 from twisted_kv.state_machine.commands import RANGE_SIZES, KeyRange, RangePage, RangeSizes, ReadRange
-from twisted_kv.state_machine.key_prefixes import next_level
+from twisted_kv.state_machine.key_prefixes import next_level, next_levels
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.records import value_sizes
@@ -67,16 +68,15 @@ def _within(query: ReadRange, prefix: str) -> KeyRange:
 
 def _sum_by_prefix(keys: Sequence[str], sizes: Sequence[int], length: int) -> dict[str, tuple[int, int]]:
     """Return ``RangeSizes.prefixes`` for sorted keys."""
-    sums: dict[str, tuple[int, int]] = {}
-    first, count = 0, len(keys)
-    while first < count:
-        prefix, end = next_level(keys[first], length), first + 1
-        if prefix and end < count and keys[end].startswith(prefix):
-            end = bisect_left(keys, end_of_prefix(prefix) or "", end)
-            sums[prefix] = end - first, sum(sizes[first:end])
-        elif prefix:
-            sums[prefix] = 1, sizes[first]
-        first = end
+    if keys and (level := next_level(keys[0], length)) and keys[-1].startswith(level):
+        return {level: (len(keys), sum(sizes))}
+    levels = next_levels(keys, length)
+    sums = dict(zip(levels, zip(repeat(1), sizes), strict=True))
+    for level, count in Counter(levels).items() if len(sums) < len(keys) else ():
+        if count > 1:
+            first = bisect_left(keys, level)
+            sums[level] = count, sum(sizes[first : first + count])
+    sums.pop("", None)
     return sums
 
 
