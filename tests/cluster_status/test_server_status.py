@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.cluster_status.member_status import controller_status, group_loads, group_status
+from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.group.shard_group import GroupMachine, ShardStats
@@ -81,8 +83,11 @@ def test_a_member_of_a_group_reports_its_operations() -> None:
 def test_a_member_of_a_group_reports_the_load_of_each_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     member = FakeMember()
     member.machine = GroupMachine(100)
-    assert group_loads(member, lambda: None) == {"loads": [], "slow": None}
+    member.stats = Stats()
+    member.meter = SimpleNamespace(slow_calls=lambda now: [{"ms": 200.0, "user": "user:ann", "key": "secret"}])
+    assert group_loads(member, float)["loads"] == []
     loads = [ShardStats(3, 1, 10, 5, 6), ShardStats(4, 2, 20, 7, 8)]
     monkeypatch.setattr(GroupMachine, "loads", lambda self: loads)
-    loads_and_slow = group_loads(member, lambda: [{"ms": 200.0}])
+    loads_and_slow = group_loads(member, float)
+    assert loads_and_slow.pop("requests")["errors"] == member.stats.errors
     assert loads_and_slow == {"loads": [3, 1, 10, 5, 6, 4, 2, 20, 7, 8], "slow": [{"ms": 200.0}]}

@@ -3,15 +3,19 @@
 import zlib
 
 import pytest
+from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 from tests.support.handler_context import context_of
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import SHARDS_MAX
+from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, SHARDS_MAX
+from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded
+from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
@@ -175,3 +179,11 @@ def test_the_items_of_a_request_are_limited(group, controller, replica):
 
 def with_checksum(packed):
     return bytes([FORMAT_VERSION]) + zlib.crc32(packed).to_bytes(4, "big") + packed
+
+
+@pytest.mark.parametrize(("halves", "kept"), [((1, 1, 0), 3), ((1, 1, 1, 0), 2), ((3, 0, 1), 2), ((0, 3), 1)])
+def test_an_answer_ends_before_the_first_value_that_does_not_fit(halves: tuple[int, ...], kept: int) -> None:
+    handlers = Handlers(HandlerContext(1, 100, lambda: None, LongPolls(Clock()), Stats(), str))
+    texts = ["x" * (each * OUTCOMES_CHARACTERS_MAX // 2) for each in halves]
+    for values in (texts, [Entry("k", text.encode(), 1, 1, 1) for text in texts]):
+        assert len(handlers._outcomes(tuple(map(Done, values))).outcomes) == kept

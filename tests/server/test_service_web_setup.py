@@ -19,7 +19,6 @@ from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.transport.protocol import KV_READ
 from twisted_kv.web.monitor import other_servers
 from twisted_kv.web.server import controllers_of
 
@@ -49,17 +48,6 @@ class Member:
     def __init__(self, machine: Any, peers: Mapping[int, str] = PEERS) -> None:
         self.machine = machine
         self.peers = dict(peers)
-
-
-class ServingMember(Member):
-    def __init__(self, machine: Any) -> None:
-        super().__init__(machine)
-        self.answer: Deferred[bytes] = Deferred()
-        self.handlers = {KV_READ: lambda body: self.answer}
-        self.start = self.stop = lambda: succeed(None)
-
-    def status(self) -> dict[str, Any]:
-        return {"role": "forming"}
 
 
 def test_the_web_server_gets_the_members(tmp_path: Path) -> None:
@@ -125,26 +113,12 @@ def test_who_may_log_in_to_the_console(
     assert setup.close().called
 
 
-def test_without_the_option_nothing_is_observed_or_measured(tmp_path: Path) -> None:
+def test_without_the_option_nothing_is_observed(tmp_path: Path) -> None:
     settings, member = Settings("group", tmp_path, LISTEN), Member(GroupMachine(100))
     setup = CommonSetup(settings, Clock(), lambda failure: None)
-    served, slow_requests = setup.observe_group(None, (settings, member))  # type: ignore[arg-type]
-    assert (setup.web, served, slow_requests()) == (None, member, None)
+    setup.observe(None, (settings, member))  # type: ignore[arg-type]
+    assert setup.web is None
     assert setup.listen(None).called and setup.close().called
-
-
-def test_slow_requests_are_measured() -> None:
-    clock = Clock()
-    setup, member = WebSetup(None, clock, None, OPEN), ServingMember(GroupMachine(100))  # type: ignore[arg-type]
-    setup._web_server = FakeWebServer()  # type: ignore[assignment]
-    served = setup.with_timing(member)  # type: ignore[arg-type]
-    assert (served.replica, served.status()) == (None, {"role": "forming"})
-    served.handlers[KV_READ](b"nonsense")
-    clock.advance(1.0)
-    member.answer.callback(b"")
-    assert setup.slow_requests() is not None
-    assert [each["kind"] for each in setup.slow_requests() or ()] == ["read"]
-    assert served.handlers.keys() == {KV_READ}
 
 
 def test_without_the_library_the_start_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -121,6 +121,8 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **dict.fromkeys(("join", "leave", "move", "readdress"), _ADMINS),
     # The console of a server collects these from all others.
     **dict.fromkeys(("status", "loads"), _ADMINS | SERVERS),
+    # It names keys, so it is only for the roles that may read all of them.
+    "activity": _ADMINS | _GROUPS | _HOSTS,
 }
 """Verb or plain name → roles that may call it. A user who is an administrator also has the role ADMIN."""
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.replica.member import Member
+from twisted_kv.replica.stats import REQUEST_SECONDS
 from twisted_kv.state_machine.configuration import NO_GROUP, plain_configuration
 from twisted_kv.state_machine.controller_commands import QueryConfiguration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -51,10 +52,23 @@ def group_machine(member: Member) -> GroupMachine:
     return member.machine
 
 
-def group_loads(member: Member, slow: Callable[[], list[dict[str, Any]] | None]) -> dict[str, Any]:
-    """Return ``loads`` and ``slow``.
+def group_loads(member: Member, unix_time: Callable[[], float]) -> dict[str, Any]:
+    """Return the load without the names of users and keys: consoles, including older ones, show it without a login.
 
-    ``loads``: shard, keys, bytes, writes and reads of each held copy, in one flat list; ``slow``: the last slow
-    requests (web/slow_requests), None if they are not measured.
+    ``loads``: shard, keys, bytes, writes and reads of each held copy, in one flat list; ``slow``: the recent slow
+    calls (replica/slow_requests); ``requests``: the latency histograms and the error counters.
     """
-    return {"loads": [figure for load in group_machine(member).loads() for figure in load], "slow": slow()}
+    assert member.meter is not None, "a member of a group"
+    slow, stats = member.meter.slow_calls(unix_time()), member.stats
+    latencies = {kind: [*histogram.counts] for kind, histogram in stats.latencies.items()}
+    return {
+        "loads": [figure for load in group_machine(member).loads() for figure in load],
+        "slow": [{name: value for name, value in call.items() if name not in ("user", "key")} for call in slow],
+        "requests": {"bounds": [*REQUEST_SECONDS], "latencies": latencies, "errors": dict(stats.errors)},
+    }
+
+
+def group_activity(member: Member, unix_time: Callable[[], float]) -> dict[str, Any]:
+    """Return ``users``, ``hot_keys`` and ``slow``, with names. The caller must be allowed to read every key."""
+    assert member.meter is not None, "a member of a group"
+    return {**member.meter.busiest(), "slow": member.meter.slow_calls(unix_time())}

@@ -29,6 +29,7 @@ from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.request_meter import RequestMeter
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
@@ -95,6 +96,7 @@ def assemble_group(
     ask_controllers = partial(call_controllers, KnownControllers(machine, controllers))
     parts = replace(parts, ask_controllers=ask_controllers)
     commit = partial(commit_move, parts.gid, machine, ask_controllers)
+    meter = RequestMeter(parts.clock, parts.gid, machine, parts.stats)
 
     def make_service(context: HandlerContext) -> Service:
         asked_at: dict[int, float] = {}
@@ -129,11 +131,12 @@ def assemble_group(
                 long_work=keys.long_work,
             )
             context.long_polls.observe(tasks.coordinator.poke)
+            tasks.coordinator.on_voted = meter.on_voted
             return tasks
 
         return Service(handlers, make_tasks)
 
-    member: Member = Member(parts, make_service, failed)
+    member: Member = Member(parts, make_service, failed, meter)
     return member
 
 

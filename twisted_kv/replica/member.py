@@ -35,6 +35,7 @@ from twisted_kv.replica.membership.lost_servers import check_recovery
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.member_requests import MemberRequests
 from twisted_kv.replica.membership.removal import REMOVED, MemberRemoved, Removal
+from twisted_kv.replica.request_meter import RequestMeter
 from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.reconciler import Tasks
@@ -84,6 +85,7 @@ class Member:
     Args:
         make_service: makes the part of the member that depends on its state machine.
         failed: called when the member has stopped after an error; the process should end.
+        meter: measures the client requests of a group.
 
     Attributes:
         handlers: verb → request handler. They may be called before ``start``; until the replica runs they answer Busy.
@@ -96,8 +98,13 @@ class Member:
     log: ClassVar[Logger] = Logger()
 
     def __init__(
-        self, parts: MemberParts, make_service: Callable[[HandlerContext], Service], failed: Callable[[Failure], None]
+        self,
+        parts: MemberParts,
+        make_service: Callable[[HandlerContext], Service],
+        failed: Callable[[Failure], None],
+        meter: RequestMeter | None = None,
     ) -> None:
+        self.meter = meter
         self.parts = parts
         self.record = MemberRecord(parts)
         self.greetings = Greetings(parts, self.record)
@@ -118,8 +125,9 @@ class Member:
             stats=parts.stats,
             on_sent=self._on_chunk_sent,
         )
+        observer = None if meter is None else meter.observer
         self.context = context = HandlerContext(
-            parts.node, parts.gid, self._answering, self.long_polls, parts.stats, lambda: self.cluster
+            parts.node, parts.gid, self._answering, self.long_polls, parts.stats, lambda: self.cluster, observer
         )
         self._backups = BackupHandlers(
             context,
@@ -194,6 +202,8 @@ class Member:
         outcomes: Sequence[Outcome] | None = None if replica is None else replica.read_at_once(query)
         if outcomes is not None:
             self.parts.stats.count_answer(KV_READ, Outcomes)
+            if self.meter is not None:
+                self.meter.on_read_at_once(query, outcomes)
         return outcomes
 
     def use_peers(self, peers: Mapping[NodeID, str]) -> None:

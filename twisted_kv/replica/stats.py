@@ -23,6 +23,7 @@ FSYNC_SECONDS: Final[tuple[float, ...]] = (
 )
 TURN_SECONDS: Final[tuple[float, ...]] = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5)
 LONG_SECONDS: Final[tuple[float, ...]] = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+REQUEST_SECONDS: Final[tuple[float, ...]] = (0.00025, 0.0005, 0.001, 0.0025, *LONG_SECONDS)
 
 
 class Histogram:
@@ -47,10 +48,10 @@ class Histogram:
         self.counts = [0] * (len(bounds) + 1)
         self.sum = 0.0
 
-    def observe(self, measure: float) -> None:
-        """Add a value."""
-        self.counts[bisect_left(self.bounds, measure)] += 1
-        self.sum += measure
+    def observe(self, measure: float, count: int = 1) -> None:
+        """Add a value, ``count`` times."""
+        self.counts[bisect_left(self.bounds, measure)] += count
+        self.sum += measure * count
 
     def copy(self) -> Histogram:
         """Return a copy."""
@@ -85,6 +86,8 @@ class Stats:
         snapshots_failed: failed attempts to install one.
         watches: requests for changes that are held now, until there are some.
         answers: (verb, type of the answer or exception) → number.
+        latencies: kind of client call → seconds from its first attempt to its outcome (request_meter).
+        errors: name of an error → number of calls, or whole requests, that were answered with it.
         shard_bytes_sent: bytes of shards sent to other groups.
         shard_bytes_received: bytes of shards received from other groups and put into the log.
         shards_received: shards received completely.
@@ -103,6 +106,8 @@ class Stats:
         self.snapshots_installed = self.snapshots_failed = 0
         self.watches = 0
         self.answers: dict[tuple[str, type], int] = {}
+        self.latencies = {kind: Histogram(REQUEST_SECONDS) for kind in ("read", "write", "scan", "open")}
+        self.errors = dict.fromkeys(("Overloaded", "Unavailable", "Internal"), 0)
         self.shard_bytes_sent = self.shard_bytes_received = 0
         self.shards_received = 0
         self.comparisons = dict.fromkeys(("same", "differ", "undecided", "skipped"), 0)
@@ -110,4 +115,7 @@ class Stats:
 
     def count_answer(self, verb: str, kind: type) -> None:
         """Count the answer to a request."""
-        self.answers[verb, kind] = self.answers.get((verb, kind), 0) + 1
+        try:
+            self.answers[verb, kind] += 1
+        except KeyError:
+            self.answers[verb, kind] = 1

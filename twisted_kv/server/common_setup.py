@@ -16,7 +16,7 @@ from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
-from twisted_kv.server.server import IMember, IRunnable, ListeningServer, ServerParts, close_in_order
+from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.directories import Directories
@@ -104,19 +104,10 @@ class CommonSetup:
             settings.listen, network, make_parts, self._failed, authenticator, self, self.directories
         )
 
-    def observe_group(
-        self, lag: ReactorLag, *members: tuple[Settings, Member]
-    ) -> tuple[IMember, Callable[[], list[dict[str, Any]] | None]]:
-        """Let ``web`` observe the members, of which the last is that of a group.
-
-        Returns:
-            That member with the handlers to serve, and a function for its slow requests (None: not measured).
-        """
-        _, member = members[-1]
-        if self.web is None:
-            return member, lambda: None
-        self.web.set_members(lag, *members)
-        return self.web.with_timing(member), self.web.slow_requests
+    def observe(self, lag: ReactorLag, *members: tuple[Settings, Member]) -> None:
+        """Connect the members with ``web``, if there is one."""
+        if self.web is not None:
+            self.web.set_members(lag, *members)
 
     def listen(self, port: Any) -> Deferred[None]:
         """Start the optional listeners, one after the other."""

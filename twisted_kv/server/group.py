@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from twisted.python.failure import Failure
 
-from twisted_kv.cluster_status.member_status import group_loads, group_machine, group_status
+from twisted_kv.cluster_status.member_status import group_activity, group_loads, group_machine, group_status
 from twisted_kv.cluster_status.unjoined_groups import UnjoinedAnnouncer
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
@@ -68,15 +69,16 @@ def group_server(
         clerks = clients.key_functions()
         lag, events = ReactorLag(reactor), RecentEvents()
         announcer = UnjoinedAnnouncer(settings.gid, settings.node, member.peers, controllers, machine, network, reactor)
-        timed, slow_requests = setup.observe_group(lag, (settings, member))
-        local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)
+        setup.observe(lag, (settings, member))
+        local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), member.handlers)
         setup.connect(replace(clients, network=local, member=member), settings.peers.get(settings.node, ""))
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
-            "loads": partial(group_loads, member, slow_requests),
+            "loads": partial(group_loads, member, time.time),
+            "activity": partial(group_activity, member, time.time),
         }
         return ServerParts(
-            (timed,),
+            (member,),
             (clerks, lag, announcer, events),
             lambda caller: {**clerks.names(caller), **own},
             UserTable(member),

@@ -8,6 +8,7 @@ the group, it stays removed.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -24,7 +25,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.cluster_status.member_status import controller_status, group_loads, group_status
+from twisted_kv.cluster_status.member_status import controller_status, group_activity, group_loads, group_status
 from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import KVError, StartRefused
@@ -108,9 +109,9 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         admin, admins, clerks = clients.controller_clerk(), clients.controller_functions(), clients.key_functions()
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
-        timed, slow_requests = setup.observe_group(lag, (for_controller, controller), (for_group, group))
+        setup.observe(lag, (for_controller, controller), (for_group, group))
         local = LocalCalls(
-            network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **timed.handlers}
+            network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **group.handlers}
         )
         setup.connect(replace(clients, network=local, member=group), None)
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
@@ -122,7 +123,11 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             return {"controller": controller_fields(), "group": group_fields()}
 
         def plain(caller: str) -> dict[str, ScriptFunction]:
-            own: dict[str, ScriptFunction] = {"status": status, "loads": partial(group_loads, group, slow_requests)}
+            own: dict[str, ScriptFunction] = {
+                "status": status,
+                "loads": partial(group_loads, group, time.time),
+                "activity": partial(group_activity, group, time.time),
+            }
             return {**admins.names(caller), **clerks.names(caller), **own}
 
         # It only answers that there are no hosts.
@@ -133,7 +138,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         others = {**unjoined.handlers, **events.handlers, **arranger.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
         others[FIND_LEADER] = controller.handlers[FIND_LEADER]  # it can serve while the group is not ready
         others[CTL_QUERY] = naming_endpoint(controller.handlers[CTL_QUERY], settings.advertise or endpoint)
-        return ServerParts((controller, timed), helpers, plain, UserTable(controller), others)
+        return ServerParts((controller, group), helpers, plain, UserTable(controller), others)
 
     return setup.server(make_parts)
 

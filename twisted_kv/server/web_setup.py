@@ -5,7 +5,6 @@ The web server and prometheus-client are imported only if the option is given.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,11 +19,10 @@ from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import Overview
 from twisted_kv.hosts.processes import ChildProcesses
 from twisted_kv.hosts.supervisor import Supervisor
-from twisted_kv.interfaces import Handler, LeaderCall
-from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
-from twisted_kv.server.server import IMember, close_in_order
+from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Settings
@@ -36,7 +34,6 @@ from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_changes import ServerChanges
 from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
-from twisted_kv.web.slow_requests import SlowRequests
 
 if TYPE_CHECKING:
     from twisted_kv.web.server import WebServer
@@ -79,7 +76,6 @@ class WebSetup:
             None if endpoint is None else make_web_server(endpoint, reactor, network.security)
         )
         self._reactor = reactor
-        self._slow_requests: SlowRequests | None = None
 
     def listen(self, port: Any) -> Deferred[None]:
         """Start the web server, if there is one."""
@@ -181,16 +177,6 @@ class WebSetup:
         auth = ConsoleAuth(self._access, is_open, is_open or "controller" in kinds, shows_keys)
         self._web_server.set_view(view, auth, names, readers.names)
 
-    def with_timing(self, member: Member) -> IMember:
-        """Return the member of a group with handlers that record slow requests."""
-        machine: Any = member.machine
-        self._slow_requests = SlowRequests(self._reactor, time.time, lambda: len(machine.configuration.shards))
-        return _TimedMember(member, self._slow_requests.with_timing(member.handlers))
-
-    def slow_requests(self) -> list[dict[str, Any]] | None:
-        """Return the last slow requests; None: they are not measured."""
-        return None if self._slow_requests is None else self._slow_requests.recent()
-
     def close(self) -> Deferred[None]:
         """Stop the web server or the monitor."""
         if self._monitor is not None:
@@ -198,22 +184,6 @@ class WebSetup:
         if self._web_server is None:
             return succeed(None)
         return close_in_order(self._web_server.close, *[client.close for client in self._clients])
-
-
-class _TimedMember:
-    """A member with other handlers."""
-
-    def __init__(self, member: Member, handlers: Mapping[str, Handler]) -> None:
-        self._member = member
-        self.handlers = handlers
-        self.start, self.status, self.stop = member.start, member.status, member.stop
-
-    @property
-    def replica(self) -> Replica | None:
-        return self._member.replica
-
-    def use_peers(self, peers: Mapping[int, str]) -> None:
-        self._member.use_peers(peers)
 
 
 def _controller_functions(clerk: ControllerClerk) -> Mapping[str, Callable[..., Any]]:

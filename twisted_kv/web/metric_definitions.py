@@ -359,6 +359,16 @@ _OF_GROUPS: Final = (
         "Controllers that responded to the last probe.",
         act_when="0: the group serves, but gets no new configuration",
     ),
+    Metric(
+        "twisted_kv_request_seconds",
+        "histogram",
+        "Latency of client calls, including lock waits and two-phase commit.",
+        ("call",),
+        act_when="it rises: run `twisted-kv top`",
+    ),
+    Metric(
+        "twisted_kv_request_errors_total", "counter", "Error responses, including those that clients retry.", ("error",)
+    ),
     Metric("twisted_kv_keys", "gauge", "Keys in all shards held."),
     Metric("twisted_kv_data_bytes", "gauge", "Size of keys and values in all shards held."),
     Metric(

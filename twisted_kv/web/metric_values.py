@@ -220,6 +220,10 @@ def _of_group(view: MemberView, status: MemberStatus, probes: Probes) -> Values:
     yield "alone", (), status.alone
     yield "controllers", (), len(view.controllers)
     yield "controllers_reachable", (), sum(probes.answers(endpoint) is True for endpoint in view.controllers)
+    for kind, latency in counts.latencies.items():
+        yield "request_seconds", (kind,), latency
+    for error, count in sorted(counts.errors.items()):
+        yield "request_errors_total", (error,), count
     yield "keys", (), status.keys
     yield "data_bytes", (), status.bytes
     if status.memory_limit:

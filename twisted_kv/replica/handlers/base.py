@@ -5,8 +5,10 @@ A request that cannot be executed gets an answer that says why (Rejected, NotLea
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, succeed
@@ -48,6 +50,8 @@ AnswerFunction = Callable[[bytes], "Deferred[Any]"]
 """A handler that returns its answer as a value. It may raise Malformed, and nothing else."""
 RequestFunction = Callable[[Any], "Deferred[Any]"]
 """The same for a decoded request."""
+Observer = Callable[[Any, bytes, float], None]
+"""Receives the answer or Failure of a request, its body, and its time of arrival."""
 
 
 class IRequestReplica(Protocol):
@@ -111,6 +115,7 @@ class HandlerContext:
         long_polls: the held requests, which are checked after each change of state.
         stats: receives the number of answers.
         cluster: returns the id of this server's cluster; "" if it does not know it yet.
+        observer: returns the function that measures the requests of a verb, if any.
     """
 
     node: int
@@ -119,6 +124,7 @@ class HandlerContext:
     long_polls: LongPolls
     stats: Stats
     cluster: Callable[[], str]
+    observer: Callable[[str], Observer | None] | None = None
 
     def is_leader(self) -> bool:
         """Return whether the member answers as the leader."""
@@ -139,6 +145,7 @@ class Handlers:
         self._clock = context.long_polls.clock
         self._cluster = context.cluster
         self._stats = context.stats
+        self._request_observer = context.observer
 
     def _checked(self, codec: Codec[Any], answering: RequestFunction, needs_leader: bool = False) -> AnswerFunction:
         """Return a function that decodes a request, and passes it on if it has come to the right server.
@@ -156,31 +163,37 @@ class Handlers:
         return answer
 
     def _handler(self, verb: str, answering: AnswerFunction) -> Handler:
-        """Return a handler that encodes and counts the answers of another one."""
+        """Return a handler that encodes, counts and measures the answers of another one."""
         answered = self._stats.count_answer
+        seconds: Callable[[], float] = self._clock.seconds
+        observe = None if self._request_observer is None else self._request_observer(verb)
 
-        def seal(answer: Any) -> bytes:
+        def seal(answer: Any, body: bytes, began: float) -> Any:
+            if observe is not None:
+                observe(answer, body, began)
             kind = type(answer)
             if kind is Outcomes and answer.outcomes:
                 first = type(answer.outcomes[0])
                 kind = first if first is WrongGroup else kind
+            elif isinstance(answer, Failure):
+                answered(verb, type(answer.value))
+                return answer
             answered(verb, kind)
             return ANSWERS.encode(answer)
 
-        def broke(failure: Failure) -> Failure:
-            assert failure.type is not None
-            answered(verb, failure.type)
-            return failure
-
         def handler(body: bytes) -> Deferred[bytes]:
+            began = seconds()
             try:
                 answer = answering(body)
             except Malformed as malformed:
-                answer = self._reject(str(malformed))
+                answer, body = self._reject(str(malformed)), b""
             except Exception as error:
-                answered(verb, type(error))
+                seal(Failure(error), body, began)
                 raise
-            return answer.addCallbacks(seal, broke)
+            if answer.called and type(answer.result) is Outcomes:  # an immediate read avoids the cost of a callback
+                answer.result = seal(answer.result, body, began)
+                return answer
+            return answer.addBoth(seal, body, began)
 
         return handler
 
@@ -281,17 +294,9 @@ class Handlers:
 
     def _outcomes(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
         """Return an answer with as many outcomes as fit, at least one; the client asks again for the others."""
-        size = 0
-        for place, outcome in enumerate(outcomes):
-            value = outcome.value if type(outcome) is Done else None
-            if value is None:
-                continue
-            if type(value) is Entry:
-                value = value.value
-            if type(value) is str or type(value) is bytes:
-                size += len(value)
-                if size > OUTCOMES_CHARACTERS_MAX and place:
-                    return Outcomes(self._node, outcomes[:place], 0, *self._group_facts())
+        if len(outcomes) > 1 and _characters(outcomes) > OUTCOMES_CHARACTERS_MAX:
+            sizes = [*accumulate([_characters((outcome,)) for outcome in outcomes])]
+            outcomes = outcomes[: bisect_right(sizes, max(sizes[0], OUTCOMES_CHARACTERS_MAX))]
         return Outcomes(self._node, outcomes, 0, *self._group_facts())
 
     def _group_facts(self) -> tuple[int, int]:
@@ -301,6 +306,18 @@ class Handlers:
     @staticmethod
     def _answer(answer: Any) -> Deferred[Any]:
         return succeed(answer)
+
+
+def _characters(outcomes: tuple[Outcome, ...]) -> int:
+    """Return the total length of the values in some outcomes."""
+    size = 0
+    for outcome in outcomes:
+        if type(outcome) is Done and (value := outcome.value) is not None:
+            if type(value) is str or type(value) is bytes:
+                size += len(value)
+            elif type(value) is Entry and isinstance(value.value, (str, bytes)):
+                size += len(value.value)
+    return size
 
 
 def unchanged(answer: Any) -> Any:

@@ -1,0 +1,134 @@
+"""Links the attempts of a call, so that its latency includes lock waits, two-phase commit and retries.
+
+A write is recognized by its session and sequence number, an aborted transaction by its content, and the commit of a
+transaction function by its turn, whose request also has the age of the call. Reads have no numbers, so a new read
+restarts the timing of an equal one by the same user. Attempts at other servers are not seen.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Any, Final
+
+from msgspec.msgpack import encode
+
+from twisted_kv.replica.request_contents import (
+    RequestContents,
+    WriteCall,
+    identity_of,
+    is_transaction,
+    shards_in,
+    shortened,
+    value_of,
+)
+from twisted_kv.replica.slow_requests import SHARDS_SHOWN_MAX, Cause, TimedCall
+from twisted_kv.state_machine.commit_commands import ABORTED, TakeTurn
+from twisted_kv.state_machine.transactions import turn_of
+
+WAITING_MAX: Final = 2000
+EXPECTED_MAX: Final = 8
+IDLE_SECONDS: Final = 6.0
+"""After this long without an attempt, the client has given up or gone to another server."""
+AGE_SECONDS_MAX: Final = 3600.0
+_HELD_CAUSES: Final[dict[str, Cause]] = {"decisions": "group", "turn": "conflict"}
+
+
+class WaitingCalls:
+    """The calls whose next attempt is expected.
+
+    Args:
+        shards: returns the number of shards.
+        key_of: returns the key to report for a call.
+        on_ended: receives each call that was linked or held.
+
+    Attributes:
+        calls: by id, least recently answered first.
+        expected: for a few calls that will return in an ordinary KV_WRITE, some bytes that this request will contain.
+            Searching for them is cheaper than decoding every write.
+    """
+
+    def __init__(
+        self, shards: Callable[[], int], key_of: Callable[[Any], str | None], on_ended: Callable[[TimedCall], None]
+    ) -> None:
+        self._shards = shards
+        self._key_of = key_of
+        self._on_ended = on_ended
+        self.calls: OrderedDict[Hashable, TimedCall] = OrderedDict()
+        self.expected: dict[Hashable, bytes] = {}
+
+    def add_attempt(
+        self,
+        request: RequestContents,
+        call: Any,
+        is_held: bool,
+        began: float,
+        now: float,
+        waits_for: Cause | None,
+        error: str | None,
+    ) -> bool:
+        """Record an answered attempt; ``waits_for`` is None if it is the last. Return False if it is the only one."""
+        user = shortened(request.caller)
+        id_ = user, identity_of(call, self._shards())
+        timed, is_turn = self._take(id_), isinstance(call, TakeTurn)
+        retry_id = None
+        if timed is None and isinstance(call, WriteCall) and is_transaction(call):
+            value = value_of(call)
+            retry_id = user, call.session, hash(value)
+            timed = self._take(retry_id) or self._take((user, ("turn", turn_of(value))))
+        if is_turn and not call.seconds > 0:  # the attempt has ended without a commit in this group
+            self._end(timed)
+            return True
+        if timed is not None and not is_held and request.kind != "write":
+            timed = None
+        cause = _HELD_CAUSES.get(request.kind, "lock") if is_held else first_cause(request.kind)
+        if timed is None:
+            if waits_for is None and not is_held:
+                return False
+            since = began - min(call.age, AGE_SECONDS_MAX) if is_turn and call.age > 0 else began
+            kind = "write" if request.kind in _HELD_CAUSES else request.kind
+            timed = TimedCall(id_, kind, user, since, since, cause, self._key_of(call))
+        timed.wait_until(began)
+        timed.id, timed.retry_id, timed.cause = id_, retry_id or timed.retry_id, cause
+        if waits_for in ("overload", "election"):
+            timed.cause = waits_for
+        timed.wait_until(now)
+        timed.shards = timed.shards or shards_in(call, self._shards())[:SHARDS_SHOWN_MAX]
+        timed.is_transaction, timed.error, timed.is_unfinished = is_transaction(call), error, waits_for is not None
+        if is_turn and error is None:
+            self._keep(id_, timed, None if waits_for else encode(call.number))
+        elif waits_for is None:
+            self._end(timed)
+        else:
+            timed.cause = waits_for
+            is_resent = isinstance(call, WriteCall) and waits_for not in ("lock", "group")
+            marker = encode(call.session) + encode(call.sequence) if is_resent else None
+            self._keep((error == ABORTED and timed.retry_id) or id_, timed, marker)
+        return True
+
+    def expire(self, now: float) -> None:
+        """End the calls that have had no attempt for IDLE_SECONDS."""
+        while self.calls and now - next(iter(self.calls.values())).ended > IDLE_SECONDS:
+            self._end(self._take(next(iter(self.calls))))
+
+    def _take(self, id_: Hashable) -> TimedCall | None:
+        self.expected.pop(id_, None)
+        return self.calls.pop(id_, None)
+
+    def _keep(self, id_: Hashable, timed: TimedCall, marker: bytes | None) -> None:
+        self.calls[id_] = timed
+        if marker is not None:
+            self.expected[id_] = marker
+        if len(self.expected) > EXPECTED_MAX:
+            self._end(self._take(next(iter(self.expected))))
+        if len(self.calls) > WAITING_MAX:
+            self._end(self._take(next(iter(self.calls))))
+
+    def _end(self, timed: TimedCall | None) -> None:
+        if timed is not None:
+            self._on_ended(timed)
+
+
+def first_cause(kind: str) -> Cause:
+    """Return what a request of this kind waits for if it is not held."""
+    return "commit" if kind in ("write", "open") else "read"
