@@ -5,9 +5,10 @@ import sys
 from typing import Any
 
 import pytest
+from rich.console import Console
 from twisted.internet.defer import CancelledError
 
-from twisted_kv.cli.top_view import HEADER, open_view
+from twisted_kv.cli.top_view import HEADER, draw_frame, open_view, write_frame
 
 MEMBER = {
     "node": 2, "endpoint": "tcp:a:1", "role": "leader", "term": 3, "voter": True, "lag": 0, "keys": 12345,
@@ -82,3 +83,19 @@ def test_on_a_terminal_frames_are_replaced_and_the_last_one_stays(
     assert "12:00:02" in after and "group 100" in after and "12:00:00" not in after
     assert "2.5 MB" in after and "12345" in after, "a narrow terminal cuts off endpoints, not numbers"
     assert "tcp…" in after
+
+
+@pytest.mark.parametrize("is_drawn", [False, True])
+def test_keys_and_users_are_plain_text(capfd: pytest.CaptureFixture[str], is_drawn: bool) -> None:
+    name, shown = "[red]é\x1b[2J\n\u202e", r"[red]é\x1b[2J\n\u202e"
+    row = {"key": name, "user": f"user:{name}", "gid": 100, "reads_per_second": 0.5, "writes_per_second": 120.4}
+    row |= {"at": 1e6, "ms": 6000.0, "transaction": True, "operations": 1, "error": None, "unfinished": True}
+    frame = FRAME | {"hot_keys": [row], "users": [row], "slow": [row | {"cause": "a locked key"}], "unmeasured": [7]}
+    if is_drawn:
+        Console(width=200).print(draw_frame(frame, [], ""))
+    else:
+        write_frame(frame, [], "")
+    output = " ".join(capfd.readouterr().out.split())
+    assert f"hot key 0.5 120 100 {shown} reads/s writes/s user 0.5 120 {shown} at" in output
+    assert output.endswith(f"6000 100 transaction, unfinished {shown} a locked key {shown}")
+    assert "no hot keys or slow calls from group 7" in output

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
 from twisted_kv.cli.render import columns, write_line
+from twisted_kv.cluster_status.activity import RATES
 from twisted_kv.cluster_status.number_ranges import counted
+from twisted_kv.state_machine.users import USER_PREFIX
 
 HEADER: Final = (
     "", "node", "role", "term", "lag", "keys", "bytes", "shards", "ops/s", "stall ms", "pending", "endpoint"
 )  # fmt: skip
+ACTIVITY_ROWS: Final = 5
 
 Show = Callable[[Mapping[str, Any], Sequence[str], str], None]
 """Shows a frame, the lines below its table, and the time of day."""
@@ -45,7 +49,7 @@ def open_view() -> Iterator[Show]:
 
 def write_frame(frame: Mapping[str, Any], below: Sequence[str], at: str) -> None:
     """Write a frame as plain text, followed by an empty line."""
-    for line in (frame_title(frame, at), *columns(HEADER, table_rows(frame)), *below, ""):
+    for line in (frame_title(frame, at), *columns(HEADER, table_rows(frame)), *lines_below(frame, below), ""):
         write_line(line)
 
 
@@ -60,7 +64,45 @@ def draw_frame(frame: Mapping[str, Any], below: Sequence[str], at: str) -> Any:
     for row in table_rows(frame):
         cells = (Text(cell, no_wrap=True, overflow="ellipsis") for cell in row)
         table.add_row(*cells, style="bold" if row[0] else None)
-    return Group(Text(frame_title(frame, at)), table, *map(Text, below))
+    return Group(Text(frame_title(frame, at)), table, *map(Text, lines_below(frame, below)))
+
+
+def lines_below(frame: Mapping[str, Any], findings: Sequence[str]) -> Iterator[str]:
+    """Yield the findings, and then the tables of hot keys, busy users and the latest slow calls, unless empty."""
+    if unmeasured := ", ".join(map(str, frame.get("unmeasured", ()))):
+        yield f"no hot keys or slow calls from group {unmeasured}: the leader is too old or did not respond"
+    yield from findings
+    keys, users, slow = (frame.get(name, [])[:ACTIVITY_ROWS] for name in ("hot_keys", "users", "slow"))
+    tables = {
+        ("reads/s", "writes/s", "group", "hot key"): [[*_rates(row), row["gid"], row["key"]] for row in keys],
+        ("reads/s", "writes/s", "user"): [[*_rates(row), _user(row)] for row in users],
+        ("at", "ms", "group", "slow call", "user", "waited for", "key"): [*map(_slow_row, slow)],
+    }
+    for header, rows in tables.items():
+        if rows:
+            yield ""
+            yield from columns(header, [[*map(_plain_text, row)] for row in rows])
+
+
+def _rates(row: Mapping[str, Any]) -> list[str]:
+    return [f"{row[name]:.1f}" if 0 < row[name] < 10 else f"{row[name]:.0f}" for name in RATES]
+
+
+def _user(row: Mapping[str, Any]) -> str:
+    return row["user"].removeprefix(USER_PREFIX) or "(anonymous)"
+
+
+def _slow_row(call: Mapping[str, Any]) -> list[Any]:
+    kind = "transaction" if call["transaction"] else call["kind"]
+    kind += f" of {call['operations']}" if call["operations"] > 1 else ""
+    kind = ", ".join(filter(None, [kind, call["error"], call["unfinished"] and "unfinished"]))
+    at = time.strftime("%H:%M:%S" if time.time() - call["at"] < 86400 else "%Y-%m-%d", time.localtime(call["at"]))
+    return [at, round(call["ms"]), call["gid"], kind, _user(call), call["cause"], call["key"]]
+
+
+def _plain_text(value: object) -> str:
+    """Escape the characters that could control a terminal, or hide or reorder text."""
+    return "-" if value is None else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(value))
 
 
 def frame_title(frame: Mapping[str, Any], at: str) -> str:

@@ -17,7 +17,7 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, NumberRange, pass_connection_options
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
-from twisted_kv.cluster_status import collector, poll, top
+from twisted_kv.cluster_status import activity, collector, poll, top
 from twisted_kv.cluster_status.problems import Severity, worst_severity
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import Overloaded, Unavailable
@@ -107,11 +107,11 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
 @click.option("--once", is_flag=True, help="Print one frame and exit, after one interval to measure rates.")
 @pass_connection_options
 def top_command(options: ConnectionOptions, sort: str, interval: float, once: bool) -> int:
-    """Show a live view of groups and members, until Ctrl-C.
+    """Show a live view of groups, hot keys, busy users and slow calls.
 
     Works without a quorum. Without a terminal, prints one frame per interval. "lag" is the number of committed entries
     not yet applied, "stall" is the longest unresponsive period in the last minute, and "pending" is the number of
-    moving shards.
+    moving shards. Key and user rates are estimates for the last 10 seconds.
 
     \b
     twisted-kv top
@@ -119,8 +119,16 @@ def top_command(options: ConnectionOptions, sort: str, interval: float, once: bo
     twisted-kv top --once --json
     """
 
+    latest: activity.Activity = {}
+
     async def work(clients: CommandClients) -> int:
-        collect = collector.StatusCollector(clients.network, clients.endpoints).collect
+        statuses = collector.StatusCollector(clients.network, clients.endpoints)
+
+        async def collect() -> ClusterReport:
+            report = await statuses.collect()
+            latest.update(await activity.collect_activity(clients.network, report))
+            return report
+
         if once:
             sample = await poll.poll_twice(collect, clients.reactor, interval)
             show_frame(sample, top_view.write_frame)
@@ -131,7 +139,7 @@ def top_command(options: ConnectionOptions, sort: str, interval: float, once: bo
         return ExitStatus.DONE
 
     def show_frame(sample: poll.StatusSample, show: top_view.Show) -> None:
-        frame = top.frame(sample, sort)
+        frame = top.frame(sample, sort) | latest
         if options.as_json:
             render.write_json(frame)
             sys.stdout.flush()
