@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.web.example_reports import healthy, member, report, sample
+from twisted_kv.cluster_status.stalled_moves import find_stalled_moves
 from twisted_kv.web.console_state import Parts, moving_shards, state_parts
 
 
@@ -129,6 +130,15 @@ def test_members_that_do_not_vote(fields: dict[str, Any], role: str, wrong: str)
     reported = {100: [member(100, 1), member(100, 2, **fields), member(100, 3)]}
     line = group(state_of(report(reported, [100])), 100)["members"][1]
     assert (line["role"], line["wrong"]) == (role, wrong)
+
+
+def test_stalled_moves_name_the_group_that_is_down() -> None:
+    copies = [("handing", 300), ("leaving", 300), ("pulling", 300), ("leaving", 200)]
+    pending = [{"shard": shard, "num": 4, "phase": phase, "gid": gid} for shard, (phase, gid) in enumerate(copies)]
+    found = sample(report({100: [member(100, 1, pending=pending)], 200: [member(200, 1)]}, [100] * 4)).report
+    found.stalled_moves = find_stalled_moves(found.groups, [300], {})
+    moves = [(each.get("waits_for"), each.get("is_served")) for each in moving_shards(found)]
+    assert moves == [(300, True), (300, False), (300, False), (None, None)]
 
 
 def test_each_move_is_listed_once() -> None:

@@ -102,6 +102,7 @@ def moving_shards(report: ClusterReport) -> list[dict[str, Any]]:
     """Return the moving shards, sorted; ``bytes`` is None until data has arrived.
 
     ``phase``: "coming", from the destination; "handing" or "leaving" if only the source reports the move.
+    A stalled move also has ``waits_for``, the group that is down, and ``is_served``, whether the shard is available.
     """
     moves: dict[tuple[int, int], dict[str, Any]] = {}
     for gid, members in report.groups.items():
@@ -117,6 +118,10 @@ def moving_shards(report: ClusterReport) -> list[dict[str, Any]]:
             elif copy.phase in ("handing", "leaving"):
                 move = _move(copy.shard, gid, copy.gid, copy.phase) | {"bytes": copy.bytes}
                 moves.setdefault((copy.shard, copy.gid), move)
+    stalled = {(shard, each.waits_for): each for each in report.stalled_moves for shard in each.shards}
+    for (shard, destination), move in moves.items():
+        if found := stalled.get((shard, destination)) or stalled.get((shard, move["from"])):
+            move |= {"waits_for": found.waits_for, "is_served": found.is_served}
     return [moves[name] for name in sorted(moves)]
 
 

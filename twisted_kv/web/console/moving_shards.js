@@ -5,9 +5,14 @@ import { byId, formatBytes, formatDuration, formatTime, h, ownerName, setAttribu
 const SHOWN = 50;
 const rows = new Map();
 
+/** Return false if only the old copy remains to be deleted. A copy that is frozen for a dead group is still needed. */
+export function isUnfinished(move) {
+  return move.phase !== "leaving" || Boolean(move.waits_for);
+}
+
 export function show(all, now) {
-  const dropped = all.filter((move) => move.phase === "leaving").length;
-  const moves = all.filter((move) => move.phase !== "leaving").sort((one, other) => (other.bytes ?? -1) - (one.bytes ?? -1));
+  const dropped = all.filter((move) => !isUnfinished(move)).length;
+  const moves = all.filter(isUnfinished).sort((one, other) => (other.bytes ?? -1) - (one.bytes ?? -1));
   setText(byId("moves-empty"), dropped ? `No shards are moving; ${dropped} old copies are being deleted.` : "No shards are moving.");
   setText(byId("moves-count"), moves.length ? String(moves.length) : "");
   byId("moves-empty").hidden = moves.length > 0;
@@ -40,6 +45,13 @@ function makeRow(move) {
 function updateRow(row, move, now) {
   const [, route, bar, size, end] = row.children;
   setText(route, `${ownerName(move.from)} → ${ownerName(move.to)}`);
+  end.classList.toggle("wrong", Boolean(move.waits_for));
+  if (move.waits_for) {
+    setAttribute(bar, "value", 0);
+    setText(size, move.is_served ? "still available" : "unavailable");
+    setText(end, `${ownerName(move.waits_for)} is down`);
+    return;
+  }
   if (move.phase === "coming" && move.total_bytes) {
     setAttribute(bar, "max", move.total_bytes);
     setAttribute(bar, "value", Math.min(move.bytes ?? 0, move.total_bytes));

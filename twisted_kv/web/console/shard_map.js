@@ -62,7 +62,8 @@ function describeShard(shard) {
   const words = [`shard ${shard}`, ownerName(shown.shards[shard])];
   if (typeof keys[shard] === "number") words.push(`${formatInteger(keys[shard])} keys`, formatBytes(sizes[shard]));
   if (typeof operations[shard] === "number") words.push(`${formatRate(operations[shard])} operations per second`);
-  if (move && move.phase === "coming") words.push(`moving from ${ownerName(move.from)}${progress(move)}`);
+  if (move?.waits_for) words.push(`its move is stalled because ${ownerName(move.waits_for)} is down`);
+  else if (move && move.phase === "coming") words.push(`moving from ${ownerName(move.from)}${progress(move)}`);
   else if (move) words.push(`${ownerName(move.from)} is handing it over to ${ownerName(move.to)}`);
   return words.join(", ");
 }
