@@ -18,7 +18,7 @@ from tests.console.browser import missing, opened
 from tests.support.real_hosts import RealHosts
 
 SCREENSHOTS = Path(__file__).resolve().parent.parent.parent / "docs" / "pictures"
-WIDE = {"width": 1160, "height": 760}
+WIDE = {"width": 1160, "height": 900}
 LIVE = '#live[data-state="live"]'
 
 
@@ -69,6 +69,8 @@ def take_all(hosts: RealHosts, browser: Any, folder: Path) -> None:
             page.get_by_role("button", name="Enable access").click()
             page.locator("#login-do").click()
             page.wait_for_selector(".host button")
+            page.wait_for_selector("#busy-users td")
+            page.wait_for_selector('#latency path[d^="M5"]')  # the lines span half of the plot
             camera.take(page, "light", "#attention[hidden]")
         finally:
             running.terminate()

@@ -13,6 +13,7 @@ import pytest
 
 from tests.console.served_cluster import ServedCluster, TlsNode
 from tests.support.programs import python
+from tests.support.real_processes import wait_until
 
 pytestmark = [pytest.mark.console, pytest.mark.process]
 
@@ -396,6 +397,25 @@ def test_failed_jobs_are_shown_as_text_and_changed_by_a_user_with_the_right(tls_
     assert tls_node.kv("queue", "jobs", name).split("\t")[:3] == ["a" + markup, "waiting", "0"]
     page.locator("#enter").click()
     page.wait_for_selector("#failed", state="hidden")
+
+
+def test_a_user_sees_only_the_hot_keys_that_they_may_read(tls_node: TlsNode, console: Any) -> None:
+    secret = tls_node.kv("user", "set", "eve", "--reads", "eve/", "--new-secret").split()[-1]
+    admin = ready(console(tls_node.address, ignore_https_errors=True, client_certificates=[tls_node.certificate()]))
+    page = ready(console(tls_node.address, ignore_https_errors=True))
+    page.locator("#enter").click()
+    page.get_by_label("Name").fill("eve")
+    page.get_by_label("Password").fill(secret)
+    page.locator("#login-do").click()
+    path = tls_node.path / "hot.jsonl"
+    path.write_text('{"key": "eve/hot", "value": "x"}\n{"key": "hidden/hot", "value": "x"}\n' * 10)
+
+    def are_hot() -> bool:
+        tls_node.kv("load", str(path))
+        return "eve/hot" in page.content() and all(name in admin.content() for name in ("hidden/hot", "admin:alice"))
+
+    wait_until(are_hot, "both pages show hot keys")
+    assert "hidden/hot" not in page.content() and "alice" not in page.content()
 
 
 def test_the_keys_come_first_on_a_small_store(cluster: ServedCluster, tls_node: TlsNode, console: Any) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.real_hosts import LIMIT_SECONDS, RealHosts
+from tests.support.real_processes import wait_until
 
 pytestmark = [pytest.mark.console, pytest.mark.process]
 
@@ -42,6 +43,8 @@ def test_one_console_shows_and_changes_the_whole_cluster(console: Any, tmp_path:
         page.locator("#login-do").click()
         page.get_by_role("button", name="Show keys").click()
         page.locator("#keys").get_by_text(MARKUP).wait_for()
+        scan, users = page.get_by_role("button", name="Show keys"), page.locator("#busy-users")
+        wait_until(lambda: scan.click() or "root" in users.inner_text(), "the user is listed", poll_seconds=1)
         assert page.locator("main img").count() == 0
         assert page.locator(".group").count() == 2 and page.locator(".group button:visible").count() == 0
 

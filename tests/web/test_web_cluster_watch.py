@@ -31,6 +31,8 @@ class Network:
             return fail(self.error)
         if endpoint in self.silent:
             return fail(NotSent("no connection"))
+        if name == "activity":
+            return succeed({"users": [], "hot_keys": [], "slow": []})
         if name == "loads":
             return succeed(self.loads.get(endpoint, {"loads": [], "slow": None}))
         if endpoint == "tcp:c:1":
@@ -100,6 +102,7 @@ def test_a_browser_gets_everything_and_then_changes(env: Env) -> None:
         "groups",
         "moves",
         "loads",
+        "requests",
         "timeline",
         "placement",
         "slow",
@@ -223,3 +226,13 @@ def test_a_host_sends_the_placement_and_keeps_it_while_the_controllers_do_not_an
     env.wait_for_samples()
     assert env.browser.events[-1]["placement"] == placement | {"is_current": False}
     env.watch.close()
+
+
+def test_names_are_collected_on_request_and_once_per_interval(env: Env) -> None:
+    env.network.report["groups"][100][0]["version"] = "0.4.0"
+    env.watch.add(env.browser)
+    for expected in range(3):
+        assert env.network.queries.count(("tcp:g100:1", "activity")) == expected
+        for _ in range(5):
+            Deferred.fromCoroutine(env.watch.activity())
+        env.wait_for_samples()

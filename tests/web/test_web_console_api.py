@@ -25,13 +25,19 @@ from twisted_kv.state_machine.controller_commands import Move
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport import scram
 from twisted_kv.web.console_api import POSTS, ConsoleApi
-from twisted_kv.web.console_auth import ConsoleAuth
+from twisted_kv.web.console_auth import SESSION_SECONDS, ConsoleAuth
 from twisted_kv.web.console_files import Console
 from twisted_kv.web.restricted_http import HttpAnswer, Root, make_factory
 
 HOST = "127.0.0.1:9100"
 SALT = b"0123456789abcdef"
 SAME_ORIGIN = {"host": HOST, "origin": f"http://{HOST}"}
+ACTIVITY: dict[str, list[Any]] = {
+    "users": [{"user": "user:ann"}, {"user": "user:bob"}],
+    "hot_keys": [{"key": "b/1"}, {"key": "a/1"}],
+    "slow": [{"user": "user:ann", "key": "b/1"}, {"user": "user:bob", "key": "a/1"}],
+    "unmeasured": [],
+}
 
 
 class FakeReader(dict[str, Any]):
@@ -57,6 +63,7 @@ class Env:
             self.names,
             lambda: NO_REPORT,
             lambda caller: self.readers[caller],
+            lambda: succeed(ACTIVITY),
         )
         root = Root(lambda _: HttpAnswer(b"index\n"), {})
         root.putChild(b"console", Console(lambda: None, self.clock, desk.pages))
@@ -272,3 +279,25 @@ def test_before_the_directories_are_open(env: Env) -> None:
     facts = {"way_in": None, "name": None, "may_change": False, "shows_keys": False}
     assert env.ask("me", method="GET")[1] == facts
     assert env.ask("login", {})[0] == 503
+
+
+def test_the_activity_names_only_what_the_user_may_see(mixed: Env) -> None:
+    assert mixed.ask("activity", {})[1] == {"activity": None}
+    ann, root = (mixed.ask("login", {"name": name, "secret": "right"})[2].partition(";")[0] for name in ("ann", "root"))
+    assert mixed.ask("activity", {}, cookie=ann)[1]["activity"] == {
+        "users": [{"user": "user:ann"}],
+        "hot_keys": [{"key": "a/1"}],
+        "slow": [{"user": "user:ann", "key": None}, {"user": None, "key": "a/1"}],
+        "unmeasured": [],
+    }
+    assert mixed.ask("activity", {}, cookie=root)[1] == {"activity": ACTIVITY}
+    assert mixed.gate is not None
+    mixed.gate.shows_keys = False
+    assert mixed.ask("activity", {}, cookie=root)[1] == {"activity": None}
+
+
+def test_polling_the_activity_does_not_extend_a_login(mixed: Env) -> None:
+    cookie = mixed.ask("login", {"name": "root", "secret": "right"})[2].partition(";")[0]
+    for expected in (ACTIVITY, ACTIVITY, None):
+        mixed.clock.advance(0.4 * SESSION_SECONDS)
+        assert mixed.ask("activity", {}, cookie=cookie)[1] == {"activity": expected}

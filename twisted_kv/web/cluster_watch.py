@@ -9,10 +9,11 @@ import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
+from twisted_kv.cluster_status.activity import Activity, collect_activity, slow_requests
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.poll import StatusSample, poll_status
 from twisted_kv.cluster_status.query import IPlainNetwork, query_all
@@ -20,11 +21,11 @@ from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport, represent
 from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.hosts.messages import Overview
 from twisted_kv.web.console_state import Parts, placement_part, state_parts
+from twisted_kv.web.request_rates import request_rates
 from twisted_kv.web.timeline import Timeline
 
 SAMPLE_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 2.0
-SLOW_REQUESTS_MAX: Final = 100
 _log: Final = Logger("twisted_kv.web.cluster_watch.Watch")
 
 
@@ -76,7 +77,10 @@ class ClusterWatch:
         self._loads: dict[int, dict[int, Sequence[int]]] = {}
         self._loads_before: dict[int, dict[int, Sequence[int]]] = {}
         self._loads_from: dict[int, str] = {}
-        self._slow: list[dict[str, Any]] = []
+        self._answers: dict[str, Any] = {}
+        self._answers_before: dict[str, Any] = {}
+        self._activity: tuple[float, Activity] | None = None
+        self._activity_lock = DeferredLock()
         self.report = NO_REPORT
 
     @property
@@ -105,6 +109,14 @@ class ClusterWatch:
     def full_state(self) -> bytes:
         """Return the whole present state, as JSON."""
         return _join_parts(self._sent)
+
+    async def activity(self) -> Activity:
+        """Return the activity with the names of all users and keys. It is collected at most once per interval."""
+        async with self._activity_lock:
+            if self._activity is None or self._clock.seconds() - self._activity[0] >= SAMPLE_SECONDS:
+                found = await collect_activity(self._network, self.report)
+                self._activity = self._clock.seconds(), found
+            return self._activity[1]
 
     def close(self) -> None:
         """Stop collecting."""
@@ -149,19 +161,15 @@ class ClusterWatch:
         self._loads_before = {gid: loads for gid, loads in same.items() if leaders[gid] in answered}
         self._loads = {gid: _loads_by_shard(answered[at]["loads"]) for gid, at in leaders.items() if at in answered}
         self._loads_from = {gid: at for gid, at in leaders.items() if at in answered}
-        slow = [
-            {**each, "gid": gid, "endpoint": member.endpoint}
-            for gid, members in report.groups.items()
-            for member in members
-            for each in answered.get(member.endpoint, {}).get("slow") or ()
-        ]
-        self._slow = sorted(slow, key=lambda each: -each["at"])[:SLOW_REQUESTS_MAX]
+        self._answers_before, self._answers = self._answers, answered
 
     def _on_sample(self, seen: StatusSample) -> None:
         self.report = seen.report
         parts = state_parts(seen, _loads_of_owners(self._loads, seen), _loads_of_owners(self._loads_before, seen))
         self._timeline.add_sample(parts, self._wall_clock())
-        parts |= {"timeline": self._timeline.events(), "slow": self._slow, "placement": self._placement}
+        parts |= {"timeline": self._timeline.events(), "placement": self._placement}
+        parts["slow"] = slow_requests(seen.report, self._answers)
+        parts["requests"] = request_rates(self._answers_before, self._answers, seen.seconds)
         self._send_changes({"trouble": None, **parts, **self._common_parts()})
 
     def _common_parts(self) -> Parts:

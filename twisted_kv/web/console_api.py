@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from twisted.web.server import Request
 
 from twisted_kv.access.control import Login
+from twisted_kv.cluster_status.activity import Activity, visible_to
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
 from twisted_kv.web.console_actions import ControllerFunctions, list_servers, make_change, plan
@@ -26,7 +27,19 @@ from twisted_kv.web.restricted_http import HttpAnswer, Page, header_text
 
 JSON: Final = b"application/json"
 HEADER: Final = "x-twisted-kv"
-POSTS: Final = (b"login", b"logout", b"plan", b"act", b"servers", b"keys", b"value", b"queues", b"failed", b"job")
+POSTS: Final = (
+    b"login",
+    b"logout",
+    b"plan",
+    b"act",
+    b"servers",
+    b"keys",
+    b"value",
+    b"queues",
+    b"failed",
+    b"job",
+    b"activity",
+)
 
 
 class ConsoleApi:
@@ -37,6 +50,7 @@ class ConsoleApi:
         names: returns functions of a ControllerClerk, for a caller.
         report: returns the last known status of the cluster.
         key_functions: returns functions that read keys, for a caller.
+        activity: returns the hot keys, busy users and slow calls, unfiltered.
     """
 
     log = Logger()
@@ -47,7 +61,9 @@ class ConsoleApi:
         names: Callable[[str], ControllerFunctions],
         report: Callable[[], ClusterReport],
         key_functions: Callable[[str], KeyFunctions] = lambda caller: {},
+        activity: Callable[[], Awaitable[Activity]] | None = None,
     ) -> None:
+        self._activity = activity
         self._get_auth = get_auth
         self._names = names
         self._report = report
@@ -68,6 +84,7 @@ class ConsoleApi:
             b"queues": self._post_page(self._read_queues),
             b"failed": self._post_page(self._read_failed_jobs),
             b"job": self._post_page(self._change_job),
+            b"activity": self._post_page(self._read_activity),
         }
 
     def _get_login(self, request: Request) -> HttpAnswer:
@@ -165,6 +182,14 @@ class ConsoleApi:
 
     async def _change_job(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         return await change_job(self._key_functions(self._require_reader(gate, request).caller), asked)
+
+    async def _read_activity(self, gate: ConsoleAuth, request: Any, _: dict[str, Any]) -> dict[str, Any]:
+        """The page polls this, so an expired login is not logged as an access denial."""
+        person = gate.find(_token(request), request.channel.transport, renews=False)
+        if person is None or not gate.shows_keys or self._activity is None:
+            return {"activity": None}
+        gate.access.admit(person.caller)
+        return {"activity": visible_to(await self._activity(), gate.access.users(), person.caller)}
 
     def _require_reader(self, gate: ConsoleAuth, request: Request) -> Login:
         person = self._require_login(gate, request)

@@ -51,17 +51,20 @@ class ConsoleAuth:
         """Return whether a user who is logged in may make changes at this server."""
         return self.allows_changes and self.access.users().has_all_rights(login.caller)
 
-    def find(self, token: str, transport: Any) -> Login | None:
-        """Return the user of a request. One who cannot make changes by certificate can log in with another name."""
+    def find(self, token: str, transport: Any, renews: bool = True) -> Login | None:
+        """Return the user of a request. One who cannot make changes by certificate can log in with another name.
+
+        ``renews`` is False for background requests, which must not keep a session alive.
+        """
         certified = self.access.certified(transport) if self.access.is_enabled else None
         if certified is not None and certified.caller.startswith(USER_PREFIX) and not self.shows_keys:
             certified = None
         if certified is not None and self.may_change(certified):
             return certified
-        login, ends = self._sessions.pop(token, (None, 0.0))
+        login, ends = (self._sessions.pop if renews else self._sessions.get)(token, (None, 0.0))
         if login is None or ends < self.access.clock.seconds() or not self._is_valid(login):
             return certified
-        return self._store_session(login, token)[0]
+        return self._store_session(login, token)[0] if renews else login
 
     async def log_in(self, peer: object, name: str, secret: str) -> tuple[Login, str]:
         """Start a session, and return its token too. The errors are those of ``AccessControl.log_in``."""

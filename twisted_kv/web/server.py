@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from twisted.web.server import Request
 
 from twisted_kv._version import __version__
+from twisted_kv.cluster_status.activity import Activity
 from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport
 from twisted_kv.transport.endpoints import IServerTls, bind_option
 from twisted_kv.web.cluster_watch import ClusterWatch
@@ -72,6 +73,7 @@ class WebServer:
             lambda caller: self._names(caller),
             self._report,
             lambda caller: self._key_functions(caller),
+            self._activity,
         )
         root.putChild(b"console", Console(lambda: self._watch, reactor, api.pages))
         self._factory = make_factory(root, reactor, {b"/console/" + name for name in POSTS})
@@ -141,6 +143,10 @@ class WebServer:
 
     def _report(self) -> ClusterReport:
         return NO_REPORT if self._watch is None else self._watch.report
+
+    async def _activity(self) -> Activity:
+        assert self._watch is not None, "nobody can log in before set_view"
+        return await self._watch.activity()
 
     def _own_state(self) -> dict[str, Any]:
         """Return the state of this server that the console shows beside that of the cluster."""

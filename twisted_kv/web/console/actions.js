@@ -1,5 +1,6 @@
 // Logs in a user, plans a change and makes it.
 
+import * as activity from "./activity.js";
 import * as groups from "./groups.js";
 import * as hosts from "./hosts.js";
 import * as keys from "./keys.js";
@@ -32,6 +33,7 @@ function setLogin(next) {
   hosts.setActions(login.may_change ? plan : null);
   keys.setLogin(login);
   queues.setLogin(login);
+  activity.setLogin(login);
   showMover();
 }
 

@@ -1,5 +1,6 @@
 // Formats numbers, and makes elements whose content is always text, never markup.
 
+const SVG = "http://www.w3.org/2000/svg";
 const UNKNOWN = "–";
 
 /** Return a new element. Children are elements or text; attributes that are null are left out. */
@@ -8,6 +9,21 @@ export function h(tag, attributes = {}, ...children) {
   for (const [name, value] of Object.entries(attributes)) if (value !== null) made.setAttribute(name, value);
   made.append(...children);
   return made;
+}
+
+export function makeSvg(tag, attributes, ...children) {
+  const made = document.createElementNS(SVG, tag);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  made.append(...children);
+  return made;
+}
+
+/** Show a table, or nothing if it has no rows. ``heads`` has the class and the title of each column. */
+export function setTable(container, heads, rows) {
+  const head = h("tr", {}, ...heads.map(([name, text]) => h("th", { scope: "col", class: name || null }, text)));
+  const body = rows.map((cells) => h("tr", {}, ...cells.map((cell, index) => h("td", { class: heads[index][0] || null }, cell))));
+  const table = h("table", { "aria-labelledby": container.getAttribute("aria-labelledby") }, h("thead", {}, head), h("tbody", {}, ...body));
+  if (!table.isEqualNode(container.firstChild)) container.replaceChildren(...(rows.length ? [table] : []));
 }
 
 /** Set a text only if it differs: otherwise a selection would be lost, and a screen reader would start again. */
@@ -57,6 +73,15 @@ export function formatDuration(seconds) {
   if (seconds === null || seconds === undefined) return UNKNOWN;
   if (seconds < 100) return `${Math.ceil(seconds)} s`;
   return seconds < 6000 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
+}
+
+export function formatMs(ms) {
+  if (ms === null || ms === undefined) return UNKNOWN;
+  return ms < 1000 ? `${formatRate(ms)} ms` : `${formatRate(ms / 1000)} s`;
+}
+
+export function formatUser(caller) {
+  return caller.replace(/^user:/, "") || "(anonymous)";
 }
 
 export function ownerName(gid) {

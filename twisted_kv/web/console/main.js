@@ -6,6 +6,7 @@ import * as groups from "./groups.js";
 import * as hosts from "./hosts.js";
 import * as map from "./shard_map.js";
 import * as moves from "./moving_shards.js";
+import * as plots from "./request_plots.js";
 import * as slow from "./slow_requests.js";
 import * as timeline from "./timeline.js";
 import { byId, formatBytes, formatInteger, formatRate, h, setAttribute, setText } from "./formats_and_elements.js";
@@ -43,13 +44,14 @@ function draw(parts) {
   const { cluster, groups: groupList, loads, here } = data;
   const left = groupList.filter((group) => group.left).map((group) => group.group);
   assignColours([...cluster.shards, ...groupList.map((group) => group.group).filter((gid) => gid !== "controller")]);
-  if (parts.cluster || parts.loads || parts.moves || parts.groups) map.show(cluster.shards, loads, data.moves.filter((move) => move.phase !== "leaving"), left);
+  if (parts.cluster || parts.loads || parts.moves || parts.groups) map.show(cluster.shards, loads, data.moves.filter(moves.isUnfinished), left);
   if (parts.groups || parts.cluster) groups.show(groupList);
   if (data.placement) groups.setHosted(data.placement.hosted_groups);
   if (parts.hosts || parts.placement) hosts.show(data.hosts, data.placement);
   moves.show(data.moves, data.seen);
   if (parts.timeline) timeline.show(data.timeline, data.seen);
   else timeline.strip(data.seen);
+  if (parts.seen) plots.add(data.trouble ? null : data.requests, data.seen);
   if (parts.slow) slow.show(data.slow);
   placeKeys(groupList.filter((group) => group.group !== "controller" && group.listed).length <= 1);
   drawFigures(cluster, groupList);
@@ -87,7 +89,7 @@ function drawFigures(cluster, groupList) {
     ["keys", formatInteger(sum("keys")), false],
     ["data", formatBytes(sum("bytes")), false],
     ["operations/s", formatRate(sum("operations_per_second")), false],
-    ["moving", formatInteger(data.moves.filter((move) => move.phase !== "leaving").length), false],
+    ["moving", formatInteger(data.moves.filter(moves.isUnfinished).length), false],
   ];
   const container = byId("figures");
   lines.forEach(([name, value, wrong], index) => {

@@ -1,8 +1,7 @@
 // Draws the events: the last 15 minutes as a diagram, and a list with the newest first.
 
-import { byId, formatTime, h, setText } from "./formats_and_elements.js";
+import { byId, formatTime, h, makeSvg, setText } from "./formats_and_elements.js";
 
-const SVG = "http://www.w3.org/2000/svg";
 const SPAN = 900;
 const LANES = [["configuration"], ["leader"], ["member"], ["begin", "arrival"], ["watch"]];
 const TITLES = ["config", "leader", "member", "shards", "watch"];
@@ -57,11 +56,4 @@ export function strip(now) {
     drawing.append(box);
   });
   byId("strip").replaceChildren(drawing);
-}
-
-function makeSvg(tag, attributes, ...children) {
-  const made = document.createElementNS(SVG, tag);
-  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
-  made.append(...children);
-  return made;
 }
