@@ -70,26 +70,6 @@ def large_sorted_list() -> Any:
     return made
 
 
-def append_sorted(target: Any, items: list[str]) -> None:
-    """Add sorted items to the end of a SortedList. Its own ``update`` would search for the position of each one.
-
-    >>> target, items = large_sorted_list(), [f"{number:04}" for number in range(5000)]
-    >>> for first in range(0, 5000, 700):
-    ...     append_sorted(target, items[first : first + 700])
-    ...     assert target[first] == items[first]
-    >>> target._check(), target == items
-    (None, True)
-    """
-    if target._lists and len(target._lists[-1]) < SortedList.DEFAULT_LOAD_FACTOR:
-        target._lists[-1] += items
-        target._maxes[-1] = target._lists[-1][-1]
-    elif items:
-        target._lists.append([*items])
-        target._maxes.append(items[-1])
-    target._len += len(items)
-    target._index.clear()
-
-
 class LargeDict(MutableMapping[str, V]):
     """A mapping in the order of insertion, as a dict is. No key can be deleted.
 

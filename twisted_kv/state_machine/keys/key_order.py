@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from twisted_kv.memory.heap import hide_from_collector
-from twisted_kv.state_machine.large_dict import Parts, append_sorted, large_sorted_list
+from twisted_kv.state_machine.large_dict import Parts, large_sorted_list
 from twisted_kv.state_machine.rows import merge_names, sort_names
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
 
@@ -110,7 +110,7 @@ class KeyOrder:
             yield len(run) * KEY_WORK // 2
         hidden = 0
         for names in merge_names(runs, STEP_KEYS):
-            append_sorted(self._sorted, names)
+            self._sorted.update(names)
             if len(self._sorted) // HIDDEN_KEYS > hidden:
                 hidden += 1
                 hide_from_collector(self._sorted._lists)
