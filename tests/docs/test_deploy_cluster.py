@@ -47,7 +47,7 @@ sed -i -e '/^insecure/r options' -e '/^insecure/d' cluster.toml
     for old, new in (("-m 640 -g twisted-kv", owner), ("/opt/twisted-kv/bin/python -m ", "")):
         assert old in install
         install = install.replace(old, new)
-    install = re.sub(r"^cp docs/deploy/systemd/.*\n", "", install, flags=re.MULTILINE)
+    install = re.sub(r"^(.* docs/deploy/systemd/|/opt/).*\n", "", install, flags=re.MULTILINE)
     installed = [
         f"host={host}\n" + install.replace("/etc/", f"etc-{host}/").replace("~/twisted-kv-files", f"home-root@{host}")
         for host in HOSTS
