@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from tests.deploy.deployed_server_checks import DEPLOY, check_no_secrets, compose_services, settings_of
+from tests.deploy.manual_steps import CONTAINERS
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.commands.probe import probe_command
 from twisted_kv.server.twistd_service import STOP_SECONDS
@@ -115,17 +116,29 @@ def test_downloads_are_not_kept() -> None:
             assert not re.search(r"\b(curl|wget|sudo)\b|apt-get", rest)
 
 
-def test_each_host_has_its_own_name_and_volume_and_all_share_the_token() -> None:
+def test_each_host_has_its_own_name_and_volume_and_all_share_the_token_and_backups() -> None:
+    [backups] = re.findall(r"--backup-to (\S+)", CONTAINERS)
     for name, service in compose_services().items():
         settings = settings_of(service["command"])
         assert (settings.address, settings.insecure) == (name, False)
         assert settings.join_file is not None
-        assert service["volumes"] == [f"{name}:{settings.data.parent}", f"token:{settings.join_file.parent}"]
-        # A new volume gets the owner of the directory in the image.
-        assert f" {settings.join_file.parent}" in last("RUN")
+        mounts = {name: settings.data.parent, "token": settings.join_file.parent, "backups": backups}
+        assert service["volumes"] == [f"{volume}:{path}" for volume, path in mounts.items()]
         assert service["environment"]["TWISTED_KV_DATA"] == str(settings.data)
         probe(*service["healthcheck"]["test"][2:])
-    assert yaml.safe_load(COMPOSE.read_text())["volumes"].keys() == {*compose_services(), "token"}
+    assert yaml.safe_load(COMPOSE.read_text())["volumes"].keys() == {*compose_services(), "token", "backups"}
+
+
+def test_the_user_owns_every_mount_point() -> None:
+    """A new volume inherits the owner of the directory in the image. If there is none, root owns the volume."""
+    user, _ = last("USER").split(":")
+    owned = last("RUN").partition(f"install --directory --owner={user} ")[2].split()
+    assert {each.split(":")[1] for service in compose_services().values() for each in service["volumes"]} <= {*owned}
+
+
+def test_each_host_has_the_documented_memory_limit() -> None:
+    [gibibytes] = re.findall(r"(\d+) GiB", CONTAINERS)
+    assert {service.get("mem_limit") for service in compose_services().values()} == {f"{gibibytes}g"}
 
 
 def test_services_have_no_privileges_and_no_open_ports() -> None:

@@ -11,6 +11,8 @@ x-host: &host
   restart: unless-stopped
   # A host hands over leadership and closes its files within ten seconds.
   stop_grace_period: 15s
+  # Without a limit, each host assumes that it can use all the memory. See docs/operate/memory.md for sizing.
+  mem_limit: 2g
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
@@ -29,17 +31,17 @@ services:
     build:
       context: ../../..
       dockerfile: docs/deploy/container/Containerfile
-    volumes: ["host-1:/var/lib/twisted-kv", "token:/run/twisted-kv"]
+    volumes: ["host-1:/var/lib/twisted-kv", "token:/run/twisted-kv", "backups:/var/backups/twisted-kv"]
     command: [kv-host, --address=host-1, --servers=1, --data=/var/lib/twisted-kv/host, --join-file=/run/twisted-kv/token]
 
   host-2:
     <<: *host
-    volumes: ["host-2:/var/lib/twisted-kv", "token:/run/twisted-kv"]
+    volumes: ["host-2:/var/lib/twisted-kv", "token:/run/twisted-kv", "backups:/var/backups/twisted-kv"]
     command: [kv-host, --address=host-2, --servers=1, --data=/var/lib/twisted-kv/host, --join-file=/run/twisted-kv/token]
 
   host-3:
     <<: *host
-    volumes: ["host-3:/var/lib/twisted-kv", "token:/run/twisted-kv"]
+    volumes: ["host-3:/var/lib/twisted-kv", "token:/run/twisted-kv", "backups:/var/backups/twisted-kv"]
     command: [kv-host, --address=host-3, --servers=1, --data=/var/lib/twisted-kv/host, --join-file=/run/twisted-kv/token]
 
 networks:
@@ -50,5 +52,6 @@ volumes:
   host-1:
   host-2:
   host-3:
+  backups:
   # All hosts wait until it contains a token.
   token:
