@@ -14,11 +14,13 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --privileged
+      volumes: [/tmp] # the container's own file system cannot hold the overlay mounts of the deploy stage
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrades begin with earlier commits
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y --no-install-recommends chromium iproute2 nodejs npm tcl
+      - run: apt-get install -y --no-install-recommends buildah debootstrap systemd-container
       - uses: mamba-org/setup-micromamba@v3
       - run: TWISTED_KV_SEED="$GITHUB_RUN_NUMBER" .ci/run all

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Downloads everything that the deploy stage needs into the directory $1, using the Debian mirror $2:
+#
+#   clone        a copy of the work tree
+#   debian       a minimal Debian 12 with systemd and SSH, whose pip installs from local wheels
+#   python       the Python version of the Containerfile's base image
+#   kubernetes   kube-apiserver and kubectl
+#
+# If run again, it refreshes only the clone and the wheels.
+set -euo pipefail
+files=$1
+containerfile=docs/deploy/container/Containerfile
+
+rm -rf "$files/clone" && mkdir "$files/clone"
+git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -x -C "$files/clone"
+
+[ -d "$files/debian" ] || unshare --mount --pid --fork --kill-child \
+    debootstrap --variant=minbase --include=systemd,dbus,python3-venv,openssh-server bookworm "$files/debian" "$2" | tail -n 5
+version=$(sed -n 's/^FROM .*python:\([0-9.]*\).* AS build$/\1/p' $containerfile)
+[ -d "$files/python" ] || micromamba create -q -y -p "$files/python" -c conda-forge "python=$version"
+[ -d "$files/kubernetes" ] || micromamba create -q -y -p "$files/kubernetes" -c conda-forge kubernetes-{server,client}
+
+extras=$(grep -o '\[tls[^]]*]' $containerfile)
+for python in "$files"/{debian/usr,python}/bin/python3; do
+    .venv/bin/python -m pip --python "$python" download -qq --dest "$files/debian/wheels" setuptools "$files/clone$extras"
+done
+printf '[global]\nno-index = true\nfind-links = /wheels\n' >"$files/debian/etc/pip.conf"
