@@ -112,7 +112,7 @@ def test_every_stage_is_defined_and_described_and_every_pattern_names_files(chec
     defined = re.findall(r"^([a-z][a-z0-9-]*)(?: \| long:\*)?\)", (ROOT / ".ci" / "stage").read_text(), re.MULTILINE)
     assert sorted([*listed.stdout.split(), "install"]) == sorted(defined)
     assert [name for name in listed.stdout.split() if f"`{name}`" not in (ROOT / "CONTRIBUTING.md").read_text()] == []
-    folders = ("twisted_kv", "tests", "docs", "benchmarks", "requirements", ".github")
+    folders = ("twisted", "twisted_kv", "tests", "docs", "benchmarks", "requirements", ".github")
     paths = [*[path for folder in folders for path in (ROOT / folder).rglob("*")], *ROOT.iterdir()]
     files = "\n".join(str(path.relative_to(ROOT)) for path in paths)
     patterns = " ".join(re.findall(r"^[a-z]\S* +(.+)", (ROOT / ".ci" / "concerns").read_text(), re.MULTILINE))
