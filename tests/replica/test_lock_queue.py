@@ -19,12 +19,16 @@ class Key:
         spanning = SimpleNamespace(
             is_locked=lambda *_: self.is_locked, needs_lock=lambda *_: True, has_lock=lambda *_: False
         )
-        self.queue = LockQueue(spanning, LockAges(spanning), LongPolls(Clock()), lambda: True, lambda: self.is_paused)
+        self.clock = Clock()
+        self.queue = LockQueue(
+            spanning, LockAges(spanning), LongPolls(self.clock), lambda: True, lambda: self.is_paused
+        )
 
     def send(self, *names):
         for name in names:
             call = QueuedCall(Access.exclusive(Footprint(("k",))), locks_for=(0, 1, 1) if "lock" in name else None)
             self.queue.run([call], 1, lambda name=name: self.running.setdefault(name, Deferred()))
+        self.clock.advance(0)
 
     def unlock(self):
         self.is_locked = False
@@ -33,6 +37,7 @@ class Key:
     def end(self, *names):
         for name in names:
             self.running.pop(name).callback(None)
+        self.clock.advance(0)
 
 
 def test_locks_and_other_calls_alternate():

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -26,6 +28,7 @@ from twisted_kv.errors import (
 )
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.handlers import backup_pauses
+from twisted_kv.replica.tasks import coordinator
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
@@ -54,6 +57,11 @@ from twisted_kv.transport.protocol import (
 def bank():
     with opened_bank() as opened:
         yield opened
+
+
+def locking_at_home():
+    """Treat the transactions that begin in this block as large, so that their home's group locks its own part too."""
+    return patch.object(coordinator, "SMALL_BYTES_MAX", 0)
 
 
 # ── the grouping does not matter ───────────────────────────────────────────────────────────────────
@@ -111,7 +119,7 @@ def test_one_group_and_three_give_equal_results():
 def test_a_dead_client_blocks_nothing(bank):
     doomed = bank.cluster.clerk()
     bank.transfer(bank.ann, bank.bob, doomed)
-    bank.wait_until(lambda: bank.is_locked(100))
+    bank.wait_until(lambda: bank.is_locked(101))
     bank.cluster.kill(doomed.name)
     assert bank.balances() == [9, 11, 10]
 
@@ -155,7 +163,8 @@ def test_the_home_is_asked_about_only_one_lock_of_an_open_transaction(bank, monk
     monkeypatch.setattr(StepSender, "send", sent)
     bank.withheld |= {SHARD_LOCK}
     bank.clerk.transact((), [Increment(bank.ann, 0), *steps], timeout=0.9).addErrback(lambda _: None)
-    bank.cluster.pass_time(0.9)
+    with locking_at_home():
+        bank.cluster.pass_time(0.9)
     assert len(asked) == 1
 
 
@@ -166,7 +175,8 @@ def test_a_part_that_is_refused_at_once_is_not_repeated_at_once(bank, monkeypatc
         SpanningTransactions, "vote", lambda *given: returning(None) if next(refusals, 99) < 99 else vote(*given)
     )
     bank.transfer(bank.ann, bank.bob, timeout=0.4).addErrback(lambda _: None)
-    bank.cluster.pass_time(0.5)
+    with locking_at_home():
+        bank.cluster.pass_time(0.5)
     assert 1 < next(refusals, 100) < 20
     monkeypatch.undo()
 
@@ -222,7 +232,8 @@ def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(ba
     del accounts[down]
     doomed, other = [bank.clerk.transact((), steps, timeout=6.0) for _ in range(3)], bank.cluster.clerk()
     ended = DeferredList(doomed, consumeErrors=True)
-    bank.wait_until(lambda: bank.is_locked(100))
+    with locking_at_home() if home == 100 else nullcontext():
+        bank.wait_until(lambda: bank.is_locked(100))
     while not ended.called:
         bank.cluster.run(gatherResults([other.increment(key, 0, timeout=2.0) for key in accounts.values()]))
     for _ in range(2):  # a transaction that was queued can still take its locks
@@ -494,7 +505,8 @@ def lock_ann(bank):
     """Begin a transfer, which keeps its lock on ``ann`` until the withheld requests are delivered."""
     bank.withheld.add(SHARD_LOCK)
     bank.cluster.start(bank.transfer(bank.ann, bank.bob)).addErrback(lambda failure: failure.trap(KVError))
-    bank.wait_until(lambda: bank.is_locked(100))
+    with locking_at_home():
+        bank.wait_until(lambda: bank.is_locked(100))
 
 
 @pytest.mark.slow

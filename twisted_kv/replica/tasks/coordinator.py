@@ -96,7 +96,7 @@ class Voted(NamedTuple):
     Attributes:
         caller: the user who sent the transaction.
         seconds: the time from its Begin to its decision, as far as this leader saw it.
-        gid: the group for which it waited longest.
+        gid: the group of ``locked_key``, or else the one for which it waited longest.
         locked_key: a key of the transaction that others had locked there; None if it waited only for the response.
     """
 
@@ -262,6 +262,8 @@ class Coordinator:
                 else:
                     await self._ask(voting, dict(sorted(groups.items())))
             gid = max(voting.waited, key=voting.waited.__getitem__, default=self._gid)
+            if voting.locked_key is not None:
+                gid = self._sender.gid_of(voting.shards[voting.locked_key])
             self.on_voted(Voted(id_, row.caller, self._clock.seconds() - voting.began, gid, voting.locked_key))
         finally:
             del self._votings[id_]
