@@ -43,6 +43,7 @@ from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     DECISION_READS,
     HELD_REQUESTS,
+    REDIRECT,
     TURNS,
     HeldRequest,
     ReadDecisions,
@@ -214,6 +215,49 @@ def test_an_aborted_transaction_includes_its_retry(env: Env) -> None:
         env.ask(KV_WRITE, transact(sequence=sequence), 0.01, [UNDECIDED])
         env.ask(KV_WAIT, decision(sequence), 1, [outcome])
     assert env.slow("ms", "failed") == [(2020, False)] and env.stats.errors[ABORTED] == 1
+
+
+@pytest.mark.parametrize("idle_seconds", [0, IDLE_SECONDS + 1])
+def test_an_abort_before_the_vote_is_one_failed_call_with_its_key(env: Env, idle_seconds: float) -> None:
+    env.ask(KV_WRITE, transact(), 0.01, [UNDECIDED])
+    env.ask(KV_WAIT, decision(), 1, [Refused(ABORTED, "")])
+    env.meter.on_voted(Voted(PURCHASE_ID, ANN, 1.0, 200, "sold"))
+    env.clock.advance(idle_seconds)
+    assert env.slow("key", "waited_for", "error", "unfinished") == [("sold", "lock", ABORTED, False)]
+
+
+@pytest.mark.parametrize("sequences", [(1, 2), (2, 1)])
+def test_an_uncontended_retry_keeps_the_contended_key(env: Env, sequences: tuple[int, int]) -> None:
+    for sequence, outcome in enumerate([Refused(ABORTED, ""), DONE], 1):
+        env.ask(KV_WRITE, transact(sequence=sequence), 0.01, [UNDECIDED])
+        env.ask(KV_WAIT, decision(sequence), 1, [outcome])
+    for sequence in sequences:
+        env.meter.on_voted(Voted((*PURCHASE_ID[:2], sequence), ANN, 1.0, 200, "sold" if sequence == 1 else None))
+    assert env.slow("ms", "key", "waited_for") == [(2020, "sold", "lock")]
+
+
+def test_equal_aborted_transactions_are_all_counted(env: Env) -> None:
+    for sequence in (1, 2, 3):
+        env.ask(KV_WRITE, transact(sequence=sequence), 0, [UNDECIDED])
+    for sequence in (1, 2, 3):
+        env.ask(KV_WAIT, decision(sequence), 1, [Refused(ABORTED, "")])
+    env.clock.advance(IDLE_SECONDS + 1)
+    assert len(env.slow()) == 3 and env.latency("write") == (3, 6.0)
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize(("seconds", "slow"), [(0.01, []), (1.0, [("sold", "lock", False, True)])])
+def test_a_redirect_is_neither_an_error_nor_a_completed_call(
+    env: Env, is_held: bool, seconds: float, slow: list[Any]
+) -> None:
+    env.ask(KV_WRITE, transact(), 0, [UNDECIDED])
+    env.clock.advance(seconds)
+    verb, body = (KV_WAIT, decision()) if is_held else (KV_WRITE, transact())
+    env.ask(verb, body, 0, [Refused(ABORTED, REDIRECT + "sold")])
+    env.meter.on_voted(Voted(PURCHASE_ID, ANN, seconds, 200, "sold"))
+    env.clock.advance(IDLE_SECONDS + 1)
+    assert env.slow("key", "waited_for", "failed", "unfinished") == slow
+    assert not any(env.stats.errors.values()) and env.latency("write") == (0, 0)
 
 
 @pytest.mark.parametrize(

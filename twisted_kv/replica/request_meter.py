@@ -32,7 +32,7 @@ from twisted_kv.replica.request_contents import (
 from twisted_kv.replica.slow_requests import SHARDS_SHOWN_MAX, SLOW_SECONDS, Cause, SlowRequests, TimedCall
 from twisted_kv.replica.stats import REQUEST_SECONDS, Stats
 from twisted_kv.replica.tasks.coordinator import Voted
-from twisted_kv.replica.waiting_calls import WaitingCalls, first_cause
+from twisted_kv.replica.waiting_calls import REDIRECTED, WaitingCalls, first_cause
 from twisted_kv.state_machine.commands import (
     LOCKED,
     Done,
@@ -44,7 +44,7 @@ from twisted_kv.state_machine.commands import (
     Undecided,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import ABORTED
+from twisted_kv.state_machine.commit_commands import ABORTED, REDIRECT
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.footprints import Access, Footprint
@@ -64,7 +64,12 @@ from twisted_kv.transport.protocol import (
 
 SEARCHED_BYTES_MAX: Final = 64 * KIB
 """Only the start of a write is searched for retried calls. A client sends those first."""
-_RETRIED: Final[dict[str | None, Cause]] = {"Overloaded": "overload", "LeaderChanged": "election", ABORTED: "group"}
+_RETRIED: Final[dict[str | None, Cause]] = {
+    "Overloaded": "overload",
+    "LeaderChanged": "election",
+    ABORTED: "group",
+    REDIRECTED: "group",
+}
 _NOT_EXECUTED: Final = frozenset({Busy, Rejected, Unsettled, Failure})
 _REDIRECTIONS: Final = frozenset({NotLeading, WrongCluster, WrongServer})
 
@@ -121,8 +126,9 @@ class RequestMeter:
         """Note what a cross-group transaction waited for. Its client may already have the result, or be gone."""
         user, now = shortened(voted.caller), self._seconds()
         id_, vote = (user, voted.id), (voted.gid, voted.locked_key and shortened(voted.locked_key))
-        if (call := self._waiting.calls.get(id_) or self._slow.find(id_)) is not None:
-            call.vote = vote
+        if (call := self._waiting.find(id_) or self._slow.find(id_)) is not None:
+            if voted.locked_key or call.vote is None:  # an uncontended retry does not explain the delay
+                call.vote = vote
         elif self._slow.accepts(voted.seconds, now):
             began, shards = now - voted.seconds, voted.id[:1]
             self._slow.add(TimedCall(id_, "write", user, began, now, "group", None, shards, 1, True, vote=vote))
@@ -149,7 +155,7 @@ class RequestMeter:
         is_linked, error = verb == KV_WAIT or (verb == KV_WRITE and self._is_expected(body)), None
         for outcome in outcomes:
             if type(outcome) is not Done:
-                if name := _error_of(outcome):
+                if (name := _error_of(outcome)) and name != REDIRECTED:
                     error = name
                     self._stats.errors[name] = self._stats.errors.get(name, 0) + 1
                 is_linked = is_linked or type(outcome) in (WrongGroup, Undecided) or name in _RETRIED
@@ -198,7 +204,8 @@ class RequestMeter:
         self._slow.add(batch)
 
     def _on_ended(self, call: TimedCall) -> None:
-        self._stats.latencies[call.kind].observe(call.seconds)
+        if not call.is_redirected:
+            self._stats.latencies[call.kind].observe(call.seconds)
         self._slow.add(call)
 
     def _key_of(self, call: Any) -> str | None:
@@ -223,6 +230,8 @@ class RequestMeter:
 def _error_of(outcome: Any) -> str | None:
     """Return the name of the error in an outcome or answer. Servers choose it from a fixed set."""
     match outcome:
+        case Refused() if outcome.error == ABORTED and outcome.text.startswith(REDIRECT):
+            return REDIRECTED
         case Refused() | Rejected():
             return outcome.error
         case Busy():

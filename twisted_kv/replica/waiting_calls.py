@@ -31,6 +31,8 @@ EXPECTED_MAX: Final = 8
 IDLE_SECONDS: Final = 6.0
 """After this long without an attempt, the client has given up or gone to another server."""
 AGE_SECONDS_MAX: Final = 3600.0
+REDIRECTED: Final = "Redirected"
+"""Replaces ABORTED if the client is sent to the group of a hot key. This is routine, and not reported as an error."""
 _HELD_CAUSES: Final[dict[str, Cause]] = {"decisions": "group", "turn": "conflict"}
 
 
@@ -56,6 +58,11 @@ class WaitingCalls:
         self._on_ended = on_ended
         self.calls: OrderedDict[Hashable, TimedCall] = OrderedDict()
         self.expected: dict[Hashable, bytes] = {}
+        self._aborted: OrderedDict[Hashable, TimedCall] = OrderedDict()
+
+    def find(self, id_: Hashable) -> TimedCall | None:
+        """Return the call of an attempt that is waiting, or was recently aborted."""
+        return self.calls.get(id_) or self._aborted.get(id_)
 
     def add_attempt(
         self,
@@ -94,8 +101,16 @@ class WaitingCalls:
             timed.cause = waits_for
         timed.wait_until(now)
         timed.shards = timed.shards or shards_in(call, self._shards())[:SHARDS_SHOWN_MAX]
-        timed.is_transaction, timed.error, timed.is_unfinished = is_transaction(call), error, waits_for is not None
-        if is_turn and error is None:
+        timed.is_transaction, timed.error = is_transaction(call), None if error == REDIRECTED else error
+        timed.is_unfinished = waits_for is not None and error != ABORTED
+        if error in (ABORTED, REDIRECTED):
+            self._aborted[id_] = timed
+            if len(self._aborted) > WAITING_MAX:
+                self._aborted.popitem(last=False)
+        if error == REDIRECTED:
+            timed.is_redirected = True
+            self._end(timed)
+        elif is_turn and error is None:
             self._keep(id_, timed, None if waits_for else encode(call.number))
         elif waits_for is None:
             self._end(timed)
@@ -116,6 +131,7 @@ class WaitingCalls:
         return self.calls.pop(id_, None)
 
     def _keep(self, id_: Hashable, timed: TimedCall, marker: bytes | None) -> None:
+        self._end(self._take(id_))  # equal transactions have the same retry_id
         self.calls[id_] = timed
         if marker is not None:
             self.expected[id_] = marker
