@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
-from twisted_kv.replica import load_sampler
+from twisted_kv.replica import load_sampler, request_meter
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.load_sampler import BUDGET, SAMPLES_MIN, WINDOW_SECONDS
@@ -208,6 +208,14 @@ def test_the_vote_says_what_a_transaction_waited_for(
         step()
     assert env.slow("transaction", "user", "key", "waited_for", "waited_for_gid") == [(True, ANN, key, cause, 200)]
     assert env.latency("write") == (1, 1.01)
+
+
+def test_the_steps_of_a_cross_group_transaction_are_not_searched(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every such transaction would pay for it, although its vote names the contended key."""
+    monkeypatch.setattr(request_meter, "keys_in", searched := Mock(wraps=keys_in))
+    env.ask(KV_WRITE, transact(), 1, [UNDECIDED])
+    searched.assert_called_once_with("order")
+    assert env.slow("key") == [("order",)]
 
 
 def test_an_aborted_transaction_includes_its_retry(env: Env) -> None:

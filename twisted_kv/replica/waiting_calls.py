@@ -94,7 +94,9 @@ class WaitingCalls:
                 return False
             since = began - min(call.age, AGE_SECONDS_MAX) if is_turn and call.age > 0 else began
             kind = "write" if request.kind in _HELD_CAUSES else request.kind
-            timed = TimedCall(id_, kind, user, since, since, cause, self._key_of(call))
+            # The coordinator will name the contended key, so the steps need not be searched for it.
+            is_coordinated = waits_for == "group" and not is_held and isinstance(call, WriteCall)
+            timed = TimedCall(id_, kind, user, since, since, cause, self._key_of(call.key if is_coordinated else call))
         timed.wait_until(began)
         timed.id, timed.retry_id, timed.cause = id_, retry_id or timed.retry_id, cause
         if waits_for in ("overload", "election"):
