@@ -249,7 +249,7 @@ class ClientRequests:
             page = read_sizes(query, self.shard_table, shards, users.readable(query.caller))
             yield page.count * KEY_WORK
         else:
-            visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
+            visible = None if users.has_all_rights(query.caller) else users.readable(query.caller)
             page = read_range(query, self.shard_table, shards, visible)
         for each in (page, *(page.others or ())):
             yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)

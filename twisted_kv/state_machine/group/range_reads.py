@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice, repeat
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice, repeat
 from typing import Any, Final
 
 import msgspec
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.entry import Entry
-from twisted_kv.state_machine.commands import DatabaseUsage, OtherRange, PageAt, RangePage, ReadAt, ReadRange, Usage
-from twisted_kv.state_machine.key_ranges import rest_after
+from twisted_kv.state_machine.commands import (
+    DatabaseUsage,
+    KeyRange,
+    OtherRange,
+    PageAt,
+    RangePage,
+    ReadAt,
+    ReadRange,
+    Usage,
+)
+from twisted_kv.state_machine.key_ranges import end_of_prefix, rest_after
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_table import KeyTable
@@ -26,18 +35,17 @@ ENTRY_BYTES: Final = 128
 """Counted for each entry of a PageAt, besides its key and value."""
 
 
-def read_range(
-    query: ReadRange, copies: ShardTable, shards: int, visible: Callable[[str], bool] | None = None
-) -> RangePage:
+def read_range(query: ReadRange, copies: ShardTable, shards: int, readable: Iterable[str] | None = None) -> RangePage:
     """Return the next page, with those of the other ranges as long as there is room.
 
     Args:
         copies: the shards of the group.
         shards: number of shards of the cluster.
-        visible: returns whether the caller may read a key; None: all.
+        readable: the prefixes that the caller may read, in ascending order and without overlap; None: all.
     """
-    if query.what == "usage" and visible is None:
+    if query.what == "usage" and readable is None:
         return _read_usage(query, copies)
+    visible = None if readable is None else [(prefix, end_of_prefix(prefix)) for prefix in readable]
     common = _ShardReader(query.shards, copies, shards, visible)
     page = common.page(query, query.bytes_max, query.length_max)
     if not query.others:
@@ -104,15 +112,24 @@ def read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
     return PageAt(tuple(entries), count, min(oldest, revision), keys.revision, keys.bytes)
 
 
+def _within(ranges: list[KeyRange], start: str, end: str | None) -> list[KeyRange]:
+    """Return the parts of some ranges that lie within another one."""
+    return [
+        (max(start, low), end if high is None else high if end is None else min(end, high))
+        for low, high in ranges
+        if (high is None or start < high) and (end is None or low < end)
+    ]
+
+
 class _ShardReader:
     """Reads ranges of keys of some shards.
 
     Attributes:
-        keys, characters: how many keys were read for the last page, also if they are not visible, and their size.
+        keys, characters: how many keys were read for the last page, including skipped ones, and their size.
     """
 
     def __init__(
-        self, requested: Iterable[int], copies: ShardTable, shards: int, visible: Callable[[str], bool] | None
+        self, requested: Iterable[int], copies: ShardTable, shards: int, visible: list[KeyRange] | None
     ) -> None:
         requested, serving = frozenset(requested), copies.serving
         self._serving = serving
@@ -124,8 +141,7 @@ class _ShardReader:
         self._is_sorted = self._order is not None and self._order.advance()
         self._locks = [locks for shard in served if (locks := serving[shard].contents.keys.locks).rows]
         self._visible = visible
-        if 1 < len(served) < len(serving):
-            self._visible = lambda name: shard_of(name, shards) in served and (visible is None or visible(name))
+        self._has_other_shards = 1 < len(served) < len(serving)
         self.keys = self.characters = 0
 
     def page(self, query: ReadRange | OtherRange, bytes_max: int, length_max: int = 0) -> RangePage:
@@ -145,10 +161,15 @@ class _ShardReader:
         self.keys = self.characters = 0
         if self._order is None or not self._is_sorted:
             return RangePage((), (), 0, None if self._order is None else bounds, self._missing)
-        if what == "count" and self._visible is None:
+        if what == "count" and self._visible is None and not self._has_other_shards:
             return RangePage((), (), self._order.count(*bounds), None, self._missing)
         count = PAGE_KEYS_MAX if what == "count" else max(1, min(query.keys_max, PAGE_KEYS_MAX))
-        names, last = self._next_names(self._order.range(*bounds, query.reverse), count)
+        if self._visible is None:
+            names, last = self._next_names(self._order.range(*bounds, query.reverse), count)
+        else:  # unreadable keys are never visited, since ``rest`` reveals the last visited key
+            parts = [self._order.range(start, end, query.reverse) for start, end in _within(self._visible, *bounds)]
+            names, last = self._next_names(chain.from_iterable(parts[::-1] if query.reverse else parts), count)
+            self.keys += len(parts)
         values: list[Any] = []
         if what == "items" or what == "entries":
             values = self._values(names, bytes_max, what == "entries", length_max)
@@ -159,18 +180,18 @@ class _ShardReader:
         return RangePage(() if what == "count" else tuple(names), tuple(values), len(names), rest, self._missing)
 
     def _next_names(self, found: Iterator[str], count: int) -> tuple[list[str], str | None]:
-        """Return the next visible names, up to ``count``, and that after which the next page begins; None: at the end.
+        """Return the next names, up to ``count``, and that after which the next page begins; None: at the end.
 
-        Of many names that are not visible, only PAGE_KEYS_MAX are checked.
+        Of many names in shards that were not requested, only PAGE_KEYS_MAX are checked.
         """
         names: list[str] = []
-        if self._visible is None:
+        if self._visible is None and not self._has_other_shards:
             names += islice(found, count + 1)
             self.keys = len(names)
             return names[:count], names[count - 1] if len(names) > count else None
         for name in found:
             self.keys += 1
-            if self._visible(name):
+            if not self._has_other_shards or shard_of(name, self._shards) in self._served:
                 names.append(name)
             if len(names) == count or self.keys == PAGE_KEYS_MAX:
                 return names, name
