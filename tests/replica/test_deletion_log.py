@@ -19,6 +19,7 @@ from twisted_kv.replica.handlers.deletion_log import BURST_LINES, SUMS_MAX, Dele
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
 from twisted_kv.state_machine.commands import RestoreReport
 from twisted_kv.state_machine.group import extents
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.slow
@@ -186,3 +187,12 @@ def test_a_stopping_member_logs_at_once_and_escapes_the_prefix(events):
         rf"Mass deletion: user:app deleted 4 keys under '{{a}}\n\x1b{'b' * 95}' in group 7, starting 1 s ago"
     ]
     assert not member.clock.getDelayedCalls()
+
+
+def test_the_restore_of_a_tagged_prefix_needs_no_other_group(cluster, events):
+    clerk = cluster.clerk()
+    owners = cluster.run(clerk.configuration()).shards
+    prefix = next(tag for number in range(99) if owners[shard_of(tag := f"{{{number}}}", len(owners))] != owners[0])
+    cluster.kill(*cluster.groups[owners[0]])
+    cluster.run(clerk.router.report_restore(RestoreReport("started", "today", (prefix,), 1, 0), 10))
+    assert [event["prefixes"] for event in events] == [[prefix]]

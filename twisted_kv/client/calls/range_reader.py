@@ -191,10 +191,11 @@ class RangeReader:
         return await self._ask_all(shards, ask, deadline)
 
     async def report_restore(self, report: RestoreReport, deadline: float) -> None:
-        """Have the leader of the first shard log a restore."""
-        await self._router.count_shards(deadline)
+        """Have the leader of the first shard that a restore uses log it. Other groups may be down."""
+        count = await self._router.count_shards(deadline)
+        shard = min([shard_of(each, count) if has_whole_tag(each) else 0 for each in report.prefixes], default=0)
         query = ReadRange((), "", "", False, 0, 0, "count", self._router.caller, self._router.cluster, restore=report)
-        await self._read_shard(0, query, RangePage, deadline)
+        await self._read_shard(shard, query, RangePage, deadline)
 
     async def _read_shard(
         self, shard: int, query: Scan | ReadRange | ReadSteps | ReadAt, kind: type[T], deadline: float
