@@ -76,15 +76,16 @@ class Pair:
         return self._parts.ask_controllers is not None and (record.has_left or (is_pair and record.core_id > 0))
 
     async def _watch(self) -> None:
-        parts, heard, ticks = self._parts, None, 0
+        parts, heard, ticks, has_leader = self._parts, None, 0, False
         # Ticks, not seconds: after a pause of this process the messages of the other one may not be read yet.
         while self._is_voter_of_pair and not self._stopped:
             await deferLater(parts.clock, TICK_SECONDS)
             ticks -= 1
+            # The leader's last message and the loss of its connection can fall into the same tick.
+            had_leader, has_leader = has_leader, self._replica.standing.leader != NOBODY
             if heard != self._epochs.heard:
                 heard, self._problem = self._epochs.heard, ""
-                has_leader = self._replica.standing.leader != NOBODY
-                ticks = parts.election_ticks * (1 if has_leader else TIMEOUTS_WITHOUT_LEADER)
+                ticks = parts.election_ticks * (1 if has_leader or had_leader else TIMEOUTS_WITHOUT_LEADER)
             if (ticks <= 0 or self._record.has_left) and self._is_voter_of_pair and not await self._go_on_alone():
                 await deferLater(parts.clock, RETRY_SECONDS)
         self._is_watching = False
