@@ -29,7 +29,14 @@ from twisted_kv.client.routing.failed_attempts import (
     is_silence,
     outcome_unknown,
 )
-from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, KnownServer, LeaderMonitor, LeaderRoute
+from twisted_kv.client.routing.leader_monitor import (
+    CHECK_SECONDS,
+    SLOW_LINK_BYTES_PER_SECOND,
+    SUSPECT_SECONDS,
+    KnownServer,
+    LeaderMonitor,
+    LeaderRoute,
+)
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.errors import KVError, Reason, by_name, reason_in
@@ -302,7 +309,14 @@ class LeaderClient:
         return -inf if self._waiting else min([attempt.answer_due for attempt in self._in_flight], default=inf)
 
     def _bytes_in_flight(self, server: KnownServer) -> int:
-        return sum([attempt.size for attempt in self._in_flight if attempt.route.server is server])
+        """Return the unanswered bytes, less what even a slow link has transferred before the first check."""
+        own = [attempt for attempt in self._in_flight if attempt.route.server is server]
+        if not own:
+            return 0
+        passed = self._clock.seconds() - max([attempt.sent_at for attempt in own])
+        return max(
+            0, sum([attempt.size for attempt in own]) - int(min(passed, SUSPECT_SECONDS) * SLOW_LINK_BYTES_PER_SECOND)
+        )
 
     def _on_route(self, route: LeaderRoute | None) -> None:
         reason = "another server leads" if self.monitor.is_confirmed else failure_text(self.monitor.failure)

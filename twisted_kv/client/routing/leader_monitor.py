@@ -102,7 +102,7 @@ class LeaderMonitor:
 
     Args:
         answer_due: returns when the first answer to a waiting request is due; infinity if no request waits.
-        bytes_in_flight: returns the size of the requests that a server has not answered yet.
+        bytes_in_flight: returns how many bytes may still be in transit to a server.
         on_route: called with each route that was found, and with None if the route has no connection.
         on_failing: called repeatedly, with backoff, while ``is_failing`` and requests wait.
         extra_seconds: added to each time limit, if the servers are known to be distant.
