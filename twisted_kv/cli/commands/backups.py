@@ -369,6 +369,7 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
     write_manifest(archive.manifest, options.as_json)
     if not options.as_json:
         render.write_line(f"the backup of {archive.manifest.begun} is complete and undamaged; it has {users} users")
+        render.write_line(f"it ended at {archive.manifest.ended}")
     return ExitStatus.DONE
 
 
@@ -495,7 +496,7 @@ class _Restore:
             f"{plan.keys - plan.same - plan.replaced} more"
         )
         if not (self.is_confirmed or ask_for("replace", "to go on")):
-            raise CommandRefused("nothing was changed; --yes goes on without the question")
+            raise CommandRefused("nothing was changed; --yes skips this prompt")
 
     async def _begin(self, clients: CommandClients, configuration: Configuration) -> None:
         clerk, manifest, timeout = clients.clerk, self._manifest, self._timeout
@@ -569,9 +570,9 @@ class _Restore:
                 f"{found.missing} are missing, and {found.expired} have expired"
             )
             if finds_added:
-                render.write_line(f"{found.added} were added to the cluster")
+                render.write_line(f"{found.added} keys in the cluster are not in the backup")
             if found.examples:
-                render.write_line(f"not as in the backup are, for example, {', '.join(map(quote, found.examples))}")
+                render.write_line(f"keys that differ include {', '.join(map(quote, found.examples))}")
             if self.users:
                 differing = ", ".join(wrong_users) or "none"
                 render.write_line(f"{len(self.users)} users in the backup; missing or different: {differing}")
