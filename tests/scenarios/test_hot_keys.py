@@ -12,6 +12,8 @@ from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import coordinator
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.state_machine.group import spanning_transactions
+from twisted_kv.transport.protocol import SHARD_LOCK
 
 pytestmark = pytest.mark.slow
 
@@ -120,11 +122,16 @@ def test_excess_callers_get_a_definite_error_with_the_key_and_cost_no_throughput
             return bank.clerk.transaction(add, timeout=1.0)
         return bank.transfer(bank.ann, bank.bob, timeout=1.0)
 
+    shared = [bank.bob] if kind == "read and write" else [bank.ann, bank.bob]
     few, errors = run_callers(bank, call, 6, 4.0)
     assert few and not errors
     many, errors = run_callers(bank, call, 150, 4.0)
     assert len(many) > 0.85 * len(few)
-    assert errors and [str(each) for each in errors if not each.definite or repr(bank.bob) not in str(each)] == []
+    assert (
+        errors
+        and [str(each) for each in errors if not each.definite or not any(repr(key) in str(each) for key in shared)]
+        == []
+    )
 
 
 def test_a_conflict_on_another_key_does_not_stop_the_purchases_on_the_counter(bank):
@@ -140,3 +147,38 @@ def test_a_conflict_on_another_key_does_not_stop_the_purchases_on_the_counter(ba
 
     bank.cluster.run(bank.clerk.transaction(buy))
     assert len(seconds) == 2 and seconds[1] < 0.1
+
+
+def test_opposite_transfers_share_the_keys_fairly(bank):
+    done, end = {bank.ann: 0, bank.bob: 0}, bank.cluster.now + 3
+
+    async def repeat(source, target):
+        while bank.cluster.now < end:
+            await bank.transfer(source, target, timeout=2.0)
+            done[source] += 1
+
+    pairs = [(bank.ann, bank.bob), (bank.bob, bank.ann)] * 20
+    bank.cluster.run(gatherResults([bank.cluster.start(repeat(*pair)) for pair in pairs]))
+    assert min(done.values()) > 0.6 * max(done.values())
+
+
+def test_a_condition_stays_true_while_later_groups_vote(bank):
+    bank.withheld.add(SHARD_LOCK)
+    swap = bank.clerk.transact([Is(bank.ann, value="10")], [Put(bank.ann, "0"), Increment(bank.bob)])
+    bank.cluster.pass_time(0.1)
+    added = bank.clerk.increment(bank.ann)
+    bank.cluster.pass_time(0.1)
+    bank.deliver()
+    assert bank.cluster.run(swap) and bank.cluster.run(added) == 1
+
+
+def test_a_short_timeout_aborts_no_other_transaction_of_its_batch(bank):
+    calls = [bank.transfer(bank.ann, bank.bob, timeout=timeout) for timeout in [10.0] * 30 + [0.2]]
+    ended = bank.cluster.run(DeferredList(calls, consumeErrors=True))
+    assert [succeeded for succeeded, _ in ended] == [True] * 30 + [False] and count_aborts(bank) == 1
+
+
+def test_a_burst_that_exceeds_the_room_in_its_home_is_retried_soon(bank, monkeypatch):
+    monkeypatch.setattr(spanning_transactions, "OPEN_MAX", 10)
+    calls = [bank.transfer(bank.ann, bank.key_in(101, f"order{n}-"), timeout=0.6) for n in range(25)]
+    assert all(bank.cluster.run(gatherResults(calls)))

@@ -25,6 +25,7 @@ KEY_IS_LOCKED: Final = "other transactions have locked "
 QUEUE_IS_FULL: Final = "too many transactions are waiting for "
 """Clerks look for these three in the text of that refusal. A key follows each of them."""
 TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
+CONTENDED: Final = "Contended"
 SMALL_BYTES_MAX: Final = 256 * KIB
 """A larger transaction is neither concluded nor redirected."""
 
@@ -145,12 +146,27 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
         seconds: the leader may hold a request of LockParts so long, until one of them can be locked.
         is_probe: the LockParts take no lock. The outcome of each is Done(None), or LOCKED if it would meet an old lock.
             A server that does not know this field locks them.
+        explains: the sender understands the outcome ``contended`` in place of LOCKED.
     """
 
     steps: Annotated[tuple[CommitStep, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
     cluster: str = ""
     seconds: float = 0.0
     is_probe: bool = False
+    explains: bool = False
+
+
+def contended(key: str, rivals: int) -> Refused:
+    """Return the outcome of a LockPart that has to wait for a key, which this many transactions want."""
+    return Refused(CONTENDED, f"{rivals} {key}")
+
+
+def contention_in(outcome: object) -> tuple[str, int] | None:
+    """Return the arguments of ``contended``; None for any other outcome."""
+    if not isinstance(outcome, Refused) or outcome.error != CONTENDED:
+        return None
+    rivals, _, key = outcome.text.partition(" ")
+    return key, int(rivals)
 
 
 # ── rows ───────────────────────────────────────────────────────────────────────────────────────────
@@ -192,11 +208,15 @@ class ReadDecisions(msgspec.Struct, frozen=True, array_like=True, tag="rd"):
     """Read the results of transactions that were Undecided. Result: an Outcome for each.
 
     That is the stored result, Undecided, or a WrongGroup, after which the operation must be sent again.
+
+    Attributes:
+        seconds: for each, the time within which it must be decided for the client to learn that; empty: not given.
     """
 
     ids: Annotated[tuple[TransactionId, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
     caller: str = ""
     cluster: str = ""
+    seconds: tuple[float, ...] = ()
 
 
 _Keys = Annotated[tuple[str, ...], msgspec.Meta(max_length=TURN_KEYS_MAX)]

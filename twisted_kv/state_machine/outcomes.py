@@ -33,15 +33,12 @@ class WrongGroup(msgspec.Struct, frozen=True, array_like=True, tag="wg"):
         gid: the group that serves the shard as far as this one knows; 0: unknown, ask the controllers.
         is_locked: a transaction has locked a key. Older clients ignore this field, and so send the request again.
         shard: in the outcome of a step of two-phase commit, the shard that is not served.
-        key, rivals: in the outcome of a LockPart, its most contended key, and how many transactions want that.
     """
 
     num: int
     gid: int
     is_locked: bool = False
     shard: int = -1
-    key: str | None = None
-    rivals: int = 0
 
 
 class Expired(msgspec.Struct, frozen=True, array_like=True, tag="ex"):

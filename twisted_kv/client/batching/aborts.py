@@ -7,16 +7,16 @@ from typing import Final
 
 from twisted_kv.client.batching.pending_calls import Call
 from twisted_kv.interfaces import Random
-from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, FULL_KEY_QUEUE
-from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT
+from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, FULL_HOME, FULL_KEY_QUEUE
+from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT, TOO_MANY_OPEN
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.transactions import with_redirects
 
 HOMES_MAX: Final = 1000
-RETRY_SECONDS_MIN: Final = 1.5
-RETRY_SHARE_MIN: Final = 1 / 3
-"""A transaction that waited in vain for a key is retried only if it has this much time, or this share of its timeout,
-left. A later attempt could still be undecided at the deadline."""
+SPARE_SECONDS: Final = 0.5
+SPARE_SHARE: Final = 1 / 8
+"""A contended transaction is retried only if it has this much time, or this share of its timeout, left. A later attempt
+could still be undecided at the deadline. Behind a long queue it needs four times as much."""
 
 
 class Aborts:
@@ -35,22 +35,31 @@ class Aborts:
         homes = self._homes
         return max([key for key in keys if key in homes], key=homes.__getitem__, default=None) if homes else None
 
-    def prepare_retry(self, call: Call, text: str, now: float) -> float | None:
-        """Return the delay before an aborted call is retried; None if it is left to time out."""
-        call.last_failure, delay = text, 0.0
+    def prepare_retry(self, call: Call, text: str, now: float, write_seconds: float) -> float | None:
+        """Return the delay before an aborted call is retried; None if it is left to time out.
+
+        ``write_seconds`` is how long the last write to its group took. A transaction needs three writes.
+        """
+        call.last_failure = text
         if text.startswith(REDIRECT):
             assert isinstance(call.value, bytes)
             call.key, call.value = text.removeprefix(REDIRECT), with_redirects(call.value, False)
             call.last_failure = KEY_IS_LOCKED + quote(call.key)
             self._remember(call.key)
-        elif QUEUE_IS_FULL in text:
-            delay = FULL_KEY_QUEUE.delay(call.waits, self._random)
-            call.waits += 1
+            return 0.0
+        spare = min(SPARE_SECONDS, SPARE_SHARE * call.timeout)
+        if text.startswith(QUEUE_IS_FULL):
+            backoff, spare = FULL_KEY_QUEUE, 4 * spare
+        elif KEY_IS_LOCKED in text:
+            backoff = ABORTED_TRANSACTION
+        elif TOO_MANY_OPEN in text:
+            backoff = FULL_HOME
         else:
-            delay = ABORTED_TRANSACTION.delay(0, self._random)
-            if KEY_IS_LOCKED not in text:
-                return delay
-        return delay if call.deadline - now - delay > min(RETRY_SECONDS_MIN, RETRY_SHARE_MIN * call.timeout) else None
+            return ABORTED_TRANSACTION.delay(0, self._random)
+        spare = max(spare, min(3 * write_seconds, call.timeout / 2))
+        delay, usable = backoff.delay(call.waits, self._random), call.deadline - now - spare
+        call.waits += 1
+        return min(delay, usable) if usable > 0 else None
 
     def _remember(self, key: str) -> None:
         self._count += 1

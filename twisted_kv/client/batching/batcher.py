@@ -75,7 +75,7 @@ class IRouter(Protocol):
     def retry_later(self, call: Call) -> None:
         """Retry the call a little later."""
 
-    def on_aborted(self, call: Call, text: str) -> None:
+    def on_aborted(self, call: Call, text: str, write_seconds: float) -> None:
         """Retry a transaction that its coordinator has aborted or had no room for."""
 
     def session_of(self, shard: int) -> Session:
@@ -140,6 +140,7 @@ class Batcher(ABC):
         # The duration of the last request of the current backlog, and how many requests shared that time.
         self._request_seconds = 0.0
         self._sharing = 1
+        self._last_answer_seconds = 0.0
         self._was_large = False
         self.level = 0
 
@@ -240,6 +241,7 @@ class Batcher(ABC):
 
     def _measure(self, answer: Any, request: Request, seconds: float, in_flight: int) -> None:
         if type(answer) is Outcomes:
+            self._last_answer_seconds = seconds
             # A request that was not executed has spent all its time waiting for other clients.
             self._request_seconds, self._sharing = seconds, in_flight if Done in map(type, answer.outcomes) else 1
         elif seconds + DEADLINE_MARGIN_SECONDS >= request.seconds_max:  # it would have taken even longer

@@ -324,8 +324,8 @@ class KeyRouter:
             self._retry_timer.start(UNSERVED_SHARD.longest, self._retry_waiting, None)
         self._refresh()
 
-    def on_aborted(self, call: Call, text: str) -> None:
-        delay = self.aborts.prepare_retry(call, text, self.clock.seconds())
+    def on_aborted(self, call: Call, text: str, write_seconds: float) -> None:
+        delay = self.aborts.prepare_retry(call, text, self.clock.seconds(), write_seconds)
         if delay:
             pause = self._controllers.sleep(delay)
             ensureDeferred(pause).addCallback(lambda _: None if call.settled else self.route(call))

@@ -7,7 +7,14 @@ from typing import Any, ClassVar, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, IRouter, Request, count_answers
+from twisted_kv.client.batching.batcher import (
+    KEY_LOCKED,
+    RETRY_MARGIN_SECONDS,
+    Batcher,
+    IRouter,
+    Request,
+    count_answers,
+)
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -27,7 +34,6 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     DECISION_READS,
-    QUEUE_IS_FULL,
     TOO_MANY_OPEN,
     ReadDecisions,
 )
@@ -76,7 +82,12 @@ class WriteBatcher(Batcher):
 
     def _encode_ids(self, calls: list[Call]) -> bytes:
         ids = [(call.shard, session.number, call.sequence) for call in calls if (session := call.session) is not None]
-        return DECISION_READS.encode(ReadDecisions(tuple(ids), self._router.caller, self._router.cluster))
+        # An abort takes about as long to reach this client as its last write took.
+        now, abort_seconds = self._clock.seconds(), self._last_answer_seconds + RETRY_MARGIN_SECONDS
+        seconds = [max(call.deadline - now - min(abort_seconds, call.timeout / 4), 1e-3) for call in calls]
+        return DECISION_READS.encode(
+            ReadDecisions(tuple(ids), self._router.caller, self._router.cluster, tuple(seconds))
+        )
 
     def _can_send(self, call: Call) -> bool:
         if call.sequence:
@@ -114,14 +125,16 @@ class WriteBatcher(Batcher):
                 # Servers do not store this refusal as a result, so the same ids can be used again.
                 call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
                 if outcome.text.endswith(TOO_MANY_OPEN):
-                    self._router.on_aborted(call, f"{QUEUE_IS_FULL}the shard of {quote(call.key)}: {outcome.text}")
+                    self._router.on_aborted(
+                        call, f"{outcome.text} (the shard of {quote(call.key)})", self._last_answer_seconds
+                    )
                 else:
                     self._router.retry_later(call)
             elif outcome.error == ABORTED:
                 # The abort is stored in the session, so no attempt with these ids can have an effect any more.
                 call.retry_after, call.maybe_executed = None, False
                 call.clear_ids()
-                self._router.on_aborted(call, outcome.text)
+                self._router.on_aborted(call, outcome.text, self._last_answer_seconds)
             else:
                 call.refuse(outcome)
         count_answers(calls, executed)

@@ -315,7 +315,8 @@ class Attempts:
         began = self._clock.seconds()
         # The oldest call gets the next turn. Under overload, no turn would be of use if it waited until its deadline.
         share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began))
-        spare = max(self._margin, share, MARGIN_SECONDS_MIN)
+        commit_seconds = min(self._router.hot_keys.commit_seconds, (self._deadline - self._began) / 4)
+        spare = max(self._margin, share, 2.5 * commit_seconds, MARGIN_SECONDS_MIN)
         await turn.take(wanted, self._deadline - spare / 2, spare / 2)
         if turn.is_late:
             self._margin = inf
@@ -323,7 +324,7 @@ class Attempts:
                 self._function, [key for key in self._contended if key in wanted.written], self._work_seconds
             )
         elif turn.has_waited:
-            self._margin = max(spare / 3, MARGIN_SECONDS_MIN)
+            self._margin = max(self._margin * 2 / 3, spare / 3, 1.5 * commit_seconds, MARGIN_SECONDS_MIN)
         waited = self._clock.seconds() - began  # that is not the time of the function
         attempt.began += waited
         attempt.validated_at += waited
@@ -346,6 +347,7 @@ class Attempts:
                 is_valid = await self._router.commit(attempt.conditions(), attempt.steps, number, self.timeout())
                 if turn is not None:
                     turn.end(attempt.entries)
+                    self._router.hot_keys.note_commit(self._clock.seconds() - ended)
             else:
                 is_valid = await self._validate(attempt)
         finally:

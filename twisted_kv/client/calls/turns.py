@@ -11,6 +11,7 @@ keys than before, or if its data exceed the limits of one transaction.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Container, Hashable, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -132,6 +133,16 @@ class HotKeys:
         self._clock = clock
         # (function, key) → until when it is hot, and how long the function took. The oldest come first.
         self._known: dict[tuple[Hashable, str], tuple[float, float]] = {}
+        self._commits: deque[float] = deque(maxlen=3)
+
+    @property
+    def commit_seconds(self) -> float:
+        """The shortest duration of the last few commits that had a turn; 0 if there was none."""
+        return min(self._commits, default=0.0)
+
+    def note_commit(self, seconds: float) -> None:
+        """Record the duration of a commit that had a turn."""
+        self._commits.append(seconds)
 
     def add(self, function: Hashable, keys: Iterable[str], work_seconds: float) -> None:
         """Remember keys for HOT_SECONDS from now."""

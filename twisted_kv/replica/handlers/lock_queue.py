@@ -16,17 +16,16 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, Protocol
 
-from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
 from twisted_kv.scheduling.tasks import Timer
-from twisted_kv.state_machine.commit_commands import TransactionId
+from twisted_kv.state_machine.commit_commands import TransactionId, contended
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
-from twisted_kv.state_machine.outcomes import LOCKED, WrongGroup
+from twisted_kv.state_machine.outcomes import LOCKED, Outcome
 
 _COPIED_NAMES_MAX: Final = 100
 _NO_KEYS: Final = Footprint()
@@ -150,7 +149,7 @@ class LockQueue:
         self._reservations -= 1
         self._admit_soon()
 
-    def explain(self, call: QueuedCall) -> WrongGroup:
+    def explain(self, call: QueuedCall) -> Outcome:
         """Return the outcome of a call that was not admitted, with the most contended of its first keys."""
         others = [other for other in self._lasting_calls() if other is not call]
         rivals: dict[str, int] = {}
@@ -161,7 +160,7 @@ class LockQueue:
             if writers or self._reserved.excludes(access) or self._spanning.is_locked(access, call.shards):
                 rivals[key] = 1 + self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
         hottest = max(rivals, key=rivals.__getitem__, default=None)
-        return LOCKED if hottest is None else replace(LOCKED, key=hottest, rivals=rivals[hottest])
+        return LOCKED if hottest is None else contended(hottest, rivals[hottest])
 
     def _lasting_calls(self) -> list[QueuedCall]:
         return [call for request in self._lasting for call in self._requests[request]]

@@ -148,6 +148,8 @@ class TransactionHandlers(Handlers):
             return submit(write)
 
         done = self._turns.hold(calls, seconds, seconds_left, execute)
+        if write.end_permit:
+            self._queue.admit()
         # A write that waits gives up its permit and asks again later, unless it has many keys and is behind a
         # transaction that makes progress.
         has_few_keys = write.is_large_value or not write.extents
@@ -301,6 +303,7 @@ class TransactionHandlers(Handlers):
         calls = [self._exclusive(part.new_call()) for part in checked]
 
         refused: dict[int, Outcome] = {}
+        explain = self._queue.explain if command.explains else lambda _: LOCKED
 
         def vote() -> Work[Any]:
             votes: list[Outcome] = []
@@ -320,9 +323,7 @@ class TransactionHandlers(Handlers):
         def log() -> Deferred[Any]:
             pairs = [*zip(steps, calls, strict=True)]
             is_needed = [call.is_admitted and spanning.needs_lock(step.id, call.shards) for step, call in pairs]
-            refused.update(
-                {place: self._queue.explain(call) for place, call in enumerate(calls) if not call.is_admitted}
-            )
+            refused.update({place: explain(call) for place, call in enumerate(calls) if not call.is_admitted})
             if may_be_long(extents):
                 has_begun = is_own or any(spanning.has_lock(step.id, call.shards) for step, call in pairs)
                 refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))

@@ -9,6 +9,7 @@ as in Spanner, would need a trusted clock or a central counter, for which every 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -49,6 +50,7 @@ from twisted_kv.state_machine.commit_commands import (
     ReadDecisions,
     Tokens,
     TransactionId,
+    contention_in,
 )
 from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
 from twisted_kv.state_machine.group.extents import piece_keys
@@ -166,15 +168,16 @@ class Coordinator:
         """Call ``on_end`` when one of a client's open transactions ends here; return False if one is not known yet.
 
         Args:
-            seconds_left: how long the client still waits; 0: unknown.
+            seconds_left: the shortest time left, from a client that is too old to give each one; 0: unknown.
         """
         known = [self._votings[id_] for id_ in query.ids if id_ in self._votings]
         own = [voting for voting in known if voting.row.caller == query.caller]
+        given = dict(zip(query.ids, query.seconds, strict=False))
         for voting in own:
             voting.on_end = [*voting.on_end[-SUBSCRIBERS_MAX + 1 :], on_end]
-            if seconds_left > 0:
-                voting.deadline = self._clock.seconds() + seconds_left
-                if _LOCKED in voting.waits_for.values():
+            if (seconds := given.get(voting.id, seconds_left)) > 0:
+                voting.deadline = self._clock.seconds() + seconds
+                if _has_met_lock(voting):
                     self._watch_deadline(voting)
         return len(own) == len(query.ids)
 
@@ -269,7 +272,8 @@ class Coordinator:
             del self._votings[id_]
             self._blind.remove(blind)
             self._deadlines.drop(voting)
-            self._release(voting)
+            if not isinstance(sys.exc_info()[1], GeneratorExit):  # the garbage collector must not resume the others
+                self._release(voting)
 
     def _begin_voting(self, id_: TransactionId, row: Begun) -> Work[Voting]:
         size = len(row.transaction)
@@ -375,8 +379,8 @@ class Coordinator:
             voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
             return
         voting.waits_for[gid] = _reason(outcome)
-        if type(outcome) is WrongGroup and outcome.key in voting.shards and self._is_open(voting.id):
-            await self._on_contention(voting, outcome.key, outcome.rivals)
+        if (contention := contention_in(outcome)) and self._is_open(voting.id):
+            await self._on_contention(voting, *contention)
         # A part does not wait in a queue that is full.
         if voting.waits_for[gid] != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
             await deferLater(self._clock, RETRY_SECONDS)
@@ -464,8 +468,23 @@ class Coordinator:
             return False
         if not all(map(self._machine.serves, shards)) or not self._machine.held.isdisjoint(shards):
             return False
+        if not await self._gains_by_reserving(voting, shards):
+            return False
         voting.reserved_keys = await self._reservations.count_keys(voting.parts[shards])
         return voting.reserved_keys <= piece_keys()
+
+    async def _gains_by_reserving(self, voting: Voting, shards: tuple[int, ...]) -> bool:
+        """While later groups vote, a lock keeps conditions true, and orders the rivals for another group's key fairly.
+
+        That matters more than the saved commit, unless the part has a hot key.
+        """
+        wanted = self._queues.key_of(voting.id)
+        is_serial = wanted is not None and wanted in self._blind and voting.shards[wanted] not in voting.votes
+        is_last = all(shard in voting.votes or shard in shards for shard in voting.shards.values())
+        if is_last or not (is_serial or voting.parts[shards].when):
+            return True
+        await deferLater(self._clock, 0)  # the transactions that began in the same entry count too
+        return self._own_heat(voting) >= HOT_FACTOR * max(1, self._queues.length(wanted or ""))
 
     async def _conclude(self, voting: Voting) -> None:
         """Log the decision with the reserved part. If that has moved or was locked meanwhile, lock it instead."""
@@ -492,14 +511,16 @@ class Coordinator:
     async def _on_contention(self, voting: Voting, key: str, rivals: int) -> None:
         """Redirect a transaction to a key of another group that others want too, or queue it for that key."""
         voting.locked_key, gid, follows = key, self._sender.gid_of(voting.shards[key]), voting.hints.follows_redirect
-        if follows and voting.concludes and gid != self._gid and self._is_hot(voting, key, rivals):
+        if gid == self._gid:
+            return
+        if follows and voting.concludes and max(rivals, self._blind.count(key)) >= HOT_FACTOR * self._own_heat(voting):
             await self._abort(voting, REDIRECT + key)
             return
         if key == self._queues.key_of(voting.id):
             return
         self._queues.leave(voting.id)
         # The transactions in the queue may be waiting for its turn.
-        if gid == self._gid or key not in voting.written or voting.hints.turn or not voting.queues_left:
+        if key not in voting.written or voting.hints.turn or not voting.queues_left:
             return
         if follows is not None and self._queues.length(key) >= QUEUED_MAX:
             await self._abort(voting, QUEUE_IS_FULL + quote(key))
@@ -509,9 +530,10 @@ class Coordinator:
         if not at_front.called and not voting.votes:
             await self._wait_in_queue(voting, gid, at_front)
 
-    def _is_hot(self, voting: Voting, key: str, rivals: int) -> bool:
-        own = [self._blind.count(each) for each, shard in voting.shards.items() if self._machine.serves(shard)]
-        return max(rivals, self._blind.count(key)) >= HOT_FACTOR * max([1, *own])
+    def _own_heat(self, voting: Voting) -> int:
+        """Return how many open transactions write the most popular key that a transaction has in this group."""
+        own = [self._blind.count(key) for key, shard in voting.shards.items() if self._machine.serves(shard)]
+        return max([1, *own])
 
     async def _wait_in_queue(self, voting: Voting, gid: int, at_front: Deferred[None]) -> None:
         began = self._clock.seconds()
@@ -532,8 +554,9 @@ class Coordinator:
     def _on_deadline(self, voting: Voting) -> None:
         if self._clock.seconds() < voting.gives_up_at:  # it has left the queue
             self._watch_deadline(voting)
-        elif _LOCKED in voting.waits_for.values() and self._is_open(voting.id):
-            self._run(self._abort, voting, "")
+        elif voting.waits_for and self._is_open(voting.id):
+            key, cause = voting.locked_key, QUEUE_IS_FULL if voting.is_queued else KEY_IS_LOCKED
+            self._run(self._abort, voting, "" if key is None else cause + quote(key))
 
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
 
@@ -560,8 +583,14 @@ class Coordinator:
         return outcome
 
 
+def _has_met_lock(voting: Voting) -> bool:
+    return voting.locked_key is not None or _LOCKED in voting.waits_for.values()
+
+
 def _reason(outcome: Outcome) -> str:
     """Return why a group has not voted."""
+    if contention_in(outcome):
+        return _LOCKED
     if type(outcome) is WrongGroup:
         return _LOCKED if outcome.is_locked else "a shard is moving"
     return outcome.text if type(outcome) is Refused else _SILENT

@@ -143,7 +143,7 @@ class StepSender:
 
     async def _request(self, gid: int, batch: _Batch, seconds: float = 0.0, is_probe: bool = False) -> None:
         steps = tuple([step for step, _, _ in batch])
-        answer = await self._call(gid, CommitSteps(steps, self._machine.cluster, seconds, is_probe))
+        answer = await self._call(gid, CommitSteps(steps, self._machine.cluster, seconds, is_probe, explains=True))
         outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
         self.silent.discard(gid)
         if not outcomes:

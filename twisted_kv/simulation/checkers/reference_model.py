@@ -54,6 +54,7 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart
+from twisted_kv.state_machine.group import spanning_transactions
 from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
@@ -142,7 +143,9 @@ class ReferenceModel:
             if operation.verb == "x":
                 transaction = TRANSACTIONS.decode(operation.value)
                 keys += [part.key for part in transaction.parts()]
-                run = partial(self._execute_spanning, transaction, write.caller, machine, isinstance(write, Begin))
+                run = partial(
+                    self._execute_spanning, shard, transaction, write.caller, machine, isinstance(write, Begin)
+                )
             shards = {shard_of_key(key, len(configuration.shards)) for key in keys}
             if shards & self._forgotten:
                 self.forget(shards)  # it is unknown what the transaction writes to the others
@@ -160,11 +163,14 @@ class ReferenceModel:
             if shard not in self._forgotten:
                 self._compare_keys(shard, sorted(names), machine, name)
 
-    def _execute_spanning(self, transaction: Transaction, caller: str, machine: Any, is_long: bool) -> Outcome:
+    def _execute_spanning(
+        self, home: int, transaction: Transaction, caller: str, machine: Any, is_long: bool
+    ) -> Outcome:
         keys_of = partial(self._keys_of, machine)
         shards = {shard_of_key(part.key, len(machine.configuration.shards)) for part in transaction.parts()}
         if is_long or not shards <= machine.serving:
-            return UNDECIDED
+            limit = spanning_transactions.OPEN_MAX if machine.level >= 4 else min(spanning_transactions.OPEN_MAX, 256)
+            return UNDECIDED if len(self._shard(home).begun) < limit else _OVERLOADED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
         return execute_together(transaction, keys_of, machine.configuration.value_bytes_max, caller, full=machine.full)
@@ -517,7 +523,7 @@ class _ShardModel:
             outcome = self.keys.execute(*request, value_bytes_max, caller, full)
         if outcome is UNDECIDED:
             self.begun[operation.session, operation.sequence] = (request, caller)
-        elif outcome is not LOCKED:
+        elif outcome is not LOCKED and outcome is not _OVERLOADED:
             answers[operation.sequence] = (request, outcome)
         return outcome
 

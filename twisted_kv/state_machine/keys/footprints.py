@@ -68,8 +68,11 @@ def access_of(parts: Sequence[Condition | Step], leases: Collection[int] = ()) -
 
 
 def blind_writes(transaction: Transaction) -> Footprint:
-    """Return the keys that a transaction writes whatever their revision. Such writes cannot make each other fail."""
-    read = {each.key for each in transaction.when if each.fact == "revision" and each.relation == "="}
+    """Return the keys that a transaction writes without expecting one exact state.
+
+    Such writes do not make each other fail.
+    """
+    read = {each.key for each in transaction.when if each.relation == "="}
     keys = [step.key for step in transaction.then if step.verb not in READ_VERBS and step.key not in read]
     return Footprint(dict.fromkeys(keys))
 
