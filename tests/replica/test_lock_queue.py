@@ -57,3 +57,13 @@ def test_a_lock_that_waits_for_a_backup_delays_no_other_call():
     key.is_paused = True
     key.send("put 2")
     assert [*key.running] == ["put 1", "put 2"]
+
+
+def test_a_deposed_leader_empties_a_long_queue_without_recursion():
+    key, ended = Key(), []
+    for _ in range(600):
+        call = QueuedCall(Access.exclusive(Footprint(("k",))))
+        key.queue.run([call], 1, key.queue.admit).addCallback(ended.append)
+    key.queue._is_leader = lambda: False
+    key.queue.admit()
+    assert len(ended) == 600

@@ -42,6 +42,8 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, Rejected
 
 SESSION_FULL_RETRY_SECONDS: Final = 0.1
+SERIAL_CALLS_MAX: Final = 16
+"""Transactions that are decided one at a time wait in small requests, since each decision repeats its whole request."""
 
 
 class WriteBatcher(Batcher):
@@ -141,7 +143,10 @@ class WriteBatcher(Batcher):
         if locked:
             self._hold(locked, KEY_LOCKED, "write", self._encode)
         if undecided:
-            self._hold(undecided, "the transaction waits for other groups", "decisions", self._encode_ids)
+            size = SERIAL_CALLS_MAX if executed == 1 and undecided[0].is_held else len(undecided)
+            for first in range(0, len(undecided), size):
+                some = undecided[first : first + size]
+                self._hold(some, "the transaction waits for other groups", "decisions", self._encode_ids)
 
     def _on_expired(self, call: Call) -> None:
         """Handle a lost session: the call continues in a new one, unless an earlier attempt may have been executed."""

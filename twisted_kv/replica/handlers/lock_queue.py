@@ -11,6 +11,7 @@ The queue is needed for fairness and for backups; the state machine checks the l
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -120,6 +121,8 @@ class LockQueue:
         self._timers: dict[Deferred[Any], IDelayedCall | None] = {}
         self._is_paused = is_paused
         self._next_pass = Timer(long_polls.clock)
+        self._ready: OrderedDict[Deferred[Any], None] = OrderedDict()
+        self._is_starting = False
         self._reserved = AccessSet()
         self._reserved_blind = FootprintSet()
         self._reservations = 0
@@ -189,8 +192,15 @@ class LockQueue:
         if not self._timers:
             return
         is_leading = self._is_leader() and not self._long_polls.is_closed
-        for request in self._find_ready() if is_leading else [*self._timers]:
-            self._start(request)
+        self._ready.update(dict.fromkeys(self._find_ready() if is_leading else self._timers))
+        if self._is_starting:  # each request may call this method, which would nest as deeply as the queue is long
+            return
+        self._is_starting = True
+        try:
+            while self._ready:
+                self._start(self._ready.popitem(last=False)[0])
+        finally:
+            self._is_starting = False
 
     def _admit_soon(self) -> None:
         """Each pass examines the whole queue, so all changes in one iteration of the reactor share one."""

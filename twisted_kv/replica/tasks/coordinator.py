@@ -141,7 +141,7 @@ class Coordinator:
         self._doubting = 0
         self._reservations = reservations
         self._queues = KeyQueues()
-        self._blind = FootprintSet()
+        self._written, self._blind = FootprintSet(), FootprintSet()
         self._deadlines: Deadlines[Voting] = Deadlines(clock, self._on_deadline)
         self.on_voted: Callable[[Voted], None] = lambda _: None
         self._checks = Periodic(clock, CHECK_SECONDS, self._check)
@@ -252,6 +252,7 @@ class Coordinator:
         all_shards = sorted({*voting.shards.values()})
         blind = blind_writes(voting.transaction) if voting.written else Footprint()
         self._blind.add(blind)
+        self._written.add(Footprint(voting.written))
         try:
             while self._is_open(id_):
                 left = [shard for shard in all_shards if shard not in voting.votes and shard not in voting.reserved]
@@ -271,6 +272,7 @@ class Coordinator:
         finally:
             del self._votings[id_]
             self._blind.remove(blind)
+            self._written.remove(Footprint(voting.written))
             self._deadlines.drop(voting)
             if not isinstance(sys.exc_info()[1], GeneratorExit):  # the garbage collector must not resume the others
                 self._release(voting)
@@ -484,7 +486,9 @@ class Coordinator:
         if is_last or not (is_serial or voting.parts[shards].when):
             return True
         await deferLater(self._clock, 0)  # the transactions that began in the same entry count too
-        return self._own_heat(voting) >= HOT_FACTOR * max(1, self._queues.length(wanted or ""))
+        # Most rivals with conditions on one key are bound to fail, and should not do so one at a time.
+        rivals = self._blind if voting.hints.turn else self._written
+        return self._own_heat(voting, rivals) >= HOT_FACTOR * max(1, self._blind.count(wanted or ""))
 
     async def _conclude(self, voting: Voting) -> None:
         """Log the decision with the reserved part. If that has moved or was locked meanwhile, lock it instead."""
@@ -513,7 +517,11 @@ class Coordinator:
         voting.locked_key, gid, follows = key, self._sender.gid_of(voting.shards[key]), voting.hints.follows_redirect
         if gid == self._gid:
             return
-        if follows and voting.concludes and max(rivals, self._blind.count(key)) >= HOT_FACTOR * self._own_heat(voting):
+        if (
+            follows
+            and voting.concludes
+            and max(rivals, self._blind.count(key)) >= HOT_FACTOR * self._own_heat(voting, self._written)
+        ):
             await self._abort(voting, REDIRECT + key)
             return
         if key == self._queues.key_of(voting.id):
@@ -530,9 +538,9 @@ class Coordinator:
         if not at_front.called and not voting.votes:
             await self._wait_in_queue(voting, gid, at_front)
 
-    def _own_heat(self, voting: Voting) -> int:
+    def _own_heat(self, voting: Voting, writes: FootprintSet) -> int:
         """Return how many open transactions write the most popular key that a transaction has in this group."""
-        own = [self._blind.count(key) for key, shard in voting.shards.items() if self._machine.serves(shard)]
+        own = [writes.count(key) for key, shard in voting.shards.items() if self._machine.serves(shard)]
         return max([1, *own])
 
     async def _wait_in_queue(self, voting: Voting, gid: int, at_front: Deferred[None]) -> None:
