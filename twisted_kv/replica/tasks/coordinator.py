@@ -380,11 +380,11 @@ class Coordinator:
         if type(outcome) is Undecided:  # the group has locked some more keys (replica/handlers/long_parts)
             voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
             return
-        voting.waits_for[gid] = _reason(outcome)
+        reason = voting.waits_for[gid] = _reason(outcome)
         if (contention := contention_in(outcome)) and self._is_open(voting.id):
             await self._on_contention(voting, *contention)
         # A part does not wait in a queue that is full.
-        if voting.waits_for[gid] != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
+        if reason != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
             await deferLater(self._clock, RETRY_SECONDS)
 
     async def _count_vote(self, voting: Voting, encoded: bytes, is_slow: bool) -> None:
