@@ -1,6 +1,6 @@
 """Transfers between two keys, in several interleaved placements: ``python -m benchmarks.loads.transfers TASK``.
 
-Each caller has its own accounts, so transfers do not wait for each other, except in those with common keys. The
+Each caller has its own accounts, so transfers do not wait for each other, unless the placement has shared keys. The
 process prints a TransferSample as JSON after each turn.
 """
 

@@ -182,3 +182,21 @@ def test_a_burst_that_exceeds_the_room_in_its_home_is_retried_soon(bank, monkeyp
     monkeypatch.setattr(spanning_transactions, "OPEN_MAX", 10)
     calls = [bank.transfer(bank.ann, bank.key_in(101, f"order{n}-"), timeout=0.6) for n in range(25)]
     assert all(bank.cluster.run(gatherResults(calls)))
+
+
+def test_a_burst_that_just_fits_into_its_timeout_succeeds(bank):
+    def burst(timeout):
+        began = bank.cluster.now
+        bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob, timeout=timeout) for _ in range(100)]))
+        return bank.cluster.now - began
+
+    burst(1.25 * burst(10.0))
+    assert bank.balances() == [-190, 210, 10]
+
+
+def test_a_reservation_that_waits_for_a_dead_group_delays_locks_for_two_seconds_at_most(bank):
+    bank.cluster.kill(*bank.cluster.groups[102])
+    doomed = DeferredList([bank.transfer(bank.ann, bank.eve, timeout=5.0) for _ in range(2)], consumeErrors=True)
+    while not doomed.called:
+        assert bank.cluster.run(bank.transfer(bank.bob, bank.ann), 2.0)
+        bank.cluster.pass_time(0.2)

@@ -311,20 +311,29 @@ class Attempts:
     def _new_turn(self, work_seconds: float, delays_locks: bool) -> Turn:
         return self._router.new_turn(turn_seconds(work_seconds, self._lost_turns), delays_locks, self._began)
 
+    def _commit_seconds(self) -> float:
+        return min(self._router.hot_keys.commit_seconds, (self._deadline - self._began) / 4)
+
+    def _spare_seconds(self) -> float:
+        """Return how long before its deadline the call stops waiting for a turn.
+
+        The oldest call gets the next turn. Under overload, no turn would be of use if it waited until its deadline.
+        """
+        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began))
+        return max(self._margin, share, 2.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
+
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()
-        # The oldest call gets the next turn. Under overload, no turn would be of use if it waited until its deadline.
-        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began))
-        commit_seconds = min(self._router.hot_keys.commit_seconds, (self._deadline - self._began) / 4)
-        spare = max(self._margin, share, 2.5 * commit_seconds, MARGIN_SECONDS_MIN)
-        await turn.take(wanted, self._deadline - spare / 2, spare / 2)
+        await turn.take(wanted, self._deadline - MARGIN_SECONDS_MIN / 2, self._spare_seconds)
         if turn.is_late:
             self._margin = inf
             self._router.hot_keys.add(
                 self._function, [key for key in self._contended if key in wanted.written], self._work_seconds
             )
         elif turn.has_waited:
-            self._margin = max(self._margin * 2 / 3, spare / 3, 1.5 * commit_seconds, MARGIN_SECONDS_MIN)
+            self._margin = max(
+                self._margin * 2 / 3, self._spare_seconds() / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN
+            )
         waited = self._clock.seconds() - began  # that is not the time of the function
         attempt.began += waited
         attempt.validated_at += waited

@@ -12,7 +12,7 @@ keys than before, or if its data exceed the limits of one transaction.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Container, Hashable, Iterable
+from collections.abc import Callable, Collection, Container, Hashable, Iterable
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -68,8 +68,8 @@ class Turn:
         self.number = request.number
         self.has_waited = self.is_refused = self.is_late = False
 
-    async def take(self, wanted: Wanted, deadline: float, margin: float = 0.0) -> None:
-        """Wait for the turn on further keys, at most until ``margin`` seconds before the deadline.
+    async def take(self, wanted: Wanted, deadline: float, margin: Callable[[], float] = lambda: 0.0) -> None:
+        """Wait for the turn on further keys, at most until ``margin()`` seconds before the deadline.
 
         The groups are asked in the order in which transactions lock them, so that the two cannot wait for each other.
         """
@@ -101,9 +101,9 @@ class Turn:
             if not any(key in committed for key in keys):
                 leader.send(KV_WAIT, self._encode(TakeTurn(self.number), 0.0))
 
-    async def _ask(self, leader: LeaderClient, request: TakeTurn, deadline: float, margin: float) -> bool:
+    async def _ask(self, leader: LeaderClient, request: TakeTurn, deadline: float, margin: Callable[[], float]) -> bool:
         while (now := self._clock.seconds()) < deadline:
-            body = self._encode(replace(request, age=now - self._began), max(0.0, deadline - margin - now))
+            body = self._encode(replace(request, age=now - self._began), max(0.0, deadline - margin() - now))
             try:
                 answer, _ = await leader.call(KV_WAIT, body, deadline, False)
             except Closed:
@@ -114,7 +114,7 @@ class Turn:
             self.has_waited |= outcome != Done(False) and outcome != Done()
             if type(outcome) is Done:
                 return outcome.value is not None
-            if self._clock.seconds() >= deadline - margin:
+            if self._clock.seconds() >= deadline - margin():
                 self.is_late = True
                 break
         return False

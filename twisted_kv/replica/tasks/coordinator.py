@@ -140,7 +140,7 @@ class Coordinator:
         self._doubted_until: dict[int, float] = {}
         self._doubting = 0
         self._reservations = reservations
-        self._queues = KeyQueues()
+        self._queues = KeyQueues(clock.seconds)
         self._written, self._blind = FootprintSet(), FootprintSet()
         self._deadlines: Deadlines[Voting] = Deadlines(clock, self._on_deadline)
         self.on_voted: Callable[[Voted], None] = lambda _: None
@@ -557,11 +557,12 @@ class Coordinator:
 
     def _watch_deadline(self, voting: Voting) -> None:
         if voting.deadline < inf:
-            self._deadlines.add(voting, voting.gives_up_at)
+            self._deadlines.add(voting, voting.gives_up_at(voting.is_queued))
 
     def _on_deadline(self, voting: Voting) -> None:
-        if self._clock.seconds() < voting.gives_up_at:  # it has left the queue
-            self._watch_deadline(voting)
+        wait = self._queues.seconds_to_drain(voting.locked_key or "") if voting.is_queued else 0.0
+        if self._clock.seconds() + wait < (latest := voting.gives_up_at(is_early=False)):
+            self._deadlines.add(voting, latest)
         elif voting.waits_for and self._is_open(voting.id):
             key, cause = voting.locked_key, QUEUE_IS_FULL if voting.is_queued else KEY_IS_LOCKED
             self._run(self._abort, voting, "" if key is None else cause + quote(key))

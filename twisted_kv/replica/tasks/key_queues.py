@@ -6,8 +6,10 @@ here, where they hold no lock, send no request and are not aborted. So additiona
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Callable, Iterable
 from itertools import islice
+from math import inf
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -21,7 +23,10 @@ ACTIVE_MAX: Final = 4
 class KeyQueues:
     """The queues of one leader. A transaction is in at most one of them."""
 
-    def __init__(self) -> None:
+    def __init__(self, seconds: Callable[[], float]) -> None:
+        self._seconds = seconds
+        # Key → when the last few transactions have left the front of its queue.
+        self._departures: dict[str, deque[float]] = {}
         self._queues: dict[str, dict[TransactionId, Deferred[None]]] = {}
         self._keys: dict[TransactionId, str] = {}
 
@@ -34,6 +39,11 @@ class KeyQueues:
         if not self._queues:
             return None
         return max([key for key in keys if key in self._queues], key=self.length, default=None)
+
+    def seconds_to_drain(self, key: str) -> float:
+        """Return how long the whole queue of a key would take at its recent rate; infinity if that is unknown."""
+        times = self._departures.get(key, deque())
+        return self.length(key) * (self._seconds() - times[0]) / len(times) if len(times) > ACTIVE_MAX else inf
 
     def key_of(self, id_: TransactionId) -> str | None:
         """Return the key in whose queue a transaction is."""
@@ -55,6 +65,9 @@ class KeyQueues:
         proceeding = [queue.pop(id_), *islice(queue.values(), ACTIVE_MAX)]
         if not queue:
             del self._queues[key]
+            self._departures.pop(key, None)
+        elif proceeding[0].called:
+            self._departures.setdefault(key, deque(maxlen=2 * ACTIVE_MAX)).append(self._seconds())
         for each in proceeding:
             if not each.called:
                 each.callback(None)

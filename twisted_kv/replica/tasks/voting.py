@@ -77,14 +77,13 @@ class Voting:
         """Whether others may be waiting for it."""
         return bool(self.votes or self.reserved)
 
-    @property
-    def gives_up_at(self) -> float:
-        """When it stops waiting for a key, so that its client learns of the abort in time.
+    def gives_up_at(self, is_early: bool) -> float:
+        """Return when it stops waiting for a key, so that its client learns of the abort in time.
 
-        It leaves a key's queue earlier. Otherwise, under overload, every lock would go to a transaction without time.
+        It leaves a long queue early. Otherwise, under overload, every lock would go to a transaction without time.
         """
         margin = min(MARGIN_SECONDS_MAX + self.extra_seconds, MARGIN_SHARE * (self.deadline - self.began))
-        return self.deadline - (margin if self.is_queued else margin / 2)
+        return self.deadline - (margin if is_early else margin / 2)
 
     def advance(self, now: float, seconds: float) -> None:
         """Note some progress, and allow so much time for the next."""

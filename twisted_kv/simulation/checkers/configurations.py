@@ -31,6 +31,7 @@ from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     Abandon,
     AdminCommand,
+    Arrive,
     Change,
     ChangeHosts,
     Claim,
@@ -60,6 +61,7 @@ class ConfigurationChecker:
         self.newest_num_seen = 0
         self._report = report
         self._on_abandoned = on_abandoned
+        self._older: set[tuple[int, int]] = set()
         self._known: list[Configuration] = []
         self._latest = (0, 0)
         self._claims: dict[tuple[int, int], Any] = {}
@@ -118,10 +120,13 @@ class ConfigurationChecker:
             if holder and source and view.holders[shard] == source and after and after.sources[shard] != holder:
                 shards[shard], holders[shard] = source.gid, source
                 sources[shard] = self._known[source.num].sources[shard]
-                gids.add(holder.gid)
-        return len(gids) <= 1 and view == replace(made, shards=(*shards,), holders=(*holders,), sources=(*sources,))
+                gids.add((holder.gid, holder.joined))
+        is_older = len(gids) <= 1 and gids <= self._older
+        return is_older and view == replace(made, shards=(*shards,), holders=(*holders,), sources=(*sources,))
 
     def _on_first_applied(self, value: Any, reply: Any, newest: Configuration, machine: Any) -> None:
+        if isinstance(value, Arrive) and value.level < 4:
+            self._older.add((value.gid, value.joined))
         """Check a command at the first controller that applies it."""
         if not self._known:
             self._known.append(newest)
