@@ -59,7 +59,7 @@ def sums_of(values):
 TEXTS = st.lists(st.sampled_from([*"a/:{}\n\uffff", "{etcd:", "queue/", "queue/{"]), max_size=6).map("".join)
 
 
-@settings(derandomize=True, deadline=None)
+@settings(deadline=None)
 @given(TEXTS, TEXTS, st.integers(0, 8))
 def test_all_keys_under_a_level_have_that_level(key, suffix, length):
     """The server relies on this when it skips to the end of a prefix."""
@@ -68,7 +68,7 @@ def test_all_keys_under_a_level_have_that_level(key, suffix, length):
 
 
 @pytest.mark.slow
-@settings(derandomize=True, deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=300)
 @given(st.lists(st.text("a/:\r", max_size=6) | TEXTS, max_size=3), st.integers(0, 3))
 def test_the_levels_of_many_keys_are_those_of_each(keys, length):
     assert next_levels(keys, length) == [next_level(key, length) for key in keys]
