@@ -28,7 +28,7 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
 )
 from twisted_kv.state_machine.feature_level import MOVES_LEVEL
-from twisted_kv.state_machine.move_commands import Freeze, PullRows
+from twisted_kv.state_machine.move_commands import Drop, Freeze, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.shards.shard import CHANGE_LOG_SPACE
 
@@ -240,6 +240,18 @@ def test_a_parked_shard_is_offered_until_its_move_is_committed():
     assert source.phases() == {(0, 1): "leaving"} and not source.machine.is_frozen(0, 1)
     controllers.change(Leave((2,)))
     assert controllers.follow(source).phases() == {(0, 1): "parked"}
+    controllers.change(join(1))
+    assert controllers.follow(source).phases() == {(0, 5): "serving"}
+
+
+def test_an_offered_copy_is_not_deleted_for_a_later_move():
+    """A recovered group is in this state if its lost servers had applied further configurations."""
+    controllers = Controllers()
+    controllers.change(Leave((1, 2, 3)))
+    controllers.change(join(2))
+    source = controllers.group(1)
+    assert source.apply(Drop(0, 1, 1, 2, CLUSTER)) == Done(False)
+    controllers.change(Leave((2,)))
     controllers.change(join(1))
     assert controllers.follow(source).phases() == {(0, 5): "serving"}
 

@@ -62,7 +62,7 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_default
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag="d"):
     """Delete a copy that its destination has stored: LEAVING becomes ABSENT.
 
-    Result: Done(True), also if the copy was deleted before; Done(False) if it is not LEAVING yet: try again later;
+    Result: Done(True), also if the copy was deleted before; Done(False) if it is not frozen yet: try again later;
     Refused if the copy goes to another group than ``taker``.
 
     ``gid`` and ``taker`` as in PullRows; in the log, ``gid`` has no meaning.

@@ -29,7 +29,7 @@ from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
-from twisted_kv.state_machine.move_commands import PULLS, Drop, PullAnswer, PullRows
+from twisted_kv.state_machine.move_commands import PULLS, Drop, Freeze, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import COPY_BITS, Batch, Cursor
 from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.sessions import COUNTER_ROW, counters_after_loss
@@ -147,6 +147,9 @@ class RecoveredShards:
                 if taker is None or not await self._has_taken(copy.shard, taker, newest):
                     continue
                 if await self._is_kept(copy.shard, copy.num, taker):
+                    if self._machine.level >= MOVES_LEVEL:  # the copy may only be offered
+                        freeze = Freeze(copy.shard, copy.num, taker=copy.taker)
+                        await self._replica.submit(GROUP_COMMANDS.encode(freeze))
                     drop = Drop(copy.shard, copy.num, self._gid, copy.taker.gid, self._machine.cluster)
                     await self._replica.submit(GROUP_COMMANDS.encode(drop))
         await deferLater(self._clock, TAKEN_SECONDS)

@@ -279,6 +279,12 @@ def _to_absent(state: State, event: Event) -> State:
     return Absent()
 
 
+def _release(state: Leaving, event: Released) -> State:
+    """A recovered group can be asked to delete a copy that its lost servers handed over in a later move. It still needs
+    the copy for the configurations in between, which may cancel the present move."""
+    return Absent() if is_frozen(state) else state
+
+
 def _next_chunk(state: Pulling, event: ChunkReceived) -> State:
     if event.chunk != state.chunk:
         return state
@@ -342,7 +348,7 @@ TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]]
     (Leaving, ChunkReceived): _unchanged,
     (Leaving, LastChunkReceived): _unchanged,
     (Leaving, Frozen): _freeze,
-    (Leaving, Released): _to_absent,
+    (Leaving, Released): _release,
     (Parked, StartedEmpty): None,
     (Parked, Gained): None,
     (Parked, Regained): _to_serving,
