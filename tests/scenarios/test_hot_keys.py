@@ -10,7 +10,7 @@ from twisted_kv import Enqueue, Increment, Is, Put
 from twisted_kv.client.calls import router
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.replica import running_member
-from twisted_kv.replica.tasks import coordinator
+from twisted_kv.replica.tasks import contention
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.group import spanning_transactions
 from twisted_kv.transport.protocol import SHARD_LOCK
@@ -111,7 +111,7 @@ def test_opposite_transfers_do_not_deadlock(bank):
 @pytest.mark.parametrize("kind", ["two counters", "full queue", "read and write"])
 def test_excess_callers_get_a_definite_error_with_the_key_and_cost_no_throughput(bank, monkeypatch, kind):
     if kind == "full queue":
-        monkeypatch.setattr(coordinator, "QUEUED_MAX", 20)
+        monkeypatch.setattr(contention, "QUEUED_MAX", 20)
 
     def call(number):
         async def add(tx):
@@ -162,6 +162,21 @@ def test_opposite_transfers_share_the_keys_fairly(bank):
     assert min(done.values()) > 0.6 * max(done.values())
 
 
+@pytest.mark.parametrize("purchasers", [0, 12])
+def test_a_home_with_more_callers_gets_a_larger_share_of_a_key(bank, purchasers):
+    other, numbers, end = bank.cluster.clerk(), count(), bank.cluster.now + 3
+
+    async def repeat(call):
+        while bank.cluster.now < end:
+            assert await call()
+
+    calls = [lambda: bank.transfer(bank.bob, bank.ann, other, 2.0)] * 60
+    calls += [lambda: bank.transfer(bank.ann, bank.bob, timeout=2.0)] * 4
+    calls += [lambda: bank.transfer(bank.ann, bank.key_in(102, f"order{next(numbers)}-"), timeout=2.0)] * purchasers
+    bank.cluster.run(gatherResults([bank.cluster.start(repeat(call)) for call in calls], consumeErrors=True))
+    assert not count_aborts(bank)
+
+
 def test_a_condition_stays_true_while_later_groups_vote(bank):
     bank.withheld.add(SHARD_LOCK)
     swap = bank.clerk.transact([Is(bank.ann, value="10")], [Put(bank.ann, "0"), Increment(bank.bob)])
@@ -190,8 +205,16 @@ def test_a_burst_that_just_fits_into_its_timeout_succeeds(bank):
         bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob, timeout=timeout) for _ in range(100)]))
         return bank.cluster.now - began
 
-    burst(1.25 * burst(10.0))
+    burst(1.1 * burst(10.0))
     assert bank.balances() == [-190, 210, 10]
+
+
+def test_a_burst_that_is_too_large_loses_little_more_than_its_excess(bank):
+    began = bank.cluster.now
+    bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob) for _ in range(100)]))
+    calls = [bank.transfer(bank.ann, bank.bob, timeout=bank.cluster.now - began) for _ in range(130)]
+    errors = [each.value for done, each in bank.cluster.run(DeferredList(calls, consumeErrors=True)) if not done]
+    assert 20 < len(errors) < 40 and all(error.definite for error in errors)
 
 
 def test_a_reservation_that_waits_for_a_dead_group_delays_locks_for_two_seconds_at_most(bank):

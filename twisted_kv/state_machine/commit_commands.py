@@ -147,6 +147,7 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
         is_probe: the LockParts take no lock. The outcome of each is Done(None), or LOCKED if it would meet an old lock.
             A server that does not know this field locks them.
         explains: the sender understands the outcome ``contended`` in place of LOCKED.
+        age: how long the transactions of the LockParts have already waited at their home.
     """
 
     steps: Annotated[tuple[CommitStep, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
@@ -154,6 +155,7 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     seconds: float = 0.0
     is_probe: bool = False
     explains: bool = False
+    age: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
 def contended(key: str, rivals: int) -> Refused:

@@ -4,7 +4,8 @@ Locks and other calls alternate. When a key becomes free, all reads and writes t
 that has waited longest goes, before the reads and writes that have come since. A request that waits for an old lock
 delays nobody, since it may wait for as long as a group is down.
 
-A reservation (replica/handlers/reservations) is admitted like a write, and locks wait until it is released.
+A reservation (replica/handlers/reservations) waits in line with the locks. When it is admitted, the other reservations
+of its keys join it, and locks wait until all are released.
 
 The queue is needed for fairness and for backups; the state machine checks the locks itself.
 """
@@ -28,6 +29,9 @@ from twisted_kv.state_machine.group.spanning_transactions import SpanningTransac
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 from twisted_kv.state_machine.outcomes import LOCKED, Outcome
 
+AGE_SECONDS_MAX: Final = 0.5
+"""The time that a transaction has waited at its home counts here too. Otherwise each home would get the same share of a
+key, however many callers it has. This limit lets a new transaction vote before its home aborts it."""
 _COPIED_NAMES_MAX: Final = 100
 _NO_KEYS: Final = Footprint()
 
@@ -49,6 +53,8 @@ class QueuedCall:
         blind: the ``blind_writes`` of a lock or a reservation.
         turn: the number of the attempt to which it belongs; 0: none.
         has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
+        age: how long its transaction has waited at its home.
+        since: its place in the queue, which is its arrival minus its age.
         behind: the turns of others for which it waits.
         is_next: whether it is a lock or a turn that has reached the head of the queue. Reads and writes that come later
             wait for it, unless it cannot begin for another reason, such as the pause of a backup.
@@ -63,6 +69,8 @@ class QueuedCall:
     blind: Footprint = _NO_KEYS
     turn: int = 0
     has_turn: bool = False
+    age: float = 0.0
+    since: float = 0.0
     behind: Sequence[ITurn] = ()
     is_next: bool = False
     is_admitted: bool = False
@@ -176,6 +184,9 @@ class LockQueue:
         request: Deferred[Any] = Deferred()
         request.addCallback(lambda _: execute()).addBoth(self._leave, request)
         self._requests[request], self._timers[request] = calls, None
+        now = self._long_polls.clock.seconds()
+        for call in calls:
+            call.since = now - min(call.age, AGE_SECONDS_MAX)
         if calls and not calls[0].is_quick:
             self._lasting[request] = None
         if seconds > 0 and len(self._timers) <= HELD_MAX and not self._long_polls.is_closed:
@@ -214,18 +225,13 @@ class LockQueue:
         conflicts neither with them nor with a call that has waited longer.
         """
         calls = [(request, call) for request, some in self._requests.items() for call in some]
-        ready: dict[Deferred[Any], None] = {}
-        locking, following, quick, waiting = _Calls(), _Calls(), _Calls(self._reserved), _Calls()
+        calls.sort(key=lambda each: (not each[1].is_next, each[1].since))
+        locking, quick, waiting = _Calls(), _Calls(self._reserved), _Calls()
         for _, call in calls:
             if call.is_next and call.is_admitted:
                 locking.add(call)
+        ready = self._admit_quick(calls, locking)
         for _, call in calls:
-            if call.is_next and not call.is_admitted and self._may_begin(call, locking, waiting):
-                following.add(call)
-        for request, call in calls:
-            if call.is_quick and not call.is_admitted and not following.excludes(call) and self._is_free(call, locking):
-                call.is_admitted = True
-                ready[request] = None
             if call.is_quick and call.is_admitted:
                 quick.add(call)
         for request, call in calls:
@@ -239,6 +245,27 @@ class LockQueue:
             if call is not calls[-1][1] and (call.is_admitted or not self._ages.is_behind_old_lock(call.access)):
                 (locking if call.is_admitted else waiting).add(call)
         return [*ready]
+
+    def _admit_quick(self, calls: list[tuple[Deferred[Any], QueuedCall]], locking: _Calls) -> dict[Deferred[Any], None]:
+        """Admit the reads, writes and reservations that can begin now, and return their requests."""
+        ready: dict[Deferred[Any], None] = {}
+        following, older, reserving, nobody = _Calls(), _Calls(), _Calls(), _Calls()
+        has_reservations = any(call.is_reservation for _, call in calls)
+        for request, call in calls:
+            if call.is_admitted:
+                continue
+            if not call.is_quick:
+                if (call.is_next or has_reservations) and self._may_begin(call, locking, nobody):
+                    (following if call.is_next else older).add(call)
+                continue
+            if call.is_reservation and not call.has_turn and older.excludes(call) and not reserving.excludes(call):
+                continue
+            if not following.excludes(call) and self._is_free(call, locking):
+                call.is_admitted = True
+                ready[request] = None
+                if call.is_reservation:
+                    reserving.add(call)
+        return ready
 
     def _may_begin(self, call: QueuedCall, locking: _Calls, waiting: _Calls) -> bool:
         if call.locks_for is not None:

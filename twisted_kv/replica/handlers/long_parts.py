@@ -73,9 +73,10 @@ class CheckedPart:
         self.left: dict[int, tuple[Transaction, Extent]] = {}
         self.votes = ShardVotes(level)
 
-    def new_call(self) -> QueuedCall:
+    def new_call(self, age: float) -> QueuedCall:
         """Return a call that has not been in the lock queue yet."""
-        return QueuedCall(self.call.access, self.call.shards, self.step.id, blind=self.call.blind, turn=self.call.turn)
+        call = self.call
+        return QueuedCall(call.access, call.shards, self.step.id, blind=call.blind, turn=call.turn, age=age)
 
 
 class LongParts(Handlers):

@@ -42,11 +42,12 @@ class Reservations:
         return extent.keys
 
     def reserve(
-        self, id_: TransactionId, part: Transaction, shards: Collection[int], turn: int, seconds: float
+        self, id_: TransactionId, part: Transaction, shards: Collection[int], turn: int, seconds: float, age: float
     ) -> Deferred[Outcome]:
         """Reserve a part within ``seconds``. Fires with Done, or with the outcome for a locked key."""
         access = access_of(part.when + part.then + part.otherwise)
-        call = self._turns.mark(QueuedCall(access, shards, is_reservation=True, blind=blind_writes(part), turn=turn))
+        call = QueuedCall(access, shards, is_reservation=True, blind=blind_writes(part), turn=turn, age=age)
+        self._turns.mark(call)
 
         def answer() -> Deferred[Outcome]:
             if not call.is_admitted:

@@ -300,7 +300,7 @@ class TransactionHandlers(Handlers):
         extents = [part.extent for part in checked]
         await self._keys.prepare(extents)
         spanning = self._machine.spanning
-        calls = [self._exclusive(part.new_call()) for part in checked]
+        calls = [self._exclusive(part.new_call(command.age)) for part in checked]
 
         refused: dict[int, Outcome] = {}
         explain = self._queue.explain if command.explains else lambda _: LOCKED

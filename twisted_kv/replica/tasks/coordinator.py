@@ -25,18 +25,15 @@ from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.handlers.long_work import LongWork
 from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.replica.tasks.key_queues import KeyQueues
+from twisted_kv.replica.tasks.contention import Contention
 from twisted_kv.replica.tasks.step_sender import StepSender
-from twisted_kv.replica.tasks.voting import Voting
-from twisted_kv.scheduling.deadlines import Deadlines
+from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, Outcome, Refused, Undecided, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     KEY_IS_LOCKED,
-    QUEUE_IS_FULL,
-    REDIRECT,
     SMALL_BYTES_MAX,
     VOTES,
     AskHome,
@@ -55,9 +52,8 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
 from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.group.spanning_transactions import LEVEL_3_OPEN_MAX, OPEN_MAX
+from twisted_kv.state_machine.group.spanning_transactions import LEVEL_3_OPEN_MAX
 from twisted_kv.state_machine.group.votes import decision
-from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.slices import Work
 from twisted_kv.state_machine.transactions import (
@@ -81,15 +77,10 @@ DOUBT_SECONDS = 30.0
 PROBE_SECONDS: Final = 0.1
 DOUBTING_MAX = LEVEL_3_OPEN_MAX // 2
 """So many transactions wait for doubted groups. Further ones are aborted, so that their homes have room for others."""
-QUEUED_MAX = OPEN_MAX // 2
-"""The same limit for the transactions that wait for one key."""
 SUBSCRIBERS_MAX: Final = 4
 """A client has one request for each result, but late copies of its earlier ones can follow that."""
-HOT_FACTOR = 3
-"""A transaction is redirected to a key that this many times more transactions want than any of its keys here."""
 
 _SILENT: Final = "it has not answered"
-_LOCKED: Final = KEY_IS_LOCKED + "them"
 
 
 class Voted(NamedTuple):
@@ -140,9 +131,7 @@ class Coordinator:
         self._doubted_until: dict[int, float] = {}
         self._doubting = 0
         self._reservations = reservations
-        self._queues = KeyQueues(clock.seconds)
-        self._written, self._blind = FootprintSet(), FootprintSet()
-        self._deadlines: Deadlines[Voting] = Deadlines(clock, self._on_deadline)
+        self._contention = Contention(gid, machine, sender, clock, self._votings, self._give_up)
         self.on_voted: Callable[[Voted], None] = lambda _: None
         self._checks = Periodic(clock, CHECK_SECONDS, self._check)
 
@@ -177,8 +166,8 @@ class Coordinator:
             voting.on_end = [*voting.on_end[-SUBSCRIBERS_MAX + 1 :], on_end]
             if (seconds := given.get(voting.id, seconds_left)) > 0:
                 voting.deadline = self._clock.seconds() + seconds
-                if _has_met_lock(voting):
-                    self._watch_deadline(voting)
+                if voting.has_met_lock:
+                    self._contention.watch_deadline(voting)
         return len(own) == len(query.ids)
 
     def oldest_lock(self) -> dict[str, Any] | None:
@@ -240,7 +229,7 @@ class Coordinator:
         self._sender.cancel()
         for running in [*self._running.values()]:
             running.cancel()
-        self._deadlines.stop()
+        self._contention.stop()
         self._ages.clear()
 
     # ── the home ───────────────────────────────────────────────────────────────────────────────────
@@ -250,9 +239,7 @@ class Coordinator:
         voting = self._votings[id_] = await in_turns(self._begin_voting(id_, row), self._clock)
         voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
         all_shards = sorted({*voting.shards.values()})
-        blind = blind_writes(voting.transaction) if voting.written else Footprint()
-        self._blind.add(blind)
-        self._written.add(Footprint(voting.written))
+        self._contention.add(voting)
         try:
             while self._is_open(id_):
                 left = [shard for shard in all_shards if shard not in voting.votes and shard not in voting.reserved]
@@ -271,9 +258,7 @@ class Coordinator:
             self.on_voted(Voted(id_, row.caller, self._clock.seconds() - voting.began, gid, voting.locked_key))
         finally:
             del self._votings[id_]
-            self._blind.remove(blind)
-            self._written.remove(Footprint(voting.written))
-            self._deadlines.drop(voting)
+            self._contention.remove(voting)
             if not isinstance(sys.exc_info()[1], GeneratorExit):  # the garbage collector must not resume the others
                 self._release(voting)
 
@@ -291,7 +276,7 @@ class Coordinator:
     def _release(self, voting: Voting) -> None:
         """Let others pass a transaction that has ended here, and respond to its client."""
         self._end_reservation(voting)
-        self._queues.leave(voting.id)
+        self._contention.queues.leave(voting.id)
         while voting.on_end:
             voting.on_end.pop()()
 
@@ -310,8 +295,8 @@ class Coordinator:
         # To wait for the first group costs others nothing, since the transaction has no lock until that has voted.
         unprobed = [gid for gid in doubted if voting.holds_keys or gid != gids[0]]
         if unprobed or is_silent:
-            self._queues.leave(voting.id)
-        elif voting.locked_key is None and (key := self._queues.longest(voting.written)) is not None:
+            self._contention.queues.leave(voting.id)
+        elif voting.locked_key is None and (key := self._contention.queues.longest(voting.written)) is not None:
             await self._on_contention(voting, key, 0)
             return
         is_slow = voting.is_slow_in_order(len(gids))
@@ -353,18 +338,19 @@ class Coordinator:
 
     async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], is_slow: bool) -> None:
         """Ask one group for its vote, once. Only a part that has met a lock waits in the queue of that group."""
-        began, is_queued = self._clock.seconds(), voting.waits_for[gid] == _LOCKED
+        began, is_queued = self._clock.seconds(), voting.waits_for[gid] == WAITS_FOR_LOCK
         seconds = voting.abort_at - VOTE_SECONDS - began if is_queued else 0.0
         if is_queued and seconds < RETRY_SECONDS:
             await self._time_out(voting.id, voting)
             return
         if is_queued:
-            self._watch_deadline(voting)
+            self._contention.watch_deadline(voting)
+        age = max(0.0, began - voting.began)
         if gid == self._gid and await self._can_reserve(voting, shards):
             part = voting.parts[shards]
-            outcome = await self._reservations.reserve(voting.id, part, shards, voting.hints.turn, seconds)
+            outcome = await self._reservations.reserve(voting.id, part, shards, voting.hints.turn, seconds, age)
         else:
-            outcome = await self._sender.send(gid, voting.step_for(shards), seconds)
+            outcome = await self._sender.send(gid, voting.step_for(shards), seconds, age)
         voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
         if type(outcome) is Done and outcome.value is None:
             voting.reserved = shards
@@ -384,8 +370,32 @@ class Coordinator:
         if (contention := contention_in(outcome)) and self._is_open(voting.id):
             await self._on_contention(voting, *contention)
         # A part does not wait in a queue that is full.
-        if reason != _LOCKED or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
+        if reason != WAITS_FOR_LOCK or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
             await deferLater(self._clock, RETRY_SECONDS)
+
+    async def _on_contention(self, voting: Voting, key: str, rivals: int) -> None:
+        voting.locked_key = key
+        verdict = self._contention.resolve(voting, key, rivals)
+        if isinstance(verdict, str):
+            await self._abort(voting, verdict)
+        elif verdict is not None:
+            await self._wait_in_queue(voting, self._sender.gid_of(voting.shards[key]), verdict)
+
+    async def _wait_in_queue(self, voting: Voting, gid: int, at_front: Deferred[None]) -> None:
+        began = self._clock.seconds()
+        self._end_reservation(voting)
+        voting.is_queued, voting.waits_for = True, {gid: WAITS_FOR_LOCK}
+        voting.advance(inf, 0.0)
+        self._contention.watch_deadline(voting)
+        await at_front
+        voting.is_queued = False
+        await deferLater(self._clock, 0)  # it may leave the queue at once, and the next one too
+        voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
+        voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
+
+    def _give_up(self, voting: Voting, text: str) -> None:
+        if voting.waits_for and self._is_open(voting.id):
+            self._run(self._abort, voting, text)
 
     async def _count_vote(self, voting: Voting, encoded: bytes, is_slow: bool) -> None:
         """``is_slow``: the transaction locks out of order, so in a deadlock it must outlast the other one."""
@@ -421,7 +431,7 @@ class Coordinator:
     async def _abort(self, voting: Voting, text: str = "") -> None:
         if not text:
             gid, reason = min(voting.waits_for.items())
-            if reason == _LOCKED and voting.locked_key is not None:
+            if reason == WAITS_FOR_LOCK and voting.locked_key is not None:
                 reason = KEY_IS_LOCKED + quote(voting.locked_key)
             text = f"group {gid} did not lock the keys of the transaction in time: {reason}"
         named = voting.tokens
@@ -470,25 +480,10 @@ class Coordinator:
             return False
         if not all(map(self._machine.serves, shards)) or not self._machine.held.isdisjoint(shards):
             return False
-        if not await self._gains_by_reserving(voting, shards):
+        if not await self._contention.gains_by_reserving(voting, shards):
             return False
         voting.reserved_keys = await self._reservations.count_keys(voting.parts[shards])
         return voting.reserved_keys <= piece_keys()
-
-    async def _gains_by_reserving(self, voting: Voting, shards: tuple[int, ...]) -> bool:
-        """While later groups vote, a lock keeps conditions true, and orders the rivals for another group's key fairly.
-
-        That matters more than the saved commit, unless the part has a hot key.
-        """
-        wanted = self._queues.key_of(voting.id)
-        is_serial = wanted is not None and wanted in self._blind and voting.shards[wanted] not in voting.votes
-        is_last = all(shard in voting.votes or shard in shards for shard in voting.shards.values())
-        if is_last or not (is_serial or voting.parts[shards].when):
-            return True
-        await deferLater(self._clock, 0)  # the transactions that began in the same entry count too
-        # Most rivals with conditions on one key are bound to fail, and should not do so one at a time.
-        rivals = self._blind if voting.hints.turn else self._written
-        return self._own_heat(voting, rivals) >= HOT_FACTOR * max(1, self._blind.count(wanted or ""))
 
     async def _conclude(self, voting: Voting) -> None:
         """Log the decision with the reserved part. If that has moved or was locked meanwhile, lock it instead."""
@@ -509,63 +504,6 @@ class Coordinator:
     def _end_reservation(self, voting: Voting) -> None:
         voting.reserved = ()
         self._reservations.release(voting.id)
-
-    # ── contended keys ─────────────────────────────────────────────────────────────────────────────
-
-    async def _on_contention(self, voting: Voting, key: str, rivals: int) -> None:
-        """Redirect a transaction to a key of another group that others want too, or queue it for that key."""
-        voting.locked_key, gid, follows = key, self._sender.gid_of(voting.shards[key]), voting.hints.follows_redirect
-        if gid == self._gid:
-            return
-        if (
-            follows
-            and voting.concludes
-            and max(rivals, self._blind.count(key)) >= HOT_FACTOR * self._own_heat(voting, self._written)
-        ):
-            await self._abort(voting, REDIRECT + key)
-            return
-        if key == self._queues.key_of(voting.id):
-            return
-        self._queues.leave(voting.id)
-        # The transactions in the queue may be waiting for its turn.
-        if key not in voting.written or voting.hints.turn or not voting.queues_left:
-            return
-        if follows is not None and self._queues.length(key) >= QUEUED_MAX:
-            await self._abort(voting, QUEUE_IS_FULL + quote(key))
-            return
-        voting.queues_left -= 1
-        at_front = self._queues.join(voting.id, key)
-        if not at_front.called and not voting.votes:
-            await self._wait_in_queue(voting, gid, at_front)
-
-    def _own_heat(self, voting: Voting, writes: FootprintSet) -> int:
-        """Return how many open transactions write the most popular key that a transaction has in this group."""
-        own = [writes.count(key) for key, shard in voting.shards.items() if self._machine.serves(shard)]
-        return max([1, *own])
-
-    async def _wait_in_queue(self, voting: Voting, gid: int, at_front: Deferred[None]) -> None:
-        began = self._clock.seconds()
-        self._end_reservation(voting)
-        voting.is_queued, voting.waits_for = True, {gid: _LOCKED}
-        voting.advance(inf, 0.0)
-        self._watch_deadline(voting)
-        await at_front
-        voting.is_queued = False
-        await deferLater(self._clock, 0)  # it may leave the queue at once, and the next one too
-        voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
-        voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
-
-    def _watch_deadline(self, voting: Voting) -> None:
-        if voting.deadline < inf:
-            self._deadlines.add(voting, voting.gives_up_at(voting.is_queued))
-
-    def _on_deadline(self, voting: Voting) -> None:
-        wait = self._queues.seconds_to_drain(voting.locked_key or "") if voting.is_queued else 0.0
-        if self._clock.seconds() + wait < (latest := voting.gives_up_at(is_early=False)):
-            self._deadlines.add(voting, latest)
-        elif voting.waits_for and self._is_open(voting.id):
-            key, cause = voting.locked_key, QUEUE_IS_FULL if voting.is_queued else KEY_IS_LOCKED
-            self._run(self._abort, voting, "" if key is None else cause + quote(key))
 
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
 
@@ -592,14 +530,10 @@ class Coordinator:
         return outcome
 
 
-def _has_met_lock(voting: Voting) -> bool:
-    return voting.locked_key is not None or _LOCKED in voting.waits_for.values()
-
-
 def _reason(outcome: Outcome) -> str:
     """Return why a group has not voted."""
     if contention_in(outcome):
-        return _LOCKED
+        return WAITS_FOR_LOCK
     if type(outcome) is WrongGroup:
-        return _LOCKED if outcome.is_locked else "a shard is moving"
+        return WAITS_FOR_LOCK if outcome.is_locked else "a shard is moving"
     return outcome.text if type(outcome) is Refused else _SILENT

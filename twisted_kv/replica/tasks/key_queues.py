@@ -40,10 +40,14 @@ class KeyQueues:
             return None
         return max([key for key in keys if key in self._queues], key=self.length, default=None)
 
-    def seconds_to_drain(self, key: str) -> float:
-        """Return how long the whole queue of a key would take at its recent rate; infinity if that is unknown."""
-        times = self._departures.get(key, deque())
-        return self.length(key) * (self._seconds() - times[0]) / len(times) if len(times) > ACTIVE_MAX else inf
+    def members(self, key: str) -> list[TransactionId]:
+        """Return the transactions in the queue of a key, from its front."""
+        return [*self._queues.get(key, ())]
+
+    def seconds_each(self, key: str) -> float:
+        """Return how long a transaction in the queue of a key has taken recently; infinity if that is unknown."""
+        times = self._departures.get(key, ())
+        return (self._seconds() - times[0]) / (len(times) - 1) if len(times) > ACTIVE_MAX else inf
 
     def key_of(self, id_: TransactionId) -> str | None:
         """Return the key in whose queue a transaction is."""

@@ -97,19 +97,25 @@ class StepSender:
         return gid if num == configuration.num else configuration.shards[shard]
 
     def send(
-        self, gid: int, step: CommitStep, seconds: float = 0.0, is_probe: bool = False, weight: int = 0
+        self,
+        gid: int,
+        step: CommitStep,
+        seconds: float = 0.0,
+        age: float = 0.0,
+        is_probe: bool = False,
+        weight: int = 0,
     ) -> Deferred[Outcome]:
         """Send a step once. Fires with its outcome, or with a Refused that says why there is none.
 
         Args:
             seconds: how long a LockPart may wait in the queue of the leader. It then has a request of its own.
-            is_probe: as in CommitSteps.
+            age, is_probe: as in CommitSteps.
             weight: in a batch, a Conclude counts for this many bytes.
         """
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
         if seconds:
-            self._requests.start(self._request(gid, [(step, outcome, weight)], seconds))
+            self._requests.start(self._request(gid, [(step, outcome, weight)], seconds, age))
         elif (gid, kind, is_probe) in self._batches:
             self._batches[gid, kind, is_probe][0].append((step, outcome, weight))
         else:
@@ -141,9 +147,12 @@ class StepSender:
             size += more
         self._requests.start(self._request(gid, batch, is_probe=is_probe))
 
-    async def _request(self, gid: int, batch: _Batch, seconds: float = 0.0, is_probe: bool = False) -> None:
+    async def _request(
+        self, gid: int, batch: _Batch, seconds: float = 0.0, age: float = 0.0, is_probe: bool = False
+    ) -> None:
         steps = tuple([step for step, _, _ in batch])
-        answer = await self._call(gid, CommitSteps(steps, self._machine.cluster, seconds, is_probe, explains=True))
+        command = CommitSteps(steps, self._machine.cluster, seconds, is_probe, explains=True, age=age)
+        answer = await self._call(gid, command)
         outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
         self.silent.discard(gid)
         if not outcomes:

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from twisted_kv.state_machine.commit_commands import Begun, LockPart, Tokens, TransactionId, Vote
+from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, Begun, LockPart, Tokens, TransactionId, Vote
+from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.slices import PASS_WORK, Work
 from twisted_kv.state_machine.transactions import Hints, Transaction, encode_in_turn
 
@@ -15,6 +16,8 @@ IN_ORDER_SECONDS_MAX = 1.5
 """If it would take longer to ask the remaining groups one after the other, all are asked at once."""
 MARGIN_SECONDS_MAX: Final = 1.0
 MARGIN_SHARE: Final = 1 / 4
+WAITS_FOR_LOCK: Final = KEY_IS_LOCKED + "them"
+"""The reason in ``Voting.waits_for`` if a group has not voted because of a lock."""
 
 
 @dataclass(slots=True, eq=False)
@@ -25,6 +28,7 @@ class Voting:
         shards: key → shard.
         extra_seconds: the time that its size and ``--round-trip-ms`` add to each limit.
         written: the keys that it may write; empty unless it is small.
+        blind: the ``blind_writes`` among these.
         concludes: whether the home's group reserves its part instead of locking it.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it has last made progress.
@@ -49,6 +53,7 @@ class Voting:
     extra_seconds: float
     began: float
     written: Sequence[str] = ()
+    blind: Footprint = field(default_factory=Footprint)
     concludes: bool = False
     reserved: tuple[int, ...] = ()
     reserved_keys: int = 0
@@ -76,6 +81,10 @@ class Voting:
     def holds_keys(self) -> bool:
         """Whether others may be waiting for it."""
         return bool(self.votes or self.reserved)
+
+    @property
+    def has_met_lock(self) -> bool:
+        return self.locked_key is not None or WAITS_FOR_LOCK in self.waits_for.values()
 
     def gives_up_at(self, is_early: bool) -> float:
         """Return when it stops waiting for a key, so that its client learns of the abort in time.

@@ -1,0 +1,145 @@
+"""What a coordinator does with transactions that want the same keys: it redirects, queues or aborts them.
+
+These decisions affect only speed and fairness (docs/internals/two-phase-commit.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import inf
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.replica.tasks.key_queues import KeyQueues
+from twisted_kv.replica.tasks.step_sender import StepSender
+from twisted_kv.replica.tasks.voting import Voting
+from twisted_kv.scheduling.deadlines import Deadlines
+from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT, TransactionId
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
+from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
+from twisted_kv.state_machine.quoting import quote
+
+QUEUED_MAX = OPEN_MAX // 2
+"""This many transactions wait for one key. Further ones are aborted, so that their homes have room for others."""
+HOT_FACTOR = 3
+"""A transaction is redirected to a key that this many times more transactions want than any of its keys here."""
+
+
+class Contention:
+    """The keys that the open transactions of one leader write, and their queues.
+
+    Args:
+        votings: the open transactions.
+        give_up: aborts a transaction that has no time left, with this text.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        machine: GroupMachine,
+        sender: StepSender,
+        clock: IReactorTime,
+        votings: Mapping[TransactionId, Voting],
+        give_up: Callable[[Voting, str], None],
+    ) -> None:
+        self._gid = gid
+        self._machine = machine
+        self._sender = sender
+        self._clock = clock
+        self._votings = votings
+        self._give_up = give_up
+        self._written, self._blind = FootprintSet(), FootprintSet()
+        self._deadlines: Deadlines[Voting] = Deadlines(clock, self._on_deadline)
+        self.queues = KeyQueues(clock.seconds)
+
+    def stop(self) -> None:
+        """Stop watching deadlines."""
+        self._deadlines.stop()
+
+    def add(self, voting: Voting) -> None:
+        """Count the keys of a transaction that has begun."""
+        if voting.written:
+            voting.blind = blind_writes(voting.transaction)
+        self._blind.add(voting.blind)
+        self._written.add(Footprint(voting.written))
+
+    def remove(self, voting: Voting) -> None:
+        """Undo ``add``."""
+        self._blind.remove(voting.blind)
+        self._written.remove(Footprint(voting.written))
+        self._deadlines.drop(voting)
+
+    async def gains_by_reserving(self, voting: Voting, shards: tuple[int, ...]) -> bool:
+        """While later groups vote, a lock keeps conditions true, and orders the rivals for another group's key fairly.
+
+        That matters more than the saved commit, unless the part has a hot key.
+        """
+        wanted = self.queues.key_of(voting.id)
+        is_serial = wanted is not None and wanted in self._blind and voting.shards[wanted] not in voting.votes
+        is_last = all(shard in voting.votes or shard in shards for shard in voting.shards.values())
+        if is_last or not (is_serial or voting.parts[shards].when):
+            return True
+        await deferLater(self._clock, 0)  # the transactions that began in the same entry count too
+        # Most rivals with conditions on one key are bound to fail, and should not do so one at a time.
+        rivals = self._blind if voting.hints.turn else self._written
+        return self._own_heat(voting, rivals) >= HOT_FACTOR * max(1, self._blind.count(wanted or ""))
+
+    def resolve(self, voting: Voting, key: str, rivals: int) -> str | Deferred[None] | None:
+        """Redirect a transaction to a key that others want too, or queue it for that key.
+
+        Returns:
+            the text with which to abort it, a Deferred for which it must wait, or None if it asks for the lock now.
+        """
+        follows = voting.hints.follows_redirect
+        if self._sender.gid_of(voting.shards[key]) == self._gid:
+            return None
+        heat = max(rivals, self._blind.count(key))
+        if follows and voting.concludes and heat >= HOT_FACTOR * self._own_heat(voting, self._written):
+            return REDIRECT + key
+        if key == self.queues.key_of(voting.id):
+            return None
+        self.queues.leave(voting.id)
+        # The transactions in the queue may be waiting for its turn.
+        if key not in voting.written or voting.hints.turn or not voting.queues_left:
+            return None
+        if follows is not None and self.queues.length(key) >= QUEUED_MAX:
+            return QUEUE_IS_FULL + quote(key)
+        voting.queues_left -= 1
+        at_front = self.queues.join(voting.id, key)
+        return None if at_front.called or voting.votes else at_front
+
+    def watch_deadline(self, voting: Voting) -> None:
+        """Give up on a waiting transaction while its client can still learn of that."""
+        if voting.deadline < inf:
+            self._deadlines.add(voting, voting.gives_up_at(voting.is_queued))
+
+    def _on_deadline(self, voting: Voting) -> None:
+        now, key = self._clock.seconds(), voting.locked_key
+        if not voting.is_queued and now < (latest := voting.gives_up_at(is_early=False)):
+            self._deadlines.add(voting, latest)
+        elif self._has_time(voting, voting.deadline - now):
+            self._deadlines.add(voting, (now + voting.deadline) / 2)
+        else:
+            cause = QUEUE_IS_FULL if voting.is_queued else KEY_IS_LOCKED
+            self._give_up(voting, "" if key is None else cause + quote(key))
+
+    def _has_time(self, voting: Voting, seconds_left: float) -> bool:
+        """Return whether a transaction can still finish and respond, at the recent rate of its queue.
+
+        Those behind it count too if they have much more time. So the end of a burst uses its whole timeout, whereas
+        under constant overload the key goes to transactions that are not close to their deadline.
+        """
+        if (key := self.queues.key_of(voting.id)) is None:
+            return False
+        members, much_later = self.queues.members(key), voting.deadline + seconds_left
+        ahead = members.index(voting.id)
+        younger = sum([self._votings[id_].deadline > much_later for id_ in members[ahead:]])
+        return (ahead + younger + 2) * self.queues.seconds_each(key) < seconds_left
+
+    def _own_heat(self, voting: Voting, writes: FootprintSet) -> int:
+        """Return how many open transactions write the most popular key that a transaction has in this group."""
+        own = [writes.count(key) for key, shard in voting.shards.items() if self._machine.serves(shard)]
+        return max([1, *own])
