@@ -77,7 +77,7 @@ PROGRAMS: Final = (
     Program("bulk", "bulk", "--keys 1000 --pause 0", 2, ETCD_IS_PLAIN),
     Program("failover", f"{FAILOVER} --period 10", "--times 1", security=WITH_USERS),
     Program("silence", f"{FAILOVER} --period 12 --signal STOP", "--times 1", security=WITH_USERS),
-    Program("fleet", "fleet", "--scenarios start,steady --starting 2 --running 2 --seconds 1", security=""),
+    Program("fleet", "fleet", "--scenarios start,steady,kill --starting 2 --running 2 --seconds 1", security=""),
     Program(
         "groups",
         "groups --groups 1,2,4 --rounds 2 --warmup 2 --seconds 5",

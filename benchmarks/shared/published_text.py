@@ -74,7 +74,8 @@ def sections(turns: Sequence[Turn], description: Sequence[str]) -> dict[str, str
         "machine": "".join(f"- {line}\n" for line in machine),
         "throughput": f"{_command(throughput)}With TLS and a user:\n\n{secured}\nWithout TLS and users:\n\n{plain}",
         "data-calls": f"{_command(data_calls)}{_sentence(NO_TLS)}\n{calls}",
-        "figures": _readme(description, secured, runs["failover"], runs["silence"]),
+        "figures": _readme(description, versions["etcd"], secured, runs["failover"], runs["silence"])
+        + _fleet_failures(runs["fleet"]),
     }
 
 
@@ -113,13 +114,26 @@ def _rates(turn: Turn, rows: Sequence[Row], systems: Mapping[str, str]) -> str:
     return Table(("operations per second", *systems.values()), lines).markdown()
 
 
-def _readme(description: Sequence[str], rates: str, killed: Turn, silent: Turn) -> str:
+def _readme(description: Sequence[str], etcd: str, rates: str, killed: Turn, silent: Turn) -> str:
     def medians(turn: Turn) -> list[str]:
         [times] = turn.tables()
         return [line[times.head.index("median")] for line in times.lines]
 
-    lines = [("the leader is killed", *medians(killed)), ("its machine falls silent", *medians(silent))]
+    lines = [("the leader is killed", *medians(killed)), ("its machine stops responding", *medians(silent))]
+    version = etcd.partition(",")[0].split()[-1]
     return (
-        f"The machine had {description[1].partition(',')[0]}. Each store had three replicas, with TLS and a user.\n\n"
+        f"The machine had {description[1].partition(',')[0]}. twisted-kv and etcd {version} each had three replicas,\n"
+        "with TLS and a user.\n\n"
         f"{rates}\n{Table(('median ms until a put succeeds again, when', 'twisted-kv', 'etcd'), lines).markdown()}"
     )
+
+
+def _fleet_failures(fleet: Turn) -> str:
+    """Return the table of what many client processes notice when a host fails."""
+    figures, columns = (
+        {line[0]: line[1] for line in fleet.tables()[0].lines},
+        ("longest wait, s", "failed calls", "lost locks"),
+    )
+    events = [found for name in figures if (found := re.fullmatch(r"((\d+) run, (a host is \w+)): lost locks", name))]
+    lines = [(event[3], *[figures[f"{event[1]}: {column}"] for column in columns]) for event in events]
+    return "\n" + Table((f"twisted-kv with {events[0][2]} client processes, when", *columns), lines).markdown()

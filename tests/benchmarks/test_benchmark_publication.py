@@ -11,7 +11,7 @@ import pytest
 from benchmarks.__main__ import FILES
 from benchmarks.publish import PAGES, PROGRAMS, Program, run_turn, turn_of
 from benchmarks.shared.child_processes import ROOT
-from benchmarks.shared.published_text import SECTION, Turn, _own_tables, fill
+from benchmarks.shared.published_text import SECTION, Turn, _fleet_failures, _own_tables, fill
 
 PROGRAM = """
 import pathlib, sys
@@ -49,6 +49,15 @@ def test_the_first_table_replaces_the_old_section_without_its_ratios(tmp_path: P
     assert fill("a\n<!-- measured: name -->\nold\n<!-- end -->\nb\n", {"name": text}) == (
         "a\n<!-- measured: name -->\n\nFew keys.\n\n| rate | put |\n| --- | ---: |\n| node | 2 |\n\n<!-- end -->\nb\n"
     )
+
+
+def test_the_readme_shows_only_the_host_failures_of_the_fleet(tmp_path: Path) -> None:
+    figures = {"lost locks": "1", "failed calls": "2", "longest wait, s": "0.8", "connection attempts": "9"}
+    events = ("a host is killed", "rolling restart")
+    lines = [[f"150 run, {event}: {name}", value] for event in events for name, value in figures.items()]
+    (tmp_path / "tables.json").write_text(json.dumps({"tables": [{"head": ["", "twisted-kv"], "lines": lines}]}))
+    head, _, row = _fleet_failures(Turn("fleet", (), tmp_path)).strip().splitlines()
+    assert "150 client processes" in head and row == "| a host is killed | 0.8 | 2 | 1 |"
 
 
 def test_every_program_exists_and_has_its_section() -> None:
