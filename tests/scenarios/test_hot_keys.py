@@ -177,6 +177,26 @@ def test_a_home_with_more_callers_gets_a_larger_share_of_a_key(bank, purchasers)
     assert not count_aborts(bank)
 
 
+def test_older_transactions_do_not_block_the_turn_for_which_they_wait(bank):
+    other, attempts = bank.cluster.clerk(), []
+
+    async def add(tx):
+        attempts.append(await tx.get(bank.ann))
+        tx.put(bank.ann, str(int(attempts[-1]) + 1))
+
+    bank.cluster.network(delay=(0.005, 0.006))
+    added = bank.cluster.sleep(1).addCallback(lambda _: other.transaction(add, timeout=1.5))
+    run_callers(bank, lambda _: bank.transfer(bank.ann, bank.bob), 30, 2.5)
+    bank.cluster.run(added)
+    assert len(attempts) <= 2
+
+
+def test_a_retry_shortly_before_the_deadline_gets_its_outcome(bank):
+    pair = [bank.ann, bank.bob]
+    _, errors = run_callers(bank, lambda n: bank.transfer(*pair[:: 1 if n % 50 else -1], timeout=0.5), 50, 3.0)
+    assert errors and all(error.definite for error in errors)
+
+
 def test_a_condition_stays_true_while_later_groups_vote(bank):
     bank.withheld.add(SHARD_LOCK)
     swap = bank.clerk.transact([Is(bank.ann, value="10")], [Put(bank.ann, "0"), Increment(bank.bob)])

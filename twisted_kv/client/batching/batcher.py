@@ -365,7 +365,9 @@ class Batcher(ABC):
             if not call.is_held and not call.settled:
                 call.hold()
         # The answer must come before the deadline, or a write that was never executed would have an unknown outcome.
-        calls = [call for call in calls if not call.settled and call.deadline > now + RETRY_MARGIN_SECONDS]
+        # Asking for a decision executes nothing, so it is useful until the end.
+        margin = DEADLINE_MARGIN_SECONDS if kind == "decisions" else RETRY_MARGIN_SECONDS
+        calls = [call for call in calls if not call.settled and call.deadline > now + margin]
         if self._stopped or any(call.is_withdrawn and not call.maybe_executed for call in calls):
             self._retry(calls, reason)
         elif calls:

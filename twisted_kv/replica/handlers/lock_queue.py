@@ -31,7 +31,7 @@ from twisted_kv.state_machine.outcomes import LOCKED, Outcome
 
 AGE_SECONDS_MAX: Final = 0.5
 """The time that a transaction has waited at its home counts here too. Otherwise each home would get the same share of a
-key, however many callers it has. This limit lets a new transaction vote before its home aborts it."""
+key, however many callers it has. The limit bounds how long a new transaction can be overtaken."""
 _COPIED_NAMES_MAX: Final = 100
 _NO_KEYS: Final = Footprint()
 
@@ -186,7 +186,8 @@ class LockQueue:
         self._requests[request], self._timers[request] = calls, None
         now = self._long_polls.clock.seconds()
         for call in calls:
-            call.since = now - min(call.age, AGE_SECONDS_MAX)
+            # A call that overtook the turn for which it waits would block that turn.
+            call.since = now if call.behind else now - min(call.age, AGE_SECONDS_MAX)
         if calls and not calls[0].is_quick:
             self._lasting[request] = None
         if seconds > 0 and len(self._timers) <= HELD_MAX and not self._long_polls.is_closed:

@@ -125,9 +125,9 @@ class ConfigurationChecker:
         return is_older and view == replace(made, shards=(*shards,), holders=(*holders,), sources=(*sources,))
 
     def _on_first_applied(self, value: Any, reply: Any, newest: Configuration, machine: Any) -> None:
+        """Check a command at the first controller that applies it."""
         if isinstance(value, Arrive) and value.level < 4:
             self._older.add((value.gid, value.joined))
-        """Check a command at the first controller that applies it."""
         if not self._known:
             self._known.append(newest)
         before = self._known[-1]
