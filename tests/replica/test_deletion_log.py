@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 
 import pytest
+from twisted.internet.defer import gatherResults
 from twisted.logger import Logger, formatEvent
 
 from tests.admin.test_restore import no_preparation, take_backup
@@ -100,6 +101,28 @@ def test_small_empty_and_rejected_deletions_are_not_logged(cluster, clerk, event
     cluster.run(clerk.delete_many(pages))
     cluster.pass_time(2)
     assert not events
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_revoking_a_lease_is_logged_with_its_keys_in_all_shards(cluster, clerk, events, monkeypatch, is_long):
+    lease = cluster.run(clerk.lease(600))
+    cluster.run(gatherResults([clerk.put(key, "x", lease=lease) for key in KEYS[:300]]))
+    if is_long:
+        monkeypatch.setattr(extents, "LONG_KEYS", 40)
+    cluster.network(duplicates=0.9)
+    cluster.run(lease.revoke())
+    cluster.pass_time(2)
+    assert [each["caller"] for each in events] == ["user:app"] * 2
+    assert all("keys by revoking a lease in group" in formatEvent(each) for each in events)
+    assert sum(each["count"] for each in events) == 300
+
+
+def test_revoking_many_small_leases_is_not_logged(cluster, clerk, events):
+    leases = {key: cluster.run(clerk.lease(600)) for key in KEYS[:300]}
+    cluster.run(gatherResults([clerk.put(key, "x", lease=lease) for key, lease in leases.items()]))
+    cluster.run(gatherResults([lease.revoke() for lease in leases.values()]))
+    cluster.pass_time(2)
+    assert cluster.run(clerk.count()) == 300 and not events
 
 
 def test_clearing_a_queue_is_logged(cluster, clerk, events):

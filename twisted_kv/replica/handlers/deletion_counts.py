@@ -22,17 +22,25 @@ MASS_KEYS: Final = 100
 
 
 class DeletedKeys(NamedTuple):
-    """A number of deleted keys, which lie between ``first`` and ``last``. For a range, both are its prefix."""
+    """A number of deleted keys, which lie between ``first`` and ``last``. For a range, both are its prefix.
+
+    ``lease`` is the lease whose revocation deleted them, or 0. The names of such keys are unknown.
+    """
 
     number: int
     first: str
     last: str
     is_range: bool = False
+    lease: int = 0
 
     @property
     def prefix(self) -> str:
         """A prefix of all the keys. The last level of a named key is omitted, since it may be a secret."""
         return self.first if self.is_range else whole_levels(common_prefix(self.first, self.last + "\0"))
+
+
+Deletion = Transaction | BulkWrite | DeletedKeys
+"""An operation that may delete many keys. A revocation's result has no count, so its keys are counted in advance."""
 
 
 class _RawResult(msgspec.Struct, array_like=True):

@@ -20,7 +20,13 @@ from twisted.logger import Logger
 
 from twisted_kv.constants import REDIS_PAGE_MARK
 from twisted_kv.replica.handlers.base import HandlerContext
-from twisted_kv.replica.handlers.deletion_counts import MASS_KEYS, DeletedKeys, deleted_by_bulk, deleted_by_transaction
+from twisted_kv.replica.handlers.deletion_counts import (
+    MASS_KEYS,
+    DeletedKeys,
+    Deletion,
+    deleted_by_bulk,
+    deleted_by_transaction,
+)
 from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.bulk_writes import BulkWrite
@@ -44,6 +50,9 @@ BURST_LINES: Final = 30
 LINE_SECONDS: Final = 10.0
 
 _log: Final = Logger("twisted_kv.replica.deletion_log.DeletionLog")
+
+_SumName = tuple[str, bool, str | int]
+"""The caller; whether it deletes ranges; and their prefix, the first level of named keys, or a lease."""
 
 
 @dataclass(slots=True)
@@ -79,8 +88,7 @@ class DeletionLog:
         self._clock = context.long_polls.clock
         self._member: dict[str, Any] = {"kind": "group", "gid": context.gid, "node": context.node}
         self._timer = Timer(self._clock)
-        # (Caller, whether it deletes ranges, their prefix or the first level of named keys) → the sum so far.
-        self._sums: dict[tuple[str, bool, str], _Sum] = {}
+        self._sums: dict[_SumName, _Sum] = {}
         self._counted: OrderedDict[TransactionId, None] = OrderedDict()
         self._suppressed = 0
         self._deletion_lines = _LineLimit(self._clock.seconds())
@@ -90,7 +98,7 @@ class DeletionLog:
     def count(
         self,
         command: Write,
-        decoded: Mapping[int, Transaction | BulkWrite],
+        decoded: Mapping[int, Deletion],
         outcomes: Iterable[Outcome],
         requested_at: float,
         shards: int,
@@ -115,7 +123,8 @@ class DeletionLog:
             if isinstance(value, Transaction):
                 ensureDeferred(count_transaction(id_, value, outcome))
             elif type(outcome) is Done and outcome.value and self._is_new(id_):
-                for keys in [DeletedKeys(1, key, key)] if value is None else deleted_by_bulk(value, outcome.value):
+                value = DeletedKeys(1, key, key) if value is None else value
+                for keys in deleted_by_bulk(value, outcome.value) if isinstance(value, BulkWrite) else [value]:
                     self.add(caller, keys, requested_at)
 
     def _is_new(self, id_: TransactionId) -> bool:
@@ -127,13 +136,16 @@ class DeletionLog:
         return True
 
     def add(self, caller: str, keys: DeletedKeys, requested_at: float) -> None:
-        """Add deleted keys to the sum of their user and prefix."""
-        number, first, last, is_range = keys
+        """Add deleted keys to the sum of their user and prefix.
+
+        Each lease has a separate sum, so that routine lock releases do not add up to a mass deletion.
+        """
+        number, first, last, is_range, lease = keys
         level, now = first if is_range else next_level(first), self._clock.seconds()
-        name = caller, is_range, level if last.startswith(level) else ""
+        name = caller, is_range, lease or (level if last.startswith(level) else "")
         if (known := self._sums.get(name)) is not None:
             old, known.changed_at = known.keys, now
-            known.keys = DeletedKeys(old.number + number, min(old.first, first), max(old.last, last), is_range)
+            known.keys = DeletedKeys(old.number + number, min(old.first, first), max(old.last, last), is_range, lease)
             return
         if len(self._sums) >= SUMS_MAX:
             for smaller in self._largest_first()[SUMS_MAX // 2 :]:
@@ -142,7 +154,7 @@ class DeletionLog:
         if not self._timer.is_running:
             self._flush()
 
-    def _largest_first(self) -> list[tuple[str, bool, str]]:
+    def _largest_first(self) -> list[_SumName]:
         return sorted(self._sums, key=lambda name: -self._sums[name].keys.number)
 
     def _flush(self) -> None:
@@ -167,7 +179,9 @@ class DeletionLog:
     def _log_deletion(self, caller: str, deleted: _Sum) -> None:
         suppressed, self._suppressed = self._suppressed, 0
         _log.info(
-            "Mass deletion: {caller} deleted {count} keys under {prefix!r} in group {gid}, starting {seconds} s ago"
+            "Mass deletion: {caller} deleted {count} keys "
+            + ("by revoking a lease" if deleted.keys.lease else "under {prefix!r}")
+            + " in group {gid}, starting {seconds} s ago"
             + (" ({suppressed} other deletions were not logged)" if suppressed else ""),
             event="mass_deletion",
             caller=caller or "anonymous",

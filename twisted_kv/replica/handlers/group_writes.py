@@ -22,7 +22,7 @@ from twisted_kv.replica.handlers.base import (
     HandlerContext,
     Handlers,
 )
-from twisted_kv.replica.handlers.deletion_counts import may_delete_many
+from twisted_kv.replica.handlers.deletion_counts import DeletedKeys, Deletion, may_delete_many
 from twisted_kv.replica.handlers.deletion_log import DeletionLog
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
 from twisted_kv.replica.handlers.long_work import LARGE_VALUE, LongWork, NeedsPermit, Patience, lane_keys
@@ -33,7 +33,7 @@ from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import in_turns, never
 from twisted_kv.scheduling.callers import BEGUN_WORK, CALLER, Caller
-from twisted_kv.state_machine.bulk_writes import BulkWrite, check_bulk_write
+from twisted_kv.state_machine.bulk_writes import check_bulk_write
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
@@ -59,7 +59,7 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
 from twisted_kv.state_machine.operations import CHANGE_JOB, DELETE, PUT, WRITE_BULK, size_of
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, Transaction, turn_of
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     Outcomes,
@@ -79,7 +79,7 @@ class CheckedWrite(NamedTuple):
     Attributes:
         body: the encoded command.
         extents: place of an operation → its extent, unless it changes just one key.
-        deletions: place of an operation that may delete many keys → its decoded value.
+        deletions: place of an operation that may delete many keys → its decoded value, or the key count of its lease.
         has_delete: whether the batch may contain the deletion of a single key.
         end_permit: given if the batch is one long operation that has a permit (long_work).
         is_large_value: whether that permit is for its bytes only.
@@ -89,7 +89,7 @@ class CheckedWrite(NamedTuple):
     body: bytes
     extents: dict[int, Extent]
     caller: Caller | None
-    deletions: dict[int, Transaction | BulkWrite]
+    deletions: dict[int, Deletion]
     has_delete: bool
     end_permit: Callable[[], None] | None = None
     is_large_value: bool = False
@@ -312,7 +312,10 @@ class GroupWrites(Handlers):
                 write.extents[place] = extent_of_jobs(operation.key)
             elif operation.verb == CHANGE_LEASE:
                 if (change := LEASE_CHANGES.decode(operation.value)).action == "revoke":
-                    write.extents[place] = Extent(self._machine.count_leased(operation.key, change.lease), [])
+                    count = self._machine.count_leased(operation.key, change.lease)
+                    write.extents[place] = Extent(count, [])
+                    if count:  # finding their common prefix would visit every key, before the write has a permit
+                        write.deletions[place] = DeletedKeys(count, "", "", lease=change.lease)
             elif operation.verb == WRITE_BULK:
                 bulk = check_bulk_write(operation, value_bytes_max, shards)
                 if isinstance(bulk, Refused):
