@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec import Raw
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from twisted_kv.codec import Codec, Malformed
 from twisted_kv.replica import load_sampler, request_meter
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.long_poll import LongPolls
@@ -32,7 +36,10 @@ from twisted_kv.state_machine.commands import (
     Done,
     Open,
     Operation,
+    OtherRange,
     Read,
+    ReadAt,
+    ReadRange,
     ReadSteps,
     Refused,
     Scan,
@@ -52,6 +59,7 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.transactions import Condition, Step, Transaction, encode_in_turn
 from twisted_kv.transport.protocol import (
+    ANSWERS,
     KV_OPEN,
     KV_READ,
     KV_SCAN,
@@ -154,6 +162,56 @@ def test_a_slow_batch_is_one_entry_without_values(env: Env) -> None:
 def test_every_kind_of_request(env: Env, verb: str, body: bytes, answer: Any, expected: list[Any]) -> None:
     env.ask(verb, body, 1.0, answer)
     assert env.slow("kind", "operations", "shards") == expected
+
+
+UNTYPED: Codec[Any] = Codec(Any)
+ODD_VALUES = [
+    *(None, True, 0, -(2**63), 2**64 - 1, float("nan"), float("inf"), "", "\uffff", b"", [], {}, {1: 2}),
+    Raw(b"\xa1\xff"),  # invalid UTF-8
+    Raw(b"\x81\x80\x00"),  # a map as the key of a map
+    Raw(b"\xc7\x0c\xff" + bytes(4) + b"\x7f" * 8),  # a timestamp out of range
+    Raw(b"\x91" * 5000 + b"\x00"),  # deep nesting
+]
+NESTED = Transaction((Condition("k", "version", "="),), (Step("t", "", steps=Transaction(then=(Step("g", "j"),))),))
+RANGES = ReadRange((1,), "a", "b", False, 1, 1, "keys", others=(OtherRange("c", "d", False, 1, "keys"),))
+REQUESTS = {
+    "put": (KV_WRITE, write("k")),
+    "transaction": (KV_WRITE, transact(NESTED, turn=5)),
+    "bulk": (KV_WRITE, WRITES.encode(Write((Operation("b", "k", BULK_WRITES.encode(BulkWrite({"k": ""})), 7, 1, 1),)))),
+    "read": (KV_READ, READS.encode(Read(("k",)))),
+    "open": (KV_OPEN, OPENS.encode(Open((1,), bytes(16)))),
+    "scan": (KV_SCAN, SCANS.encode(Scan(7, None, 10))),
+    "ranges": (KV_SCAN, SCANS.encode(RANGES)),
+    "steps": (KV_SCAN, SCANS.encode(ReadSteps("k", encode_in_turn(NESTED, 0)))),
+    "revision": (KV_SCAN, SCANS.encode(ReadAt("a", "b"))),
+    "held write": (KV_WAIT, held("write", transact(turn=5))),
+    "decision": (KV_WAIT, decision()),
+    "turn": (KV_WAIT, held("turn", TURNS.encode(TakeTurn(5, 1.0, read=("k",))))),
+}
+
+
+def damaged(value: Any) -> Iterator[Any]:
+    """Yield copies in which one field is replaced, added or cut off, at any depth. The checksums remain valid."""
+    yield from ODD_VALUES
+    if isinstance(value, bytes):
+        with suppress(Malformed):
+            yield from map(UNTYPED.encode, damaged(UNTYPED.decode(value)))
+    elif isinstance(value, list):
+        for index, field in enumerate([*value, None]):
+            yield value[:index]
+            yield from ([*value[:index], each, *value[index + 1 :]] for each in damaged(field))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", REQUESTS)
+def test_measuring_a_malformed_request_does_not_change_the_response(env: Env, name: str) -> None:
+    verb, valid = REQUESTS[name]
+    outcomes = [(LOCKED,), (UNDECIDED,), (WrongGroup(1, 0),), (Refused(ABORTED, ""),), (DONE, DONE), ()]
+    answers = [Rejected(1, "BadRequest", ""), Busy(1, 1, True), *[Outcomes(1, each) for each in outcomes]]
+    for body in map(UNTYPED.encode, damaged(UNTYPED.decode(valid))):
+        for answer in answers:
+            assert env.ask(verb, body, 1.0, answer) == ANSWERS.encode(answer)
+    assert env.slow()
 
 
 def test_a_failed_request_is_recorded_and_fails(env: Env) -> None:
