@@ -65,3 +65,21 @@ def test_purchases_on_a_slow_network_are_reported_whole() -> None:
         assert sorted(call["ms"] for call in slow) == pytest.approx(sorted(took), abs=20)
         assert all(call["key"].startswith("canary/") and call["waited_for_gid"] in cluster.groups for call in slow)
         assert [row["key"] for each in found for row in each["hot_keys"]] == ["canary/sold"]
+
+
+@pytest.mark.slow
+def test_a_busy_queue_is_one_hot_key() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as cluster:
+        queue = cluster.clerk().queue("mail/eu")
+
+        async def work() -> None:
+            for _ in range(5):
+                await queue.next(wait=0.1)
+                await queue.put("job")
+                await queue.counts()
+                async with await queue.next():
+                    pass
+
+        cluster.run(work())
+        leader: Any = cluster._open_cluster.running(cluster.leader(100) or "").member
+        assert [row["key"] for row in group_activity(leader, float)["hot_keys"]] == ["queue/{mail/eu}/"]

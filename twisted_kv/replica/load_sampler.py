@@ -17,6 +17,7 @@ from twisted_kv.constants import KIB
 from twisted_kv.replica.request_contents import RequestContents, keys_in, shortened
 from twisted_kv.state_machine.commands import WrongGroup
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.jobs import queue_of
 
 WINDOW_SECONDS: Final = 10
 BUDGET: Final = 100.0
@@ -70,10 +71,9 @@ class LoadSampler:
             if index < len(request.calls) and (type(outcome) is not WrongGroup or outcome.is_locked):
                 keys, operations = keys_in(request.calls[index], self._random())
                 _count(second.users, shortened(request.caller), request.kind == "write", operations * self._stride)
-                for key, is_written in keys.items():
+                for key, is_written in _merge_queue_keys(keys).items():
                     _count(second.keys, key, is_written, self._stride)
-                    cost += 0.25 + len(key) / KIB
-                cost += operations / 100
+                cost += 0.25 * len(keys) + sum(map(len, keys)) / KIB + operations / 100
             second.full_cost += cost * self._stride
             second.budget -= cost
             if second.budget <= 0:
@@ -111,6 +111,15 @@ class LoadSampler:
         """Step a linear congruential generator. Drawing from the member's generator would affect its elections."""
         self._random_state = (self._random_state * 6364136223846793005 + 1442695040888963407) % 2**64
         return (self._random_state >> 32) / 2**32
+
+
+def _merge_queue_keys(keys: dict[str, bool]) -> dict[str, bool]:
+    """Replace the internal keys of each queue with its prefix, which counts as written if any of them is."""
+    merged: dict[str, bool] = {}
+    for key, is_written in keys.items():
+        name = f"queue/{{{queue}}}/" if (queue := queue_of(key)[0]) else key
+        merged[name] = is_written or merged.get(name, False)
+    return merged
 
 
 def _count(counts: _Counts, name: str, is_written: bool, weight: float) -> None:
