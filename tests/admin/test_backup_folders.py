@@ -123,6 +123,20 @@ def test_each_backup_of_a_folder_is_listed_and_can_be_named(tmp_path):
         assert CliRunner().invoke(cli, ["verify-backup", name]).output.startswith(f"{keys} keys")
 
 
+@pytest.mark.parametrize("folder", ["directory", "s3"], indirect=True)
+def test_a_folder_of_manual_backups_is_rejected_with_one_to_name(folder):
+    def verify(location):
+        return CliRunner().invoke(cli, ["verify-backup", location])
+
+    for name in ("monday", "tuesday", "wednesday"):
+        with folder.child(name).writing() as directory:
+            written(directory, {"key": ""})
+    folder.child("wednesday").delete(MANIFEST)
+    rejected, example = verify(folder.location), folder.child("tuesday").location
+    assert rejected.exit_code == 1 and "contains manual backups" in rejected.output
+    assert rejected.output.endswith(f"name one, such as {example}\n") and verify(example).exit_code == 0
+
+
 def test_only_our_own_files_are_deleted(folder):
     first, foreign = add(folder, 1).target, add(folder, 2, cluster=OTHER_CLUSTER).target
     first.write("notes.txt", b"")

@@ -16,7 +16,7 @@ import os
 import re
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
@@ -27,6 +27,8 @@ from twisted_kv.errors import CommandRefused
 CLUSTER_CHARACTERS: Final = 8
 ATTEMPTS_MAX: Final = 3
 """So often a folder is read, if it changes meanwhile."""
+_SEARCHED_MAX: Final = 20
+"""The number of subdirectories that are searched for a manual backup. Each can cost a request."""
 GIVEN_UP: Final = "unfinished"
 _NAME: Final = re.compile(rf"backup-[0-9]{{8}}T[0-9]{{6}}Z-([0-9a-z]{{{CLUSTER_CHARACTERS}}})[0-9a-z]*")
 
@@ -79,10 +81,15 @@ def find_backups(folder: Target) -> list[StoredBackup]:
     A backup that was taken into the folder itself is one of them. Users name that one by its manifest.
 
     Raises:
-        CommandRefused: it is not certain which one is the newest, or that one is not whole.
+        CommandRefused: it is not certain which one is the newest, that one is not whole, or all are manual backups.
     """
     listing = folder.listing() or {}
     if not _regular_backups(folder, listing):
+        if not own_files(listing) and (manual := _find_manual_backup(folder, listing)) is not None:
+            raise CommandRefused(
+                f"{folder.location} contains manual backups, and only scheduled ones are selected automatically: "
+                f"name one, such as {manual.location}"
+            )
         return []
     for _ in range(ATTEMPTS_MAX):
         found, doubts = list[StoredBackup](), list[str]()
@@ -213,6 +220,15 @@ def _require_directory(folder: Target) -> None:
 
 def _regular_backups(folder: Target, listing: Listing) -> list[Target]:
     return [folder.child(name) for name in sorted(listing) if listing[name] is None and _NAME.fullmatch(name)]
+
+
+def _find_manual_backup(folder: Target, listing: Listing) -> Target | None:
+    """Return a subdirectory that has a manifest, trying the last names first."""
+    for name in sorted([name for name in listing if listing[name] is None], reverse=True)[:_SEARCHED_MAX]:
+        with suppress(*STORAGE_ERRORS):
+            if folder.child(name).read(MANIFEST) is not None:
+                return folder.child(name)
+    return None
 
 
 def _listing_of(target: Target) -> Listing:
