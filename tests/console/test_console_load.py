@@ -18,14 +18,16 @@ pytestmark = [pytest.mark.console, pytest.mark.process]
 MARKUP = "<img src=x onerror=alert(1)>\u202e"
 SHOWN = "<img src=x onerror=alert(1)>\\u{202e}"
 WORKLOAD = """
-import sys, time
+import sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from twisted_kv.blocking import Clerk
 from twisted_kv.errors import KVError
 
+both_have_read = threading.Barrier(2)
+
 def compute(old):
-    time.sleep(0.05)
+    both_have_read.wait()
     return str(time.time())
 
 def work(_):
@@ -37,7 +39,10 @@ def work(_):
 with Clerk([sys.argv[1]]) as clerk:
     list(ThreadPoolExecutor(6).map(work, range(6)))
 """
-"""Slow updates that contend for one key, and increments that fail because its value is not an integer."""
+"""Slow updates that contend for one key, and increments that fail because its value is not an integer.
+
+Each update waits until another one has read the key. If it has reserved the key, the reservation must expire first.
+"""
 
 
 @pytest.fixture
