@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 
 import pytest
+from twisted.internet.defer import gatherResults
 from twisted.logger import Logger, formatEvent
 
 from tests.admin.test_restore import no_preparation, take_backup
@@ -102,6 +103,28 @@ def test_small_empty_and_rejected_deletions_are_not_logged(cluster, clerk, event
     assert not events
 
 
+@pytest.mark.parametrize("is_long", [False, True])
+def test_revoking_a_lease_is_logged_with_its_keys_in_all_shards(cluster, clerk, events, monkeypatch, is_long):
+    lease = cluster.run(clerk.lease(600))
+    cluster.run(gatherResults([clerk.put(key, "x", lease=lease) for key in KEYS[:300]]))
+    if is_long:
+        monkeypatch.setattr(extents, "LONG_KEYS", 40)
+    cluster.network(duplicates=0.9)
+    cluster.run(lease.revoke())
+    cluster.pass_time(2)
+    assert [each["caller"] for each in events] == ["user:app"] * 2
+    assert all("keys by revoking a lease in group" in formatEvent(each) for each in events)
+    assert sum(each["count"] for each in events) == 300
+
+
+def test_revoking_many_small_leases_is_not_logged(cluster, clerk, events):
+    leases = {key: cluster.run(clerk.lease(600)) for key in KEYS[:300]}
+    cluster.run(gatherResults([clerk.put(key, "x", lease=lease) for key, lease in leases.items()]))
+    cluster.run(gatherResults([lease.revoke() for lease in leases.values()]))
+    cluster.pass_time(2)
+    assert cluster.run(clerk.count()) == 300 and not events
+
+
 def test_clearing_a_queue_is_logged(cluster, clerk, events):
     cluster.run(clerk.queue("mail").put("job"))
     keys = cluster.run(clerk.count("queue/"))
@@ -136,6 +159,18 @@ def test_a_restore_is_logged_when_it_starts_and_finishes(cluster, clerk, events,
         f"Restore started {common} to write, 1 to delete",
         f"Restore finished {common} written, 1 deleted",
     ]
+
+
+@pytest.mark.parametrize("added", [0, 60])
+def test_jobs_that_a_restore_rewrites_are_not_logged_as_deleted(cluster, clerk, events, tmp_path, added):
+    queue, selection = clerk.queue("mail"), KeySelection(["queue/{mail}/"])
+    cluster.run(gatherResults([queue.put("old") for _ in range(250)]))
+    archive, configuration = take_backup(cluster, tmp_path / "backup"), cluster.run(clerk.configuration())
+    cluster.run(gatherResults([queue.put("new") for _ in range(added)]))
+    cluster.run(restore(clerk, configuration, archive, "replace", 5, print, no_preparation, selection=selection))
+    cluster.pass_time(2)
+    assert sum(each["count"] for each in events if each["event"] == "mass_deletion") == 2 * added
+    assert events[0]["deleted"] == 2 * added and cluster.run(clerk.count("queue/{mail}/waiting/")) == 250
 
 
 def test_restore_reports_need_write_permission_and_are_rate_limited(cluster, clerk, events):
