@@ -36,7 +36,7 @@ class Benchmarks(click.Group):
 
 
 benchmarks: Final = Benchmarks(
-    help="Run a benchmark on this machine. Each explains its options with --help.",
+    help="Run a benchmark on this machine. Use NAME --help to list its options.",
     subcommand_metavar="NAME ...",
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True, "max_content_width": 120},
 )

@@ -1,4 +1,4 @@
-"""Measures what one worker needs for a job, with few and with many waiting jobs.
+"""Measures a worker's cost per job with a small and a large backlog.
 
 Each of the two queues has a group of its own, and they take turns within each round. In the end the servers of the long
 queue are killed and started again.
@@ -54,7 +54,9 @@ def table(samples: Sequence[BacklogSample]) -> Table:
                 f"{median(each.cpu_ms / bases[each.round].cpu_ms for each in own):.2f}",
             )
         )
-    return Table(("waiting jobs", "ms for a job", "times the first", "processor ms", "times the first"), lines)
+    return Table(
+        ("waiting jobs", "ms per job", "relative to the first row", "CPU ms", "relative to the first row"), lines
+    )
 
 
 def add_jobs(clerk: Clerk, name: str, jobs: int) -> None:

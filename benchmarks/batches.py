@@ -1,4 +1,4 @@
-"""Measures puts and gets of many callers that share a Clerk, for the comparison of two commits by turns."""
+"""Measures puts and gets from many callers that share a Clerk, to compare two commits in interleaved rounds."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ GID: Final = 100
 @turn_options(rounds=9, seconds=0.7)
 def command(callers: int, replicas: int, **options: Any) -> int:
     """Measure batched puts and gets on one group; --against adds the version to compare with."""
-    about = [f"one group of {replicas} servers; {callers} callers share one Clerk, with values of 256 bytes"]
+    about = [f"one group of {replicas} servers; {callers} callers share one Clerk, with 256-byte values"]
 
     def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:
         for tree in trees:

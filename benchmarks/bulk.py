@@ -1,4 +1,4 @@
-"""Measures how long many keys take to go in, out and to another group, on three hosts with TLS."""
+"""Measures bulk reads and writes, backup, restore and shard moves on three hosts with TLS."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from benchmarks.shared.our_hosts import Hosts
 from benchmarks.shared.trees import Tree, against_option, trees_of
 
 ROWS: Final = {
-    "nothing": "nothing happens",
+    "nothing": "idle",
     "put_many": "`put_many`",
     "get_many": "`get_many`",
     "backup": "`backup`",
     "dump": "`dump`",
-    "move": "half of the shards move",
+    "move": "moving half the shards",
     "load": "`load`",
     "restore": "`restore`",
     "delete_many": "`delete_many`",
@@ -130,6 +130,7 @@ def command(
                 workspace.children.stop()
 
     about = [
-        f"three hosts with TLS; {keys:,} keys with {value_bytes:,} bytes; a light client begins 100 calls a second"
+        f"three hosts with TLS; {keys:,} keys with {value_bytes:,}-byte values; "
+        "a light client issues 100 calls per second"
     ]
     return run_measurement("bulk", out, measure, lambda: Results(about, tables_of(samples, ROWS)[::-1], samples))

@@ -1,4 +1,4 @@
-"""Runs tasks of Celery with Redis, a kv-node and a group of three servers as broker and as store of the results."""
+"""Runs Celery tasks with Redis, a kv-node or a three-server group as the broker and result backend."""
 
 from __future__ import annotations
 
@@ -23,9 +23,7 @@ APPLICATION: Final = "benchmarks.loads.celery_app"
 @turn_options(rounds=5, seconds=2.0)
 def command(processes: int, **options: Any) -> int:
     """Measure how many tasks Celery completes in a second; it needs the extra bench, and the programs of Redis."""
-    about = [
-        f"one process sends all tasks of a turn and then reads their results; the worker has {processes} processes"
-    ]
+    about = [f"one process sends a batch of tasks and then reads their results; the worker has {processes} processes"]
     require("celery")
 
     def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:

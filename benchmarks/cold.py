@@ -1,4 +1,4 @@
-"""Measures the steps of a put, with warm and with cold processor caches.
+"""Measures each step of a put with warm and cold CPU caches.
 
 A server with a single client runs for a moment, then waits while other processes use the same cores and caches. Here,
 an array is copied instead. The steps contain no network access and no fsync.

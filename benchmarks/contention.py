@@ -1,4 +1,4 @@
-"""Measures transactions on busy keys, beside a dead group, and of 50,000 keys.
+"""Measures transactions on hot keys, while a group is down, and with 50,000 keys.
 
 Each figure is a ratio of two loads, which take turns on one cluster of three groups (docs/internals/benchmarks.md).
 """

@@ -1,4 +1,4 @@
-"""Runs tasks of Dramatiq with the broker of twisted-kv, with its listener for Redis, and with Redis."""
+"""Runs Dramatiq tasks on the native broker, the Redis listener and Redis."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def work_and_stop(clients: Clients, count: int) -> Timing:
 @turn_options(rounds=5, seconds=2.0)
 def command(**options: Any) -> int:
     """Measure how many tasks Dramatiq sends and does in a second; it needs the extra bench, and Redis."""
-    about = ["one thread sends tasks that do nothing; afterwards one worker with eight threads does them"]
+    about = ["one thread sends no-op tasks; one worker with eight threads then runs them"]
     require("dramatiq")
 
     def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:
@@ -60,7 +60,7 @@ def command(**options: Any) -> int:
             # Without a version, the listener counts as another store, with which the broker is compared.
             if tree is trees[-1]:
                 started.append(
-                    (RedisSystem("listener for Redis", (name,), port=port).wait(), python(APPLICATION, str(port)))
+                    (RedisSystem("Redis listener", (name,), port=port).wait(), python(APPLICATION, str(port)))
                 )
             words = tree.command("env", f"TWISTED_KV_CONTROLLERS={endpoint}", *python(APPLICATION))
             started.append((System("broker", (name,), tree), words))

@@ -1,4 +1,4 @@
-"""Kills or freezes leaders under load, and measures the time without answers; compares twisted-kv with etcd.
+"""Kills or freezes leaders under load, and compares the downtime of twisted-kv and etcd.
 
 The systems alternate. A few clients put all the time. In each period, the present leader, or a follower, gets a
 signal, and comes back a little later. SIGKILL closes its connections. SIGSTOP closes none, like the failure of a whole
@@ -269,7 +269,7 @@ class Run:
 
 def table(peers: Sequence[Replicated], record: Record) -> Table:
     """Return a table with a line for each system."""
-    head = ("time to the next acknowledged put, ms", "times", "median", "p90", "highest", "longest gap", "p99 of puts")
+    head = ("time to the next acknowledged put, ms", "failures", "median", "p90", "max", "longest gap", "put p99")
     lines: list[tuple[str, ...]] = []
     for peer in peers:
         outages = [each for each in record.outages if each.system == peer.name]
@@ -287,11 +287,11 @@ def description(plan: Plan, peers: Sequence[Replicated]) -> list[str]:
     """Return sentences that describe the run."""
     elections = " and ".join(f"{peer.elections} in {peer.title}" for peer in peers if peer.elections)
     return [
-        f"the {plan.role} gets {signal.Signals(plan.signum).name} every {plan.period_seconds:g} s while {plan.clients} "
-        f"clients put, and comes back {plan.down_seconds:g} s later",
+        f"the {plan.role} receives {signal.Signals(plan.signum).name} every {plan.period_seconds:g} s while "
+        f"{plan.clients} clients write, and comes back {plan.down_seconds:g} s later",
         f"the election timeout is {elections}",
-        f"a Clerk checks its leader after {SUSPECT_SECONDS:g} s without an answer, and the etcd client retries its put "
-        f"after {ETCD_ATTEMPT_SECONDS:g} s",
+        f"a Clerk checks its leader after {SUSPECT_SECONDS:g} s without a response, and the etcd client retries "
+        f"its put after {ETCD_ATTEMPT_SECONDS:g} s",
     ]
 
 

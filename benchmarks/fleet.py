@@ -1,7 +1,7 @@
 """Measures hundreds of client processes that start together, or keep running while hosts fail or restart.
 
-The cluster has three hosts, two groups, TLS and a user. A running process holds a lock, watches a prefix and writes
-once a second (loads/fleet).
+The cluster has three hosts, two groups, TLS and authentication. A running process holds a lock, watches a prefix and
+writes once a second (loads/fleet).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ OURS: Final = "twisted-kv"
 LONE_STARTS: Final = 7
 MEASURES: Final = {
     "started": ("successful first puts", 0),
-    "start_seconds": ("time until the last one ends, s", 1),
+    "start_seconds": ("time until the last one finishes, s", 1),
     "start_cpu_ms": ("client CPU time for the first put, ms", 0),
     "start_connections": ("connections for the first put", 1),
     "cores": ("server CPU, cores", 2),
@@ -41,7 +41,7 @@ MEASURES: Final = {
     "unserved": ("processes that did not recover", 0),
     "longest_wait": ("longest wait, s", 1),
     "connections": ("connection attempts", 0),
-    "requests": ("requests per process and second", 1),
+    "requests": ("requests per second per process", 1),
 }
 """Name → title and decimal places."""
 
@@ -163,12 +163,12 @@ SCENARIOS: Final[dict[str, tuple[str, Callable[[Round], Figures]]]] = {
     "first-put": ("one process starts", Round.first_put),
     "idle": ("no clients", Round.idle),
     "start": ("{starting} start together", Round.start),
-    "steady": ("{running} run", Round.steady),
-    "kill": ("{running} run, a host is killed", Round.kill),
-    "freeze": ("{running} run, a host is frozen", Round.freeze),
-    "restart": ("{running} run, rolling restart", Round.restart),
-    "burst": ("{running} run, {retrying} start and retry", Round.burst),
-    "outage": ("one runs, no group has a leader", Round.outage),
+    "steady": ("{running} running", Round.steady),
+    "kill": ("{running} running, a host is killed", Round.kill),
+    "freeze": ("{running} running, a host is frozen", Round.freeze),
+    "restart": ("{running} running, rolling restart", Round.restart),
+    "burst": ("{running} running, {retrying} start and retry", Round.burst),
+    "outage": ("one running, no group has a leader", Round.outage),
 }
 """Name → title and method. They always run in this order, in which the running processes have to start only once."""
 
@@ -231,5 +231,5 @@ def command(
                     workspace.log(f"round {number}, {tree.name or OURS}, {name}: {shown}")
             workspace.children.stop()
 
-    about = ["three hosts with two groups, TLS and a user; each forked process has its own blocking Clerk"]
+    about = ["three hosts with two groups, TLS and authentication; each forked process has its own blocking Clerk"]
     return run_measurement("fleet", out, measure, lambda: Results(about, [table_of(samples, sizes)], samples))

@@ -1,4 +1,4 @@
-"""Measures throughput with more groups, while each server is limited to the same small share of a core.
+"""Measures how throughput scales with the number of groups, with each server limited to a fraction of a core.
 
 Each group has its own callers, so all groups have the same load. Every number of groups uses a new cluster; the numbers
 alternate within a round.
@@ -27,7 +27,7 @@ class Sample:
 
     Attributes:
         done: puts per second.
-        clerk_us: processor time of the load process per put.
+        clerk_us: CPU time of the load process per put.
         server_cores: server → used share of a core.
     """
 
@@ -75,9 +75,9 @@ def table(samples: Sequence[Sample]) -> Table:
     """Return a table with a line for each number of groups: medians of the rounds."""
     head = (
         "groups",
-        "puts/s: median (least–greatest)",
-        "times the first",
-        "of linear",
+        "puts/s: median (min–max)",
+        "relative to the first row",
+        "scaling efficiency",
         "Clerk µs/put",
         "p50, p99 ms",
         "group servers, % of a core",
@@ -99,7 +99,7 @@ def table(samples: Sequence[Sample]) -> Table:
                 f"{times * numbers[0] / count:.2f}",
                 f"{median(each.clerk_us for each in own):.0f}",
                 f"{median(each.p50_ms for each in own):.0f}, {median(each.p99_ms for each in own):.0f}",
-                f"{100 * median(used):.1f} (at most {100 * max(used):.1f})",
+                f"{100 * median(used):.1f} (max {100 * max(used):.1f})",
                 str(sum(count for each in own for count in each.errors.values())),
             )
         )
@@ -142,8 +142,8 @@ def command(
 
     def get_results() -> Results:
         about = [
-            f"each server of a group is limited to {share:.0%} of a core; {callers} callers for each group, one Clerk; "
-            f"{KEYS:,} keys, values of {value} bytes",
+            f"each group server is limited to {share:.0%} of a core; {callers} callers per group, one Clerk; "
+            f"{KEYS:,} keys with {value}-byte values",
         ]
         return Results(about, [table(samples)], [*map(asdict, samples)])
 

@@ -1,4 +1,4 @@
-"""Starts four hosts with TLS, measures their idle supervisors, and then puts all load on four shards of one group."""
+"""Measures the idle supervisors of four hosts with TLS, then directs all load at four shards in one group."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def command(replicas: int, idle: float, out: Path | None) -> int:
         before = [*map(cpu_seconds_of, pids)]
         time.sleep(idle)
         most = max(cpu_seconds_of(pid) - earlier for pid, earlier in zip(pids, before, strict=True))
-        rows.append(("processor time of the busiest idle supervisor, % of a core", f"{100 * most / idle:.1f}"))
+        rows.append(("CPU time of the busiest idle supervisor, % of a core", f"{100 * most / idle:.1f}"))
 
         first = hosts.run("query")
         owners = first["shards"]

@@ -1,4 +1,4 @@
-"""Measures how many jobs one worker and many workers finish in a second, beside RQ on Redis."""
+"""Measures job throughput with one worker and with many, compared with RQ on Redis."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def start_hosts(workspace: Workspace, tree: Tree) -> tuple[System, list[str]]:
 @turn_options(rounds=5, seconds=2.0)
 def command(systems: list[str], workers: list[int], **options: Any) -> int:
     """Measure workers that empty a queue; it needs Linux, the extras tls and bench, and the programs of Redis."""
-    about = ["each worker is a process with one thread; the jobs are added beforehand, and do nothing"]
+    about = ["each worker is a single-threaded process; the jobs are no-ops, enqueued in advance"]
     if "rq" in systems:
         require("rq")
 
@@ -48,7 +48,7 @@ def command(systems: list[str], workers: list[int], **options: Any) -> int:
         started: list[tuple[System, list[str]]] = []
         if "rq" in systems:
             redis = start_redis(workspace, about)
-            about.append(f"RQ {version('rq')} uses workers that do not fork, and keeps no results")
+            about.append(f"RQ {version('rq')} uses non-forking workers and stores no results")
             started.append(
                 (System("RQ on Redis", redis.servers), python("benchmarks.loads.rq_worker", str(redis.port)))
             )

@@ -93,16 +93,16 @@ class Run:
         while before != (before := [status["checkpoints"] for status in self._statuses()]):
             time.sleep(QUIET_SECONDS)
         disk = max(sum(bytes_on_disk(self._directory / server).values()) for server in self._servers)
-        self._add("memory of a server for each key, bytes", (self._memory_bytes() - empty) / self._keys)
-        self._add("disk space of a server for each key, bytes", disk / self._keys)
+        self._add("server memory per key, bytes", (self._memory_bytes() - empty) / self._keys)
+        self._add("server disk space per key, bytes", disk / self._keys)
         statuses = [status for line in list(self._poller.lines) for status in line["members"] if status]
-        self._add("longest pause of a server while the keys are written, ms", _longest_pause_ms(statuses))
+        self._add("longest server pause while writing the keys, ms", _longest_pause_ms(statuses))
 
     def _restart_follower(self) -> None:
         place = self._servers.index(self._peer.follower())
         self._kill(place)
         started = self._start(place)
-        self._add("a killed follower serves again after, s", self._wait_for_keys(place, started) - started)
+        self._add("recovery time of a killed follower, s", self._wait_for_keys(place, started) - started)
 
     def _replace_follower(self) -> None:
         place = self._servers.index(self._peer.follower())
@@ -115,9 +115,9 @@ class Run:
             place, started, lambda status: bool(status.get("fetched_bytes") or status.get("keys"))
         )
         copied = self._wait_for_keys(place, copying + 1e-6)
-        self._add("a new member has all keys after, s", copied - started)
-        self._add("it copies and loads them at, MB/s", megabytes / (copied - copying))
-        self._add("its longest pause meanwhile, ms", _longest_pause_ms([self._statuses()[place]]))
+        self._add("new member: time to catch up, s", copied - started)
+        self._add("new member: copy and load rate, MB/s", megabytes / (copied - copying))
+        self._add("new member: longest pause, ms", _longest_pause_ms([self._statuses()[place]]))
         self._poller.wait(place, copied, lambda status: status.get("role") == "follower")
 
     def _restart_all(self) -> None:
@@ -126,7 +126,7 @@ class Run:
             self._kill(place)
         started = min(self._start(place) for place in places)
         self._load("ready")
-        self._add("all servers killed: a put is acknowledged after, s", time.time() - started)
+        self._add("all servers killed: time to the first acknowledged put, s", time.time() - started)
 
     def _load(self, kind: Any) -> None:
         task = Task(self._peer.endpoints(), kind, keys=self._keys, value_bytes=self._value_bytes)
@@ -176,7 +176,7 @@ def command(keys: int, value: int, out: Path | None) -> int:
     Results go to a directory: large.txt, large.md, large.json, and the logs of all processes.
     """
     figures: list[tuple[str, str]] = []
-    about = [f"one group of three servers with {keys:,} keys, and values of {value} bytes"]
+    about = [f"one group of three servers with {keys:,} keys and {value}-byte values"]
     return run_measurement(
         "large",
         out,

@@ -1,4 +1,4 @@
-"""Runs a word count as a sequential program, with Dask on plain files, and in a kv-node, in turn."""
+"""Compares a word count run sequentially, with Dask on plain files, and on a kv-node."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def table(samples: Sequence[Sample]) -> Table:
     for system in dict.fromkeys(sample.system for sample in samples):
         own = [(each.seconds, each.cpu_seconds, each.server_cpu_seconds) for each in samples if each.system == system]
         lines.append((system, *[f"{median(column):.1f}" for column in zip(*own, strict=True)]))
-    return Table(("seconds", "time", "processor time of the job", "of the server"), lines)
+    return Table(("seconds", "elapsed time", "job CPU time", "server CPU time"), lines)
 
 
 @click.command()
@@ -106,11 +106,11 @@ def command(rounds: int, texts: int, out: Path | None) -> int:
                 clerk.put(f"text/{number}", text)
             for number in range(1, rounds + 1):
                 expected = on_files("sequential program", 0)
-                about[:] = [f"the texts have {size / 1e6:.0f} MB and {sum(expected.values()):,} words"]
+                about[:] = [f"the input contains {size / 1e6:.0f} MB and {sum(expected.values()):,} words"]
                 for workers in WORKERS:
                     for title, count in (("Dask on files", on_files), ("twisted-kv", in_store)):
                         if count(f"{title}, workers: {workers}", workers) != expected:
-                            raise Failed(f"{title} has another result than the sequential program")
+                            raise Failed(f"{title} and the sequential program have different results")
                 workspace.log(f"round {number} of {rounds} has ended")
 
     return run_measurement("mapreduce", out, measure, lambda: Results(about, [table(samples)], [*map(asdict, samples)]))

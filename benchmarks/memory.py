@@ -1,4 +1,4 @@
-"""Measures the memory of a server in service, in a restart and while it catches up, and its files after deletions."""
+"""Measures a server's memory use while serving, restarting and catching up, and its disk use after deletions."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def command(
     text = "v" * (value - 4) + ("\N{THUMBS UP SIGN}" if emoji else "vvvv")
     data = Data(keys, text, 86_400 if expiring else None, watched, log_bytes_max)
     figures: list[tuple[str, ...]] = []
-    about = [f"one group of three servers with {keys:,} keys, and values of {value} bytes"]
+    about = [f"one group of three servers with {keys:,} keys and {value}-byte values"]
     header = ("a follower", "memory, MiB", "times that of service", "data file, MiB", "log file, MiB")
     return run_measurement(
         "memory",

@@ -1,4 +1,4 @@
-"""Measures what the large work of one client costs a light client of other keys, on three hosts with TLS."""
+"""Measures how one client's bulk load affects a light client that uses other keys, on three hosts with TLS."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from benchmarks.shared.report import Table
 from benchmarks.shared.trees import Tree, against_option, trees_of
 
 ROWS: Final = {
-    "nothing": "nothing happens",
-    "load": "one client loads the keys",
-    "scan": "a scan of half the keys",
-    "values": "values of 2 MB (etcd: 1.4 MB)",
+    "nothing": "idle",
+    "load": "loading the keys from one client",
+    "scan": "scanning half the keys",
+    "values": "2 MB values (etcd: 1.4 MB)",
     "transactions": "transactions of 50,000 puts",
-    "deletion": "half of the keys are deleted by prefix",
-    "move": "half of the shards move",
+    "deletion": "deleting half the keys by prefix",
+    "move": "moving half the shards",
 }
 REDIS_PORT: Final = 6379
 
 
 class Sample(NamedTuple):
-    """One row of one system in one round: the seconds of the large work, and the calls of the light client."""
+    """One row of one system in one round: the duration, s, and the calls of the light client."""
 
     seconds: float
     median_ms: float
@@ -137,10 +137,8 @@ def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]], titles: Map
     rows = [row for row in titles if any(row in own for own in samples.values())]
     work_rows = [row for row in rows if row != "nothing"]
     return [
-        table("the light client's median and 99th percentile in ms, while", latency, rows),
-        table(
-            "seconds of the large work", lambda rounds: f"{median([each.seconds for each in rounds]):.1f}", work_rows
-        ),
+        table("light client latency: p50, p99 ms", latency, rows),
+        table("duration, s", lambda rounds: f"{median([each.seconds for each in rounds]):.1f}", work_rows),
     ]
 
 
@@ -194,5 +192,5 @@ def command(
                     workspace.log(f"{name}, {row}: {' '.join([f'{figure:.1f}' for figure in sample])}")
                 workspace.children.stop()
 
-    about = [f"three hosts with TLS and {keys:,} keys; a light client begins 100 calls a second, half of them puts"]
+    about = [f"three hosts with TLS and {keys:,} keys; a light client issues 100 calls per second, half of them puts"]
     return run_measurement("neighbours", out, measure, lambda: Results(about, tables_of(samples), samples))

@@ -1,4 +1,4 @@
-"""Measures ``twisted-kv get`` from its start to its end, also while one of three controllers is frozen."""
+"""Measures the total run time of ``twisted-kv get``, with and without one of three controllers frozen."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ GID: Final = 100
 CONTROLLERS: Final = 3
 IMPORTS: Final = [sys.executable, "-c", "import twisted.spread.pb, twisted.internet.reactor"]
 """What no client can do without."""
-ALL_ANSWER: Final = "all answer"
+ALL_ANSWER: Final = "none frozen"
 
 
 def run_program(children: Children, words: Sequence[str], count: int) -> Timing:
@@ -69,7 +69,7 @@ def start_cluster(workspace: Workspace, tree: Tree) -> Iterator[Turn]:
 @turn_options(rounds=5, seconds=0.0)
 def command(**options: Any) -> int:
     """Measure a new client, beside a program that only imports Perspective Broker and the reactor."""
-    about = [f"{CONTROLLERS} controllers and one group, without TLS; a frozen controller has got SIGSTOP"]
+    about = [f"{CONTROLLERS} controllers and one group, without TLS; controllers are frozen with SIGSTOP"]
 
     def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:
         yield Turn(System("imports", ()), ALL_ANSWER, partial(run_program, workspace.children, IMPORTS), first_count=1)

@@ -1,4 +1,4 @@
-"""Measures one thread with the blocking Clerk on three hosts with TLS, beside etcd with TLS and a client for Python."""
+"""Compares the single-threaded latency of the blocking Clerk on three hosts and a Python etcd client, with TLS."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def start_etcd(workspace: Workspace, about: list[str]) -> Iterator[Turn]:
     except Missing as missing:
         raise Failed(str(missing)) from None
     server = first_line([find_server(), "--version"]).rpartition(" ")[2]
-    about.append(f"the client of etcd {server} is etcd-sdk-python {version('etcd-sdk-python')}")
+    about.append(f"the etcd {server} client is etcd-sdk-python {version('etcd-sdk-python')}")
     etcd.start(workspace.children, directory)
     port = etcd.endpoints()[0].rpartition(":")[2]
     client = Clients(workspace, "etcd-client", python("benchmarks.loads.blocking_etcd", str(etcd.certificates), port))
@@ -52,7 +52,7 @@ def start_hosts(workspace: Workspace, tree: Tree) -> Iterator[Turn]:
 @turn_options(rounds=7, seconds=0.5)
 def command(etcd: bool, **options: Any) -> int:
     """Measure one call at a time, as a view or a script makes them; it needs Linux and the extras tls and bench."""
-    about = ["one thread makes one call at a time, with values of 256 bytes; all connections use TLS"]
+    about = ["one thread makes one call at a time, with 256-byte values; all connections use TLS"]
     if etcd:
         require("pyetcd")
 

@@ -1,4 +1,4 @@
-"""Measures how much of each kind of work a cluster finishes with 1, 10 and 100 callers, and how late its duties are.
+"""Measures each workload's throughput with 1, 10 and 100 callers, and how long system commands are delayed.
 
 The cluster has two groups of three servers, without TLS. The callers begin work for some seconds, and the time until
 all of it has ended counts. Meanwhile another client changes the configuration, and lets leases expire.
@@ -27,11 +27,11 @@ from benchmarks.shared.trees import Tree, against_option, trees_of
 
 ROWS: Final = {
     "puts": "small puts",
-    "values": "values of 2 MB",
+    "values": "2 MB values",
     "shard": "atomic writes of 3,000 keys in one shard",
     "group": "the same in one group",
     "groups": "the same in two groups",
-    "deletions": "deletions of a prefix with 3,000 keys",
+    "deletions": "prefix deletions of 3,000 keys",
     "scans": "scans of 3,000 keys",
     "jobs": "jobs, each added, taken and finished",
 }
@@ -98,9 +98,16 @@ def table_of(samples: Samples, callers: Sequence[int]) -> Table:
             ratios = [f"{rate(own[most]) / base:.2f}" if base else "" for base in bases]
             delays = [max(sample.configuration_seconds for sample in every), max(each.expiry_seconds for each in every)]
             lines.append((ROWS[row], *map(cell, own.values()), *ratios, *[f"{delay:.1f}" for delay in delays]))
-    ratio_heads = [f"{callers[-1]} ÷ {base}" for base in ("the best", *others)]
+    ratio_heads = [f"{callers[-1]} ÷ {base}" for base in ("best", *others)]
     return Table(
-        ("per second, with so many callers", *map(str, callers), *ratio_heads, "configured, s", "expired, s"), lines
+        (
+            "operations per second, by caller count",
+            *map(str, callers),
+            *ratio_heads,
+            "reconfiguration, s",
+            "lease expiry, s",
+        ),
+        lines,
     )
 
 

@@ -1,4 +1,4 @@
-"""Runs the benchmarks of the manual on the checked-out commit, and writes the results into it.
+"""Runs the published benchmarks on the checked-out commit, and writes the results to the manual.
 
 They measure the package as pip installs it by default. One of them compares the compiled build with it, by turns.
 
@@ -58,8 +58,8 @@ COMPARISON: Final = "throughput --rounds 3 --seconds 1.5 --warmup 0.5 --keys 100
 SHORT: Final = "--rounds 1 --seconds 0.7 --warmup 0.3"
 TINY_TURNS: Final = "--rounds 1 --seconds 0"
 FAILOVER: Final = "failover --peers hosts,secured-etcd --rounds 1 --times 9"
-WITH_USERS: Final = "the clients log in as a user"
-ETCD_IS_PLAIN: Final = "the members of etcd run without TLS"
+WITH_USERS: Final = "the clients use authentication"
+ETCD_IS_PLAIN: Final = "the etcd members run without TLS"
 PROGRAMS: Final = (
     Program("throughput", f"{COMPARISON} --clients 1,64 --peers {','.join(SECURED | PLAIN)}", f"{SHORT} --keys 100"),
     Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS, security=""),

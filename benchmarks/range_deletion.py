@@ -1,6 +1,6 @@
-"""Measures how a group is disturbed when a client of etcd deletes a million keys by prefix.
+"""Measures the impact on a group when an etcd client deletes a million keys by prefix.
 
-Three members measure the processor time of each turn of their reactors, which a busy machine does not change.
+Three members measure the CPU time of each turn of their reactors, which a busy machine does not change.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ run()
 
 
 def measuring_turns(command: list[str], log: Path) -> list[str]:
-    """Return the command of a server that writes the processor time of its long turns to a file named ``*.turns``."""
+    """Return the command of a server that writes the CPU time of its long turns to a file named ``*.turns``."""
     return [sys.executable, "-c", MEASURED_TWISTD, str(log), *command[len(twistd()) :]]
 
 

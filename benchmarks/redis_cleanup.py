@@ -1,4 +1,4 @@
-"""Measures large flushes, trims and scripts at the listener for Redis."""
+"""Measures large flushes, trims and scripts on the Redis listener."""
 
 from __future__ import annotations
 

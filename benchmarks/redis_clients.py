@@ -1,4 +1,4 @@
-"""Runs redis-benchmark on Redis, on a kv-node and on a group of three servers, in turn."""
+"""Runs redis-benchmark against Redis, a kv-node and a three-server group in interleaved rounds."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LOADS: Final = (("set", 16), ("get", 16), ("set", 1), ("get", 1))
 @turn_options(rounds=3, seconds=0.8)
 def command(keys: int, value: int, **options: Any) -> int:
     """Measure GET and SET with redis-benchmark; it needs the programs of Redis in PATH."""
-    about = [f"the load is redis-benchmark with {CONNECTIONS} connections, {keys:,} keys, and values of {value} bytes"]
+    about = [f"the client is redis-benchmark with {CONNECTIONS} connections, {keys:,} keys and {value}-byte values"]
 
     def run(system: RedisSystem, name: str, pipeline: int, count: int) -> Timing:
         words = f"-c {CONNECTIONS} -P {pipeline} -t {name} -r {keys} -d {value}".split()

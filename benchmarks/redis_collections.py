@@ -1,4 +1,4 @@
-"""Measures LPUSH, HSET and ZADD on a small and on a large collection, on a kv-node and on Redis."""
+"""Measures LPUSH, HSET and ZADD on small and large collections, comparing a kv-node with Redis."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def tables(samples: dict[tuple[str, str], list[tuple[float, float]]], large: int
         rates = [f"{median(side):,.0f}" for side in zip(*pairs, strict=True)]
         return [*rates, f"{median(one / other for one, other in pairs):.2f}"]
 
-    header = ("commands per second", f"{SMALL:,} members", f"{large:,} members", "ratio of the times")
+    header = ("commands per second", f"{SMALL:,} members", f"{large:,} members", "time ratio")
     return [Table(header, [(f"{system}, {load}", *cells(pairs)) for (system, load), pairs in samples.items()])]
 
 
@@ -55,7 +55,7 @@ def command(rounds: int, members: int, commands: int, out: Path | None) -> int:
 
     Results go to a directory: collections.txt, collections.md, collections.json, and the logs of all processes.
     """
-    about = ["HSET and ZADD change a member that is chosen at random; the list is cut to its size after each run"]
+    about = ["HSET and ZADD update a random member; the list is trimmed to its original size after each run"]
     samples: dict[tuple[str, str], list[tuple[float, float]]] = {}
 
     def run(system: RedisSystem, name: str, connections: int, size: int) -> float:

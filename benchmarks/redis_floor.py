@@ -1,4 +1,4 @@
-"""Compares the cost of one command of Redis on a kv-node with that on a server which does only the unavoidable."""
+"""Compares the cost of a Redis command on a kv-node and on a minimal server."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ COMMANDS: Final = {
 def command(commands: list[str], **options: Any) -> int:
     """Measure single commands on one connection; it needs the programs of Redis in PATH."""
     about = [
-        f"the load is redis-benchmark with one connection, {KEYS:,} keys, and values of {VALUE_BYTES} bytes",
+        f"the client is redis-benchmark with one connection, {KEYS:,} keys and {VALUE_BYTES}-byte values",
         "the floor is a Twisted server that commits each write to SQLite, and answers each read with a constant",
     ]
 

@@ -1,4 +1,4 @@
-"""Measures locks and jobs as multiples of a put, in the virtual time of a simulated cluster."""
+"""Measures lock and job latency relative to a put, in a simulated cluster with virtual time."""
 
 from __future__ import annotations
 

@@ -138,11 +138,11 @@ def peak_bytes(pid: int) -> int:
 def table(samples: Sequence[Sample], megabytes: float) -> Table:
     """Return a table with a column for each round, for a shard of this size."""
     rows: list[tuple[str, list[str]]] = [
-        ("puts per second (share of the highest rate)", [_rate(each.moved) for each in samples]),
-        ("duration of the move, s", [f"{each.moved['move_seconds']:.1f}" for each in samples]),
+        ("puts per second (share of peak throughput)", [_rate(each.moved) for each in samples]),
+        ("move duration, s", [f"{each.moved['move_seconds']:.1f}" for each in samples]),
         ("keys and values moved, MB/s", [f"{megabytes / each.moved['move_seconds']:.1f}" for each in samples]),
-        ("longest time without an answer for its keys, ms", [f"{each.moved['gap_ms']:.0f}" for each in samples]),
-        ("highest latency of its keys, ms", [f"{each.moved['during']['moved']['max_ms']:.0f}" for each in samples]),
+        ("moving shard: longest gap between responses, ms", [f"{each.moved['gap_ms']:.0f}" for each in samples]),
+        ("moving shard: max latency, ms", [f"{each.moved['during']['moved']['max_ms']:.0f}" for each in samples]),
     ]
     for stream, title in (("source", "source group"), ("target", "target group")):
         rows.append(
@@ -152,19 +152,28 @@ def table(samples: Sequence[Sample], megabytes: float) -> Table:
             )
         )
     rows += [
-        ("duration of a consistency check, s", [f"{each.moved['hash_seconds']:.1f}" for each in samples]),
+        ("consistency check duration, s", [f"{each.moved['hash_seconds']:.1f}" for each in samples]),
         (
-            "p99 of its group: before the move → during the check, ms",
+            "p99 of the target group: before the move → during the check, ms",
             [_p99(each.moved, "target", "hashing") for each in samples],
         ),
-        ("longest pause of a server, ms", [f"{max(each.moved['stalls_ms'].values()):.0f}" for each in samples]),
-        ("most memory of a server, MB", [f"{max(each.rss.values()) / 1e6:.0f}" for each in samples]),
-        ("keys checked, with a wrong value", [f"{each.moved['checked']:,}, {each.moved['lost']}" for each in samples]),
-        ("appends, wrong", [f"{each.moved['appends']:,}, {each.moved['appends_wrong']}" for each in samples]),
+        ("longest server pause, ms", [f"{max(each.moved['stalls_ms'].values()):.0f}" for each in samples]),
+        ("peak server memory, MB", [f"{max(each.rss.values()) / 1e6:.0f}" for each in samples]),
+        ("keys: checked, incorrect", [f"{each.moved['checked']:,}, {each.moved['lost']}" for each in samples]),
+        (
+            "appends: total, incorrect",
+            [f"{each.moved['appends']:,}, {each.moved['appends_wrong']}" for each in samples],
+        ),
         ("failed calls", [", ".join(f"{n} {k}" for k, n in each.moved["errors"].items()) or "0" for each in samples]),
     ]
-    head = ("a shard moves", *(f"{each.version} leader killed: {each.killed}".strip() for each in samples))
+    head = ("shard move", *(_heading(number, each) for number, each in enumerate(samples, 1)))
     return Table(head, [(title, *cells) for title, cells in rows])
+
+
+def _heading(number: int, sample: Sample) -> str:
+    version = f" ({sample.version})" if sample.version else ""
+    killed = "" if sample.killed == NO_KILL else f", {sample.killed} leader killed"
+    return f"round {number}{version}{killed}"
 
 
 def _rate(moved: Any) -> str:
@@ -219,7 +228,7 @@ def command(
             measurement.log(f"round {number}, {killed} killed: {samples[-1].moved['gap_ms']:.0f} ms")
 
     about = [
-        f"a shard of {keys:,} values of {value} bytes moves while puts go on at a fixed rate, "
+        f"a shard of {keys:,} values of {value} bytes moves while puts continue at a fixed rate, "
         "a third of them to its keys"
     ]
 

@@ -1,4 +1,4 @@
-"""Compares puts, gets and other calls of twisted-kv with those of other stores.
+"""Compares the throughput of twisted-kv and other stores for puts, gets and other calls.
 
 The exit status is 0 if every selected system ran completely, 1 if one did not, 130 or 143 after a signal.
 """
@@ -71,9 +71,9 @@ def command(
     """Compare twisted-kv with other stores, in one run on this machine. These systems can take part:
 
     \b
-    hosts         three hosts with TLS and a user; a put is on a majority's disks
+    hosts         three hosts with TLS and authentication; a put is on a majority's disks
     hosts-grpc    the same, with --etcd and the load of etcd
-    secured-etcd  three members of etcd with TLS and a user; a put is on a majority's disks
+    secured-etcd  three etcd members with TLS and authentication; a put is on a majority's disks
     ours          three kv-group servers and a controller, without TLS like all of the following
     paxos         the same with --consensus paxos
     grpc          the same as ours, with --etcd and the load of etcd

@@ -1,4 +1,4 @@
-"""Measures transactions of two keys in one shard, in two shards of one group, and in two groups.
+"""Measures two-key transactions within a shard, across shards in one group, and across two groups.
 
 All placements use the same cluster of two groups, and take turns within each round.
 """
@@ -42,8 +42,8 @@ def table(samples: Sequence[TransferSample]) -> Table:
                     ", ".join(others),
                 )
             )
-    head = ("keys", "transfers/s: median (least–greatest)", "times the first", "p50, p99 ms")
-    return Table((*head, "other calls on that key: longest, ms"), lines)
+    head = ("keys", "transfers/s: median (min–max)", "relative to the first row", "p50, p99 ms")
+    return Table((*head, "max latency of other calls on the shared key, ms"), lines)
 
 
 @click.command()

@@ -204,6 +204,6 @@ async def gather(coroutines: list[Coroutine[Any, Any, None]]) -> None:
 
 
 def cpu_seconds() -> float:
-    """Return the processor time of this process in seconds."""
+    """Return the CPU time of this process in seconds."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return used.ru_utime + used.ru_stime

@@ -1,7 +1,7 @@
 """The loop of a load process that takes turns with others (shared/turns).
 
 For each line ``LOAD COUNT`` on its standard input it executes so many operations, and prints a line of JSON: their
-number, the elapsed seconds, the median time of one in ms, and the processor time in seconds.
+number, the elapsed seconds, the median time of one in ms, and the CPU time in seconds.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class OverloadResult:
         error_p50_ms, error_p99_ms: time until the error.
         retry_after: (minimum, median, maximum) of this field in Overloaded, in seconds.
         rss: highest resident memory of this process in bytes.
-        cpu_seconds: processor time of this process during the measurement.
+        cpu_seconds: CPU time of this process during the measurement.
         late_ms: highest delay caused by the load process itself.
     """
 

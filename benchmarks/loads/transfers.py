@@ -26,10 +26,10 @@ from twisted_kv.state_machine.key_shards import shard_of
 ONE_SHARD: Final = "within one shard"
 ONE_GROUP: Final = "two shards of one group"
 TWO_GROUPS: Final = "two groups"
-HOT_KEY: Final = "two groups, all with one key"
+HOT_KEY: Final = "two groups, one shared key"
 HOT_KEY_FIRST: Final = "the same, with that key first"
-HOT_KEY_AND_JOB: Final = "the same, and each enqueues a job"
-TWO_HOT_KEYS: Final = "two groups, all with the same two keys"
+HOT_KEY_AND_JOB: Final = "the same, also enqueuing a job"
+TWO_HOT_KEYS: Final = "two groups, two shared keys"
 ONE_HOT_KEY: Final = (HOT_KEY, HOT_KEY_FIRST, HOT_KEY_AND_JOB)
 PLACEMENTS: Final = (ONE_SHARD, ONE_GROUP, TWO_GROUPS, *ONE_HOT_KEY, TWO_HOT_KEYS)
 PAIRS_PER_CALLER: Final = 16

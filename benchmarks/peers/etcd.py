@@ -57,7 +57,7 @@ class Etcd(Replicated):
     def prepare(self, directory: Path) -> str:
         self._server = find_server()
         self._load = str(directory / "etcd-load")
-        return f"{first_line([self._server, '--version'])}, load {build_load(self._load)}"
+        return f"{first_line([self._server, '--version'])}, load generator built {build_load(self._load)}"
 
     def commands(self, directory: Path) -> dict[str, list[str]]:
         commands = {}

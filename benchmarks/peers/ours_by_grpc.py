@@ -24,7 +24,7 @@ class OursByGrpc(Ours):
 
     def prepare(self, directory: Path) -> str:
         self._load = str(directory / "etcd-load")
-        return f"{super().prepare(directory)}, load {build_load(self._load)}"
+        return f"{super().prepare(directory)}, load generator built {build_load(self._load)}"
 
     def commands(self, directory: Path) -> dict[str, list[str]]:
         commands = super().commands(directory)

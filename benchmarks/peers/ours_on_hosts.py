@@ -78,7 +78,7 @@ class OursOnHostsByGrpc(OursOnHosts):
 
     def prepare(self, directory: Path) -> str:
         self._load = directory / "etcd-load"
-        return f"{super().prepare(directory)}, load {build_load(str(self._load))}"
+        return f"{super().prepare(directory)}, load generator built {build_load(str(self._load))}"
 
     def endpoints(self) -> tuple[str, ...]:
         return tuple(f"https://{address}:{ETCD_PORT}" for address in self._hosts.addresses)

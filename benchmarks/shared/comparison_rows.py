@@ -24,12 +24,12 @@ GOALS: Final = {
 TITLES: Final[dict[str, str]] = {
     "put": "put",
     "get": "linearizable get",
-    "cas": "compare and set",
-    "transaction": "transaction of two reads and two writes",
+    "cas": "compare-and-set",
+    "transaction": "transaction with two reads and two writes",
     "scan10": "scan of 10 keys",
     "scan10000": "scan of 10,000 keys",
-    "watch": "put until 1,000 watches have returned it",
-    "lock": "lock that is handed over",
+    "watch": "put delivered to 1,000 watches",
+    "lock": "lock handoff",
 }
 
 

@@ -63,7 +63,7 @@ class Outcome:
 
     Attributes:
         seconds: duration of the measurement.
-        cpu_seconds: processor time of the load process during the measurement.
+        cpu_seconds: CPU time of the load process during the measurement.
         latencies_us: of every answered operation, in microseconds.
         errors: number of failed operations.
         gaps: (start, end) of each time without an answer longer than GAP_SECONDS, in seconds since 1970.

@@ -47,8 +47,8 @@ class Machine:
         """Return lines for a report."""
         return [
             f"{self.cores} cores of {self.processor}, {self.memory_gib:.1f} GiB, {self.kernel}",
-            f"file system of the servers: {self.file_system}",
-            f"append of {FSYNC_BYTES} bytes and fsync: p50 {self.fsync_ms[0]:.2f} ms, p99 {self.fsync_ms[1]:.2f} ms",
+            f"server file system: {self.file_system}",
+            f"{FSYNC_BYTES}-byte append and fsync: p50 {self.fsync_ms[0]:.2f} ms, p99 {self.fsync_ms[1]:.2f} ms",
             f"Python {self.python}, SQLite {self.sqlite}",
         ]
 
@@ -136,7 +136,7 @@ def _busy_ticks(stat: str) -> int:
 
 
 def cpu_seconds_of(pid: int) -> float:
-    """Return the processor time of a process in seconds; 0 if it has ended."""
+    """Return the CPU time of a process in seconds; 0 if it has ended."""
     try:
         # The clock of another process, as clock_getcpuclockid(3) makes it. /proc counts only hundredths of a second.
         return time.clock_gettime(~pid << 3 | 2)
@@ -145,7 +145,7 @@ def cpu_seconds_of(pid: int) -> float:
 
 
 def cpu_seconds_with_children(pids: Collection[int]) -> float:
-    """Return the processor time of some processes and of their running children, such as the servers of hosts."""
+    """Return the CPU time of some processes and of their running children, such as the servers of hosts."""
     stats = {int(path.name): _text(f"{path}/stat").rpartition(")")[2].split() for path in Path("/proc").glob("[0-9]*")}
     children = [pid for pid, fields in stats.items() if fields and int(fields[1]) in pids]
     return sum(map(cpu_seconds_of, [*pids, *children]))

@@ -72,7 +72,8 @@ def sections(turns: Sequence[Turn], description: Sequence[str]) -> dict[str, str
     calls = _rates(data_calls, DATA_ROWS, {system: PLAIN[system] for system in ("ours", "etcd")})
     return {name: _command(turn) + _own_tables(turn) for name, turn in runs.items()} | {
         "machine": "".join(f"- {line}\n" for line in machine),
-        "throughput": f"{_command(throughput)}With TLS and a user:\n\n{secured}\nWithout TLS and users:\n\n{plain}",
+        "throughput": f"{_command(throughput)}With TLS and authentication:\n\n{secured}\n"
+        f"Without TLS or authentication:\n\n{plain}",
         "data-calls": f"{_command(data_calls)}{_sentence(NO_TLS)}\n{calls}",
         "figures": _readme(description, versions["etcd"], secured, runs["failover"], runs["silence"])
         + _fleet_failures(runs["fleet"]),
@@ -123,8 +124,8 @@ def _readme(description: Sequence[str], etcd: str, rates: str, killed: Turn, sil
     version = etcd.partition(",")[0].split()[-1]
     return (
         f"The machine had {description[1].partition(',')[0]}. twisted-kv and etcd {version} each had three replicas,\n"
-        "with TLS and a user.\n\n"
-        f"{rates}\n{Table(('median ms until a put succeeds again, when', 'twisted-kv', 'etcd'), lines).markdown()}"
+        "with TLS and authentication.\n\n"
+        f"{rates}\n{Table(('median time until puts succeed again, ms', 'twisted-kv', 'etcd'), lines).markdown()}"
     )
 
 
@@ -134,6 +135,8 @@ def _fleet_failures(fleet: Turn) -> str:
         {line[0]: line[1] for line in fleet.tables()[0].lines},
         ("longest wait, s", "failed calls", "lost locks"),
     )
-    events = [found for name in figures if (found := re.fullmatch(r"((\d+) run, (a host is \w+)): lost locks", name))]
+    events = [
+        found for name in figures if (found := re.fullmatch(r"((\d+) running, (a host is \w+)): lost locks", name))
+    ]
     lines = [(event[3], *[figures[f"{event[1]}: {column}"] for column in columns]) for event in events]
-    return "\n" + Table((f"twisted-kv with {events[0][2]} client processes, when", *columns), lines).markdown()
+    return "\n" + Table((f"twisted-kv with {events[0][2]} client processes", *columns), lines).markdown()

@@ -59,7 +59,7 @@ def start_redis(workspace: Workspace, about: list[str]) -> RedisSystem:
         version = redis.prepare(workspace.servers)
     except Missing as missing:
         raise Failed(str(missing)) from None
-    about.append(f"{version.partition(' sha=')[0]} runs with appendfsync always")
+    about.append(f"{version.partition(' sha=')[0].replace('server v=', '')} runs with appendfsync always")
     redis.start(workspace.children, workspace.servers / "redis")
     return RedisSystem("Redis", ("redis",), port=int(redis.endpoints()[0].rpartition(":")[2])).wait()
 

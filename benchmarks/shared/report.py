@@ -65,13 +65,13 @@ class Report:
         about = "".join(f"- {line}\n" for line in self._about().splitlines())
         notes = "".join(f"- {line}\n" for line in self._notes().splitlines())
         parts = [f"# Benchmark of {self.started}\n", about, "## Operations per second\n", self.throughput().markdown()]
-        parts += ["## Latency and processor time\n", self.details().markdown(), "## Notes\n", notes]
+        parts += ["## Latency and CPU time\n", self.details().markdown(), "## Notes\n", notes]
         return "\n".join(parts)
 
     def throughput(self) -> Table:
         """Return a table with a line per row and a column per system: median, minimum and maximum of the rounds."""
         summaries = summarize_cells(self.record.samples)
-        head = ("operations/s: median (least–greatest)", *(peer.title for peer in self.peers), f"ours / {BASE}", "goal")
+        head = ("operations/s: median (min–max)", *(peer.title for peer in self.peers), f"ours / {BASE}", "goal")
         lines = [("an acknowledgement means", *(peer.guarantee for peer in self.peers), "", "")]
         for row in self.plan.rows:
             figures = tuple(self._figure(peer, row.name, summaries) for peer in self.peers)

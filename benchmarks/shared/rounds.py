@@ -137,7 +137,7 @@ class Run:
         self.log(f"round {number + 1}, {peer.title}, {row.name}: {sample.ops_per_second:,.0f}/s")
 
     def _run_load(self, peer: Peer, task: Task, timeout: float) -> tuple[Outcome, dict[str, float]]:
-        """Run a load; return its outcome, and the processor time of each server during the measurement."""
+        """Run a load; return its outcome, and the CPU time of each server during the measurement."""
         name = f"{peer.name}-load"
         servers = self.children.pids()
         process = self.children.start_with_output(name, peer.load(task))

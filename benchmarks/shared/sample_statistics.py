@@ -24,8 +24,8 @@ class Sample:
     Attributes:
         operations: number of operations answered in ``seconds``; ``errors`` failed.
         p50_ms … max_ms: latencies, by nearest rank.
-        load_cpu_us: processor time of the load process per operation.
-        server_cpu_us: server → its processor time per operation, as precise as the kernel's ticks.
+        load_cpu_us: CPU time of the load process per operation.
+        server_cpu_us: server → its CPU time per operation, as precise as the kernel's ticks.
         load_average: of the last minute, at the end of the sample.
     """
 
@@ -53,7 +53,7 @@ def sample_of(
 
     Args:
         outcome: with at least one latency.
-        servers: server → processor time in seconds.
+        servers: server → CPU time in seconds.
     """
     ranked = sorted(outcome.latencies_us)
     count = len(ranked)

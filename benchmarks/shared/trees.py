@@ -53,7 +53,7 @@ class Tree:
         ended = subprocess.run(words, capture_output=True, text=True, check=False)
         if ended.returncode != 0:
             raise Failed(f"{self.name} cannot be imported: {ended.stderr.strip().splitlines()[-1]}")
-        return f"{self.name} is twisted-kv {ended.stdout.strip()}"
+        return f"the baseline, {self.name}, is twisted-kv {ended.stdout.strip()}"
 
 
 OWN: Final = Tree()

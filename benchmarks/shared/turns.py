@@ -48,7 +48,7 @@ class System:
     @property
     def title(self) -> str:
         """Its name in tables."""
-        return f"{self.kind} of {self.tree.name}" if self.tree and self.tree.name else self.kind
+        return f"{self.kind} ({self.tree.name})" if self.tree and self.tree.name else self.kind
 
     def is_compared_with(self, other: System) -> bool:
         """Every version is compared with other stores, and that of this clone also with the other versions."""
@@ -76,7 +76,7 @@ class Turn:
 
 @dataclass(frozen=True)
 class TurnSample:
-    """The result of a turn. The processor times are those of one operation."""
+    """The result of a turn. The CPU times are those of one operation."""
 
     system: str
     load: str
@@ -95,9 +95,9 @@ class Figure(NamedTuple):
 
 
 RATE: Final = Figure("operations per second", "rate", ",.0f")
-LATENCY: Final = Figure("median time of an operation, ms", "median_ms", ",.2f")
-SERVERS_CPU: Final = Figure("processor time of the servers, µs", "servers_us", ",.1f")
-CLIENTS_CPU: Final = Figure("processor time of the clients, µs", "clients_us", ",.0f")
+LATENCY: Final = Figure("median latency, ms", "median_ms", ",.2f")
+SERVERS_CPU: Final = Figure("server CPU time, µs", "servers_us", ",.1f")
+CLIENTS_CPU: Final = Figure("client CPU time, µs", "clients_us", ",.0f")
 
 
 class Clients:

@@ -180,7 +180,7 @@ def test_the_command_writes_its_results(world: FakeRun, tmp_path: Path, monkeypa
     options = ["--peers", "a,b", "--rounds", "1", "--times", "2", "--signal", "TERM", "--out", str(tmp_path)]
     found = CliRunner().invoke(failovers.command, options, standalone_mode=False)
     assert found.return_value == 1, found.output
-    assert "the leader gets SIGTERM every 5 s" in found.output
+    assert "the leader receives SIGTERM every 5 s" in found.output
     assert json.loads((tmp_path / "failover.json").read_text())["samples"]["reasons"] == {"b": "install it"}
     assert "| a pair |" in (tmp_path / "failover.md").read_text()
     assert CliRunner().invoke(failovers.command, ["--peers", "x"]).exit_code == 2

@@ -12,8 +12,8 @@ def test_the_table_shows_the_worst_round_and_tolerates_an_interrupted_run():
     older = [{"lost_locks": lost, "unserved": 0} for lost in (0, 30, 0)]
     samples = {"kill": {"older": older, OURS: older[:1]}, "freeze": {"older": [{"unserved": 2}]}}
     assert table_of(samples, Sizes(150, 100, 300, 12)).lines == [
-        ("150 run, a host is killed: lost locks", "0 (0–30)", "0"),
-        ("150 run, a host is frozen: processes that did not recover", "2", ""),
+        ("150 running, a host is killed: lost locks", "0 (0–30)", "0"),
+        ("150 running, a host is frozen: processes that did not recover", "2", ""),
     ]
 
 

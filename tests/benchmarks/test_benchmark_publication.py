@@ -54,7 +54,7 @@ def test_the_first_table_replaces_the_old_section_without_its_ratios(tmp_path: P
 def test_the_readme_shows_only_the_host_failures_of_the_fleet(tmp_path: Path) -> None:
     figures = {"lost locks": "1", "failed calls": "2", "longest wait, s": "0.8", "connection attempts": "9"}
     events = ("a host is killed", "rolling restart")
-    lines = [[f"150 run, {event}: {name}", value] for event in events for name, value in figures.items()]
+    lines = [[f"150 running, {event}: {name}", value] for event in events for name, value in figures.items()]
     (tmp_path / "tables.json").write_text(json.dumps({"tables": [{"head": ["", "twisted-kv"], "lines": lines}]}))
     head, _, row = _fleet_failures(Turn("fleet", (), tmp_path)).strip().splitlines()
     assert "150 client processes" in head and row == "| a host is killed | 0.8 | 2 | 1 |"

@@ -23,16 +23,16 @@ PEER, OLD, NEW = System("peer", ()), System("ours", (), Tree("old")), System("ou
 
 
 def test_ratios_are_taken_within_each_round() -> None:
-    rates = {"peer": [10, 20, 40], "ours of old": [1, 2, 4], "ours": [2, 4, 4]}
+    rates = {"peer": [10, 20, 40], "ours (old)": [1, 2, 4], "ours": [2, 4, 4]}
     samples = [TurnSample(name, "put", rate, 0, 0, 0) for name, own in rates.items() for rate in own]
     samples.append(TurnSample("ours", "job", 7, 0, 0, 0))
     assert table(RATE, [PEER, OLD, NEW], samples).lines == [
         ("peer", "20", ""),
-        ("ours of old", "2", ""),
+        ("ours (old)", "2", ""),
         ("ours", "4", "7"),
-        ("ours of old ÷ peer", "0.10 (0.10–0.10)", ""),
+        ("ours (old) ÷ peer", "0.10 (0.10–0.10)", ""),
         ("ours ÷ peer", "0.20 (0.10–0.20)", ""),
-        ("ours ÷ ours of old", "2.00 (1.00–2.00)", ""),
+        ("ours ÷ ours (old)", "2.00 (1.00–2.00)", ""),
     ]
 
 
@@ -108,7 +108,7 @@ def needs(*modules: str) -> pytest.MarkDecorator:
 @pytest.mark.parametrize(
     ("words", "last_line"),
     [
-        (f"batches --replicas=1 --against={ROOT}", f"twisted-kv ÷ twisted-kv of {ROOT}"),
+        (f"batches --replicas=1 --against={ROOT}", f"twisted-kv ÷ twisted-kv ({ROOT})"),
         ("job-queue --systems=node --workers=2", "kv-node"),
         ("new-client", "twisted-kv get ÷ imports"),
         ("one-thread --no-etcd", "twisted-kv"),
@@ -116,7 +116,7 @@ def needs(*modules: str) -> pytest.MarkDecorator:
         pytest.param("job-queue --systems=rq,node --workers=2", "kv-node ÷ RQ on Redis", marks=needs("rq")),
         pytest.param("redis-floor", "kv-node ÷ floor", marks=needs()),
         pytest.param("celery-tasks --processes=1", "three servers ÷ Redis", marks=needs("celery")),
-        pytest.param("dramatiq-tasks", "broker ÷ listener for Redis", marks=needs("dramatiq")),
+        pytest.param("dramatiq-tasks", "broker ÷ Redis listener", marks=needs("dramatiq")),
     ],
     ids=["batches", "job-queue", "new-client", "one-thread", "etcd", "rq", "floor", "celery", "dramatiq"],
 )
