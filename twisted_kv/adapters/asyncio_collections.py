@@ -90,7 +90,7 @@ class Job:
         return LossFuture(self.wrapped.lost)
 
     async def finish(self) -> None:
-        """Remove the job from the queue. Raises LeaseLost if it has been taken again, canceled or cleared."""
+        """Remove the job from the queue. Raises LeaseLost if it has been redelivered, canceled or cleared."""
         await to_future(self.wrapped.finish())
 
     @copied_from(job_queue.Job.give_back)

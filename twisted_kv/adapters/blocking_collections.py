@@ -100,7 +100,7 @@ class Job(OfClient):
         return self.wrapped.is_lost
 
     def finish(self) -> None:
-        """Remove the job from the queue. Raises LeaseLost if it has been taken again, canceled or cleared."""
+        """Remove the job from the queue. Raises LeaseLost if it has been redelivered, canceled or cleared."""
         self._ask(self.wrapped.finish)
 
     # Errors are described in the thread of the caller, since the text of an exception can run any code.

@@ -444,7 +444,7 @@ async def claim_of(clerk: ControllerClerk, member: GroupEntry, timeout: float) -
 
 
 def abandon_group(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> Deferred[Configuration]:
-    """Give up a group that is permanently lost (admin/lost_groups)."""
+    """Give up on a group that is permanently lost (admin/lost_groups)."""
     return clerk._change(lambda: Abandon(member.gid, member.joined), timeout)
 
 

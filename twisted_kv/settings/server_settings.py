@@ -15,6 +15,8 @@ from typing import Any, Final, Literal
 
 from twisted_kv.consensus.paxos.ballots import NODES_MAX
 from twisted_kv.constants import (
+    CONNECTIONS_DEFAULT_MAX,
+    CONNECTIONS_DEFAULT_MIN,
     HISTORY_BYTES_DEFAULT,
     HISTORY_SECONDS_DEFAULT,
     HOST_PORT_DEFAULT,
@@ -98,7 +100,7 @@ class Settings:
         is_spare: whether it is added as a spare.
         replace_seconds: a spare takes the place of a server that is silent for so long; -1: never.
         history_seconds, history_bytes: limits of the changes that are kept for watches.
-        connections_max: of each port for clients; None: as the limit of open files allows.
+        connections_max: connection limit per client port; None: derived from the open file limit.
         address, port, zone, servers: of a host; None: as at its last start, or the default.
         join_token, join_file: the token with which a host joins, or the file that has it.
         contact: address and port of a host that knows the present addresses of the controllers.
@@ -479,7 +481,8 @@ _OPTIONS: Final = (
     Option(
         "connections-max",
         number(1),
-        "Maximum connections to each of --listen, --etcd and --redis (default: as many as the open file limit allows).",
+        "Maximum connections to each of --listen, --etcd and --redis "
+        f"(default: {CONNECTIONS_DEFAULT_MIN} to {CONNECTIONS_DEFAULT_MAX:,}, depending on the open file limit).",
         default=None,
     ),
     Option(

@@ -171,7 +171,7 @@ _OF_HOSTS: Final = (
         "twisted_kv_placement_warnings",
         "gauge",
         "Placement warnings: a group depends on one zone.",
-        act_when="above 0: a group depends on one zone",
+        act_when="above 0: add hosts in other zones",
     ),
 )
 _OF_MEMBERS: Final = (
@@ -305,7 +305,7 @@ _OF_MEMBERS: Final = (
     Metric(
         "twisted_kv_snapshot_arrived_bytes",
         "gauge",
-        "Bytes received of an incoming snapshot, or 0.",
+        "Bytes received so far for an incoming snapshot, or 0.",
         act_when="it stops growing",
     ),
     Metric("twisted_kv_peer_active", "gauge", "1 if the peer is responding to this leader.", ("peer",), act_when="0"),
@@ -521,7 +521,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_migration_arrived_bytes",
         "gauge",
-        "Bytes received of incoming shards.",
+        "Bytes received so far for incoming shards.",
         act_when="it stops growing during a migration",
     ),
     Metric("twisted_kv_migration_expected_bytes", "gauge", "Total size of incoming shards."),

@@ -195,7 +195,7 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
 @click.option("--yes", is_flag=True, help="Accept the loss without a prompt.")
 @pass_clients
 async def abandon(options: ConnectionOptions, clients: CommandClients, gid: int, yes: bool) -> int:
-    """Give up a group whose servers and disks are all permanently lost.
+    """Give up on a group whose servers and disks are all permanently lost.
 
     The group is removed, and its servers stop if they ever return. A shard that was frozen for it is served again from
     the source's copy, without any writes that the lost group acknowledged. Its other shards start empty.

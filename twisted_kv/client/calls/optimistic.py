@@ -119,7 +119,7 @@ class TransactionWrites:
     def finish(self, job: Held) -> None:
         """Remove a job from its queue atomically with the other writes, so that they take effect exactly once.
 
-        If the job has been taken again, canceled or cleared, the transaction fails with LeaseLost and changes nothing.
+        If the job has been redelivered, canceled or cleared, the transaction fails with LeaseLost and changes nothing.
         """
         self._job_fences.append(self._fence_of(job, "job_fence", "finish takes a job"))
 
@@ -248,7 +248,7 @@ class Tx(TransactionWrites):
         return self._request(read)
 
     def exists(self, key: str) -> Deferred[bool]:
-        """Fire with whether a key exists."""
+        """Check whether a key exists."""
 
         async def read() -> bool:
             return bool(await self._attempts.read(self._attempt, listed_keys([key])))

@@ -103,7 +103,7 @@ class Job:
         return self.lease.lost
 
     def finish(self) -> Deferred[None]:
-        """Remove the job from the queue. Fails with LeaseLost if it was taken again, canceled or cleared.
+        """Remove the job from the queue. Fails with LeaseLost if it was redelivered, canceled or cleared.
 
         During an outage, this call is retried for as long as the job's lease lasts. Canceling the call requeues the
         job, unless it has just been removed. Like ``give_back`` and ``fail``, it also counts after the lease has ended.
