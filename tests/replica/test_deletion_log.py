@@ -161,18 +161,6 @@ def test_a_restore_is_logged_when_it_starts_and_finishes(cluster, clerk, events,
     ]
 
 
-@pytest.mark.parametrize("added", [0, 60])
-def test_jobs_that_a_restore_rewrites_are_not_logged_as_deleted(cluster, clerk, events, tmp_path, added):
-    queue, selection = clerk.queue("mail"), KeySelection(["queue/{mail}/"])
-    cluster.run(gatherResults([queue.put("old") for _ in range(250)]))
-    archive, configuration = take_backup(cluster, tmp_path / "backup"), cluster.run(clerk.configuration())
-    cluster.run(gatherResults([queue.put("new") for _ in range(added)]))
-    cluster.run(restore(clerk, configuration, archive, "replace", 5, print, no_preparation, selection=selection))
-    cluster.pass_time(2)
-    assert sum(each["count"] for each in events if each["event"] == "mass_deletion") == 2 * added
-    assert events[0]["deleted"] == 2 * added and cluster.run(clerk.count("queue/{mail}/waiting/")) == 250
-
-
 def test_restore_reports_need_write_permission_and_are_rate_limited(cluster, clerk, events):
     def report(sender):
         cluster.run(sender.router.report_restore(RestoreReport("started", "", (), 0, 0), 10))

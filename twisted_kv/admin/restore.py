@@ -14,14 +14,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import groupby, islice
 from math import inf
 from operator import call
 from random import Random
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
@@ -37,26 +35,20 @@ from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
 from twisted_kv.interfaces import INetwork
 from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import LOGGED_CHARACTERS_MAX, LOGGED_PREFIXES_MAX, RestoreReport
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
-from twisted_kv.state_machine.keys.jobs import queue_of
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
-from twisted_kv.state_machine.operations import DELETE, size_of
+from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import ADM_REVISIONS
 
 RETRY_SECONDS: Final = 0.2
 _STAGES: Final = 3
-_REWRITTEN_KEYS_MAX: Final = 99
-"""Per transaction. It must be below MASS_KEYS (replica/handlers/deletion_counts)."""
-_TRANSACTIONS_IN_FLIGHT_MAX: Final = 16
 LEVEL_SECONDS: Final = 3.0
 """New controllers need a moment to raise their feature level."""
 RestoreMode = Literal["empty", "merge", "overwrite", "replace"]
@@ -156,9 +148,7 @@ async def restore(
     log = partial(_log_restore, clerk, archive.manifest, selection.prefixes, timeout)
     await log("started", done.keys - done.same - done.kept, done.deleted)
     try:
-        await _delete_for_rewrite(clerk, [key for key in offers if key not in there.others], timeout)
-        # No worker may find a job without its value.
-        for keys in filter(None, (keys_that_offer_jobs(added), added)):
+        for keys in filter(None, (offers, added)):  # no worker may find a job without its value
             await clerk.delete_many(keys, timeout=timeout)
     except KVError as error:
         raise type(error)(f"some keys may be deleted: run the same command again to continue ({error.text})") from None
@@ -176,19 +166,6 @@ async def restore(
     done.others -= 0 if mode == "replace" else unused_pages
     await log("finished", done.written, done.deleted)
     return done
-
-
-async def _delete_for_rewrite(clerk: Clerk, keys: Iterable[str], timeout: float) -> None:
-    """Delete queue keys that will be written again, in transactions too small to be logged as a mass deletion."""
-    sent: list[Deferred[bytes]] = []
-    for _, of_queue in groupby(sorted(keys), queue_of):
-        while steps := tuple([Step(DELETE, key) for key in islice(of_queue, _REWRITTEN_KEYS_MAX)]):
-            deletion = Transaction(then=steps)
-            sent.append(clerk.router.send_transaction(steps[0].key, deletion, TRANSACTIONS.encode(deletion), timeout))
-            if len(sent) == _TRANSACTIONS_IN_FLIGHT_MAX:
-                await wait_for_all(sent)
-                sent = []
-    await wait_for_all(sent)
 
 
 async def _log_restore(
