@@ -54,4 +54,4 @@ def test_a_short_run_measures_every_placement(tmp_path: Path) -> None:
     )
     samples = json.loads((tmp_path / "transactions.json").read_text())["samples"]
     assert [sample["placement"] for sample in samples if sample["rate"]] == [*PLACEMENTS]
-    assert samples[-1]["other_ms"].keys() == {"increment", "get", "count"}
+    assert samples[[*PLACEMENTS].index(HOT_KEY)]["other_ms"].keys() == {"increment", "get", "count"}
