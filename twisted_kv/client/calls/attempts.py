@@ -30,7 +30,8 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import READ_STEP, STEPS_MAX, Condition, Step, Transaction
 
 TURN_SECONDS: Final = 0.2
-"""A turn lasts so long, and three times as long as the function has run. That doubles whenever it was too short."""
+"""A turn lasts this long, plus three times the function's run time, plus one commit. That doubles whenever it was too
+short. A commit that outlasts its turn waits for the next turn and cuts it short, so the loss would spread."""
 FURTHER_TURNS_MAX: Final = 32
 """So many reads of an attempt take a turn on keys that the last attempt has not read."""
 REREADS_MAX: Final = 100
@@ -59,9 +60,9 @@ def too_many_conflicts(attempts: int, keys: Sequence[str] = ()) -> KVError:
     )
 
 
-def turn_seconds(work_seconds: float, lost_turns: int) -> float:
+def turn_seconds(work_seconds: float, lost_turns: int, commit_seconds: float = 0.0) -> float:
     """Return how long the next turn must last."""
-    return min((TURN_SECONDS + 3 * work_seconds) * (1 << min(lost_turns, 8)), TURN_SECONDS_MAX)
+    return min((TURN_SECONDS + 3 * work_seconds + commit_seconds) * (1 << min(lost_turns, 8)), TURN_SECONDS_MAX)
 
 
 class Attempt:
@@ -309,7 +310,8 @@ class Attempts:
         )
 
     def _new_turn(self, work_seconds: float, delays_locks: bool) -> Turn:
-        return self._router.new_turn(turn_seconds(work_seconds, self._lost_turns), delays_locks, self._began)
+        seconds = turn_seconds(work_seconds, self._lost_turns, self._commit_seconds())
+        return self._router.new_turn(seconds, delays_locks, self._began)
 
     def _commit_seconds(self) -> float:
         return min(self._router.hot_keys.commit_seconds, (self._deadline - self._began) / 4)

@@ -1,8 +1,8 @@
 """Asks leaders for a turn on the keys of an attempt, so that other writers wait (replica/handlers/turns).
 
 After a conflict, the next attempt of ``transaction``, ``update`` or ``touch`` takes a turn. A Clerk remembers such keys
-for a few seconds, and then takes the turn for the first attempt. A turn lasts a fifth of a second plus three times as
-long as the function has run, up to ``TURN_SECONDS_MAX``. Another write goes ahead after about a third of its timeout,
+for a few seconds, and then takes the turn for the first attempt. Its length depends on the function's run time, up to
+``TURN_SECONDS_MAX``. Another write goes ahead after about a third of its timeout,
 or within a second if it spans several groups; the function then runs again.
 
 A function that only reads is repeated with values of one moment instead. It takes a turn only if it then reads other
