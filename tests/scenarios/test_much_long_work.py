@@ -375,6 +375,15 @@ def test_no_kind_of_call_starves_another_one_on_the_same_key(store, streams, loc
     check_beside_streams(store, streams)
 
 
+def test_decisions_that_share_a_slow_command_match_the_model(store, monkeypatch):
+    """The cluster's checks fail if another group finishes a transaction before that command has ended."""
+    monkeypatch.setattr(extents, "LONG_KEYS", 1000)
+    steps = [store.puts(f"{number}/", store.other_gid, store.gid, number=2) for number in range(40)]
+    assert all(
+        succeeded for succeeded, _ in store.run(DeferredList([store.clerk.transact((), each) for each in steps]))
+    )
+
+
 def lock_for_a_group_that_is_down(store, key):
     """Leave a lock on a key of the busy group, whose home does not answer."""
     steps = [*store.puts("home", store.other_gid, number=1), Put(key, "x")]

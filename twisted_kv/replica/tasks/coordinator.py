@@ -148,7 +148,7 @@ class Coordinator:
         """The state has changed: continue the transactions that were begun or decided."""
         if self._votings and not self._is_leader():
             self._cancel()
-        if changed := self._spanning.changed:
+        if (changed := self._spanning.changed) and not self._spanning.is_deciding:
             self._spanning.changed = []
             if self._checks.is_running and self._is_leader():
                 self._continue(changed)
@@ -191,7 +191,8 @@ class Coordinator:
         if not self._is_leader():
             self._cancel()
             return
-        self._continue([id_ for id_, _ in self._spanning.homed()])
+        if not self._spanning.is_deciding:
+            self._continue([id_ for id_, _ in self._spanning.homed()])
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
             if now >= (voting.advanced_at + voting.abort_at) / 2:

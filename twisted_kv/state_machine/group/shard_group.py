@@ -206,6 +206,7 @@ class GroupMachine:
         self.group_state.clear()
         self.shard_table.clear()
         self.content_hashes.clear_requests()
+        self.spanning.is_deciding = False
         self._moves.forget_tasks()
 
     def free_memory(self) -> bool:

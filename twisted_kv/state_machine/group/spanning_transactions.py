@@ -81,6 +81,8 @@ class SpanningTransactions:
         begun, aborted: transactions over several groups since this object was created; not part of the state.
         locked: locks that were taken and parts that were concluded, likewise. Backups compare this count.
         changed: the transactions that were begun or decided since the coordinator has emptied this list.
+        is_deciding: whether a command with decisions is partly applied. The coordinator waits for its end, so that
+            other groups, and the simulator's checks, see each command as a whole.
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
@@ -97,6 +99,7 @@ class SpanningTransactions:
         }
         self.begun = self.aborted = self.locked = 0
         self.changed: list[TransactionId] = []
+        self.is_deciding = False
 
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
@@ -183,6 +186,8 @@ class SpanningTransactions:
             yield STEP_WORK
             outcome = yield from self._steps[type(step)](step)
             outcomes.append(outcome)
+            self.is_deciding |= type(step) in (Decide, Conclude)
+        self.is_deciding = False
         return tuple(outcomes)
 
     def _lock(self, step: LockPart) -> Work[Outcome]:
