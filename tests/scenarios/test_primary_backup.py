@@ -5,13 +5,15 @@
 
 from __future__ import annotations
 
+from itertools import cycle
+
 import pytest
 from twisted.internet.defer import CancelledError, ensureDeferred
 
 from tests.scenarios.kv_lab import GID
 from tests.scenarios.lab_cluster import TIMEOUT_SECONDS, gather, hashed
 from tests.scenarios.pair_lab import pair_test
-from twisted_kv.simulation.world.world import one_of
+from twisted_kv.simulation.world.world import one_of, shuffled
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ANSWERS, CTL_END_EPOCH, KV_READ, NotLeading
@@ -144,12 +146,13 @@ def check_tokens(value, counts):
 
 
 async def repeated_crash(lab, call):
-    """For twenty seconds a random server is down every other second. Return the number of calls of two clients."""
+    """For twenty seconds the servers crash in turn, for a second each. Return the number of calls of two clients."""
     end = lab.clock.seconds() + 20.0
 
     async def crash():
+        nodes = cycle(shuffled(lab.rng, lab.nodes))  # independent choices could hit little else than the spare
         while lab.clock.seconds() < end:
-            node = one_of(lab.rng, lab.nodes)
+            node = next(nodes)
             await lab.stop(GID, node)
             await lab.sleep(1.0)
             await lab.start(GID, node)

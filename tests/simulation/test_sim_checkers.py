@@ -48,7 +48,7 @@ from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, run_neighbours
 from twisted_kv.simulation.runner.overload_run import OverloadPlan, run_overload
 from twisted_kv.simulation.runner.single_run import run_seed
-from twisted_kv.simulation.workloads import spanning
+from twisted_kv.simulation.workloads import lost_destination, spanning
 from twisted_kv.state_machine.claims import Claims
 from twisted_kv.state_machine.controller import config_changes as changes
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -448,12 +448,15 @@ def read_keys_one_by_one(monkeypatch):
 
 
 def lock_keys_for_a_group_that_is_down(monkeypatch):
+    """A coordinator forgets that a group is down, and keeps its other locks for long while it waits for that group."""
     monkeypatch.setattr(coordinator, "DOUBT_SECONDS", 0.0)
+    monkeypatch.setattr(coordinator, "OTHER_VOTES_SECONDS", 5.0)
     return first_violations("outages")
 
 
 def never_ask_a_source(monkeypatch):
-    """A Clerk keeps trying the dead owner of a shard."""
+    """A Clerk keeps trying the dead owner of a shard, which the operator removes late."""
+    monkeypatch.setattr(lost_destination, "REMOVAL_DELAYS", (30.0,))
     monkeypatch.setattr(KeyRouter, "_ask_sources", lambda self: None)
     return run(monkeypatch, "calm", groups={100: 1, 101: 1, 102: 1}, lost_phase="ordered")
 
