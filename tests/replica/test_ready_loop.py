@@ -327,6 +327,15 @@ def test_hazard_07_and_15_confirmed_reads_fail_when_a_replica_stops_or_its_disk_
     assert env.failure_of(waiting).check(ReadAbandoned)
 
 
+def test_a_deposed_leader_does_not_keep_reads_until_it_has_caught_up(env):
+    env.lead()
+    waiting = env.replica.read("q")
+    env.core.readys.append(Ready(reads=(ReadIndex(env.core.reads[-1], 9),)))
+    env.core.readys.append(Ready(standing=SoftState(role=Role.FOLLOWER, term=2, leader=2)))
+    turn(env.clock)
+    assert env.failure_of(waiting).check(ReadAbandoned)
+
+
 def test_an_exception_in_apply_stops_the_replica(env, logged_errors):
     """None of the commands of that entry is answered."""
     env.lead()

@@ -627,6 +627,9 @@ class Replica:
         if standing.role is not Role.LEADER:
             self._commands.abandon(standing.leader)
             self._reads.abandon(standing.leader)
+            if before.role is Role.LEADER:
+                # It may have many entries left to apply, so its confirmed reads are retried at the next leader too.
+                self._reads.fail_all()
         self._listener.on_soft_state(standing)
 
     def _tick(self) -> None:
