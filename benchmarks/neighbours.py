@@ -38,7 +38,7 @@ REDIS_PORT: Final = 6379
 
 
 class Sample(NamedTuple):
-    """One row of one system in one round: the duration, s, and the calls of the light client."""
+    """One row of one system in one round: the duration of the bulk load, and the calls of the light client."""
 
     seconds: float
     median_ms: float

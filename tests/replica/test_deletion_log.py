@@ -112,7 +112,7 @@ def test_revoking_a_lease_is_logged_with_its_keys_in_all_shards(cluster, clerk, 
     cluster.network(duplicates=0.9)
     cluster.run(lease.revoke())
     cluster.pass_time(2)
-    assert [each["caller"] for each in events] == ["user:app"] * 2
+    assert [(each["caller"], each["prefix"]) for each in events] == [("user:app", None)] * 2
     assert all("keys by revoking a lease in group" in formatEvent(each) for each in events)
     assert sum(each["count"] for each in events) == 300
 

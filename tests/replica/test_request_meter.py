@@ -387,3 +387,11 @@ def test_a_heavy_load_is_estimated_from_few_samples(env: Env, monkeypatch: pytes
         env.ask(KV_WRITE, write("afterwards"), 0, [DONE])
         env.clock.advance(1)
     assert "afterwards" in env.rates("hot_keys"), "a light load is sampled completely again"
+
+
+def test_a_slow_transaction_names_the_key_of_a_busy_queue(env: Env) -> None:
+    keys = ["order/1", "queue/{mail}/value/1"]
+    for key in [keys[0], *[keys[1]] * 5]:
+        env.ask(KV_WRITE, write(key), 0.0, Outcomes(1, (DONE,)))
+    env.ask(KV_WRITE, transact(Transaction((), tuple(Step("p", key) for key in keys))), 1.0, Outcomes(1, (DONE,)))
+    assert env.slow("key") == [(keys[1],)]

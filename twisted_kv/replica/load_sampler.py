@@ -82,7 +82,8 @@ class LoadSampler:
         self.skip = index - len(outcomes)
 
     def heat(self, key: str) -> float:
-        """Return the number of recent samples of a key."""
+        """Return the number of recent samples of a key, or of the queue to which it belongs."""
+        (key,) = _merge_queue_keys({key: False})
         return sum([second.keys[key][2] for second in self._seconds if key in second.keys])
 
     def report(self, now: float, shards: int) -> dict[str, list[dict[str, Any]]]:

@@ -40,7 +40,8 @@ class DeletedKeys(NamedTuple):
 
 
 Deletion = Transaction | BulkWrite | DeletedKeys
-"""An operation that may delete many keys. A revocation's result has no count, so its keys are counted in advance."""
+"""An operation that may delete many keys. A revocation's result has no count, so its keys are counted in advance.
+If the leader changes before it responds, the next one finds no keys and logs nothing."""
 
 
 class _RawResult(msgspec.Struct, array_like=True):

@@ -185,7 +185,7 @@ class DeletionLog:
             + (" ({suppressed} other deletions were not logged)" if suppressed else ""),
             event="mass_deletion",
             caller=caller or "anonymous",
-            prefix=deleted.keys.prefix[:LOGGED_CHARACTERS_MAX],
+            prefix=None if deleted.keys.lease else deleted.keys.prefix[:LOGGED_CHARACTERS_MAX],
             count=deleted.keys.number,
             seconds=ceil(self._clock.seconds() - deleted.requested_at),
             suppressed=suppressed,

@@ -29,7 +29,7 @@ class LeadershipLost(Exception):
 
 
 class ReadAbandoned(Exception):
-    """The leadership was lost before the read was confirmed; nothing was read."""
+    """The leadership was lost before the read was answered; nothing was read."""
 
     def __init__(self, leader: NodeID = NOBODY) -> None:
         super().__init__(leader)
@@ -142,7 +142,7 @@ class PendingReads:
                 done.errback(ReadAbandoned(leader))
 
     def fail_all(self) -> None:
-        """Fail all reads, also confirmed ones: this replica stops applying entries, for now or for good."""
+        """Fail all reads, also confirmed ones: this replica has stepped down, or stops applying entries."""
         confirmed, self._confirmed, self._order = self._confirmed, {}, []
         self.abandon(NOBODY)
         for _, done in confirmed.values():
