@@ -46,7 +46,7 @@ class KeyQueues:
 
     def seconds_each(self, key: str) -> float:
         """Return how long a transaction in the queue of a key has taken recently; infinity if that is unknown."""
-        times = self._departures.get(key, ())
+        times = self._departures.get(key, deque())
         return (self._seconds() - times[0]) / (len(times) - 1) if len(times) > ACTIVE_MAX else inf
 
     def key_of(self, id_: TransactionId) -> str | None:
