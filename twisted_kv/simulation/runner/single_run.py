@@ -159,6 +159,8 @@ class ClusterRun(ABC):
         if self.world.clock.running in self._cluster.dead:
             return
         failure = event.get("log_failure")
+        if failure is not None and gc.isenabled() and str(failure.value) == "cannot reuse already awaited coroutine":
+            return  # the run has ended: see collecting_afterwards
         if event["log_level"] >= LogLevel.info and event.get("log_format"):
             facts = {} if failure is None or failure.type is None else {"failure": failure.type.__name__}
             self.world.trace.record_notable(self.world.clock.running, self._log_text(event), **facts)
