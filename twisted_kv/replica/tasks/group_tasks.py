@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -32,6 +32,7 @@ from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.replica.tasks.session_eviction import SessionEviction
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
 from twisted_kv.replica.tasks.step_sender import StepSender
+from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -302,19 +303,26 @@ class GroupTasks(Tasks):
         """
         gid, now = task.taker.gid, self._clock.seconds
         self._asked_at[gid] = now()
+        blocking: list[HandOver] = []
         try:
-            while True:
-                seconds = self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()
+            while not blocking:
+                await deferLater(self._clock, NEWEST_SECONDS)
                 with suppress(*REPEATED_ERRORS):
-                    if seconds <= 0 and (blocking := self._handed_to(gid, await self._find_blocking())):
-                        break
-                await deferLater(self._clock, max(seconds, NEWEST_SECONDS))
+                    blocking = await self._find_overdue(gid, now() + ROUNDING_SECONDS - self._asked_at[gid])
         finally:
             del self._asked_at[gid]
         for each in blocking:
             taker = each.taker if self._machine.level >= MOVES_LEVEL else None
             await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num, taker=taker)))
 
-    def _handed_to(self, gid: int, copies: Collection[tuple[int, int]]) -> list[HandOver]:
-        handed = [each for each in self._machine.tasks() if isinstance(each, HandOver)]
-        return [each for each in handed if each.taker.gid == gid and (each.shard, each.num) in copies]
+    async def _find_overdue(self, gid: int, silent_seconds: float) -> list[HandOver]:
+        """Return the blocking moves to a group that has been silent for too long, or was abandoned."""
+        if silent_seconds < NEWEST_SECONDS:
+            return []
+        is_late = silent_seconds >= NEW_OWNER_TIMEOUT_SECONDS
+        overdue = [each for each in self._handed_to(gid) if is_late or await self._pulls.is_abandoned(each.taker)]
+        blocking = await self._find_blocking() if overdue else []
+        return [each for each in self._handed_to(gid) if each in overdue and (each.shard, each.num) in blocking]
+
+    def _handed_to(self, gid: int) -> list[HandOver]:
+        return [each for each in self._machine.tasks() if isinstance(each, HandOver) and each.taker.gid == gid]

@@ -112,11 +112,12 @@ class ShardPulls:
                     await self._pull(task)
                     return
             except (KVError, NotReady):  # new servers may answer at the addresses of the lost ones
-                if not await self._is_abandoned(task.source):
+                if not await self.is_abandoned(task.source):
                     raise
             await self._replace_lost_source(task)
 
-    async def _is_abandoned(self, owner: ShardOwner) -> bool:
+    async def is_abandoned(self, owner: ShardOwner) -> bool:
+        """Return whether an administrator has abandoned a group."""
         return self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(owner)
 
     async def _replace_lost_source(self, task: Pull) -> None:
@@ -287,6 +288,6 @@ class ShardPulls:
                 if not (isinstance(answer, Done) and answer.value is True):
                     raise NotReady
             except (KVError, NotReady):
-                if not await self._is_abandoned(task.source):
+                if not await self.is_abandoned(task.source):
                     raise
         await self._replica.submit(GROUP_COMMANDS.encode(Dropped(task.shard, task.source.num)))
