@@ -15,8 +15,13 @@ from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import CommandRefused
 from twisted_kv.replica import running_member
+from twisted_kv.replica.tasks import group_tasks
 from twisted_kv.replica.tasks.freeze_barrier import STALLED_SECONDS
+from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.replica.tasks.reconciler import NotReady
+from twisted_kv.replica.tasks.shard_pulls import ShardPulls
+from twisted_kv.state_machine.controller.moves import Moves
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -366,3 +371,50 @@ def test_only_the_first_shards_of_an_abandoned_group_wait_for_a_timeout():
         cluster.kill(*cluster.groups[THIRD])
         cluster.run(abandon_group(admin, cluster.run(admin.query()).member(THIRD), 30))
         assert cluster.run(cluster.clerk().count("", timeout=6)) == 0
+
+
+@pytest.mark.parametrize("call", ["get", "transaction", "scan"])
+def test_the_source_is_found_while_the_new_owner_still_names_the_dead_destination(monkeypatch, call):
+    async def stay_behind(tasks, _):
+        if tasks._gid == THIRD:
+            raise NotReady
+
+    with opened() as store:
+        store.kill_destination_when("before")
+        store.cluster.pass_time(2)
+        monkeypatch.setattr(GroupTasks, "_check_not_lost", stay_behind)
+        store.cluster.run(store.admin.move(0, THIRD))
+        clerk = store.cluster.clerk()
+        if call == "get":
+            store.check_values()
+        elif call == "scan":
+            assert store.cluster.run(clerk.count(store.tag)) == len(store.values)
+        else:
+            assert store.cluster.run(clerk.transact((), [Increment(store.other), Increment(store.tag)]))
+
+
+def test_a_source_does_not_wait_for_an_abandoned_destination(monkeypatch):
+    monkeypatch.setattr(Moves, "is_open", lambda *_: False)
+    monkeypatch.setattr(group_tasks, "NEW_OWNER_TIMEOUT_SECONDS", 60.0)
+    with opened() as store:
+        store.kill_destination_when("before")
+        store.wait_until(lambda: store.phases(SOURCE) == ["handing"])
+        store.abandon()
+        store.wait_until(lambda: store.phases(SOURCE) != ["handing"], 3)
+        store.check_values()
+
+
+def test_scans_and_watches_find_the_source_during_a_slow_copy(monkeypatch):
+    async def copy_nothing(*_):
+        raise NotReady
+
+    with opened() as store:
+        monkeypatch.setattr(ShardPulls, "_pull", copy_nothing)
+        cluster, key = store.cluster, store.tag + "new"
+        cluster.run(store.admin.move(0, DESTINATION))
+        store.wait_until(lambda: store.phases(DESTINATION) == ["pulling"])
+        assert cluster.run(cluster.clerk().count(timeout=2)) == len(store.values)
+        change = cluster.start(cluster.clerk().watch(key).next())
+        cluster.pass_time(2)
+        cluster.run(store.clerk.put(key, "x"))
+        assert cluster.run(change, 2).key == key and store.phases(DESTINATION) == ["pulling"]

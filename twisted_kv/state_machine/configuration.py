@@ -104,6 +104,18 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """Return whether each shard has the same owner and source in both; endpoints may differ."""
         return (self.shards, self.holders, self.sources) == (other.shards, other.holders, other.sources)
 
+    def source_behind(self, shard: int, gid: int, applied: int) -> int:
+        """Return the source of a shard if its holder ``gid`` has not applied the move yet; otherwise NO_GROUP.
+
+        The hint of such a group is outdated, and may name the dead destination of a cancelled move.
+        """
+        if not 0 <= shard < len(self.sources):
+            return NO_GROUP
+        holder, source = self.holders[shard], self.sources[shard]
+        if holder and source and holder.gid == gid != source.gid and 0 < applied < holder.num:
+            return source.gid
+        return NO_GROUP
+
     def sources_of(self, gids: Container[int]) -> dict[int, list[int]]:
         """Return the gid of each other group from which these groups get or have got shards, with those shards."""
         found: dict[int, list[int]] = {}

@@ -241,14 +241,27 @@ class KeyRouter:
         return len(configuration.shards)
 
     async def find_again(self, shards: Iterable[int], deadline: float, retries: int = 0) -> None:
-        """Back off, then ask the controllers which groups serve these shards."""
+        """Back off, then ask the controllers which groups serve these shards.
+
+        A shard that its owner lacks is usually still being copied, so its source is asked meanwhile.
+        """
         if self.is_closed:
             raise closed_error()
+        tried = {shard: self._group_of_shard[shard] for shard in shards if shard < self.known_shards}
+        self._ask_sources_of(tried)
         await self._back_off(retries, deadline)
         cluster = self.cluster
         await self.fetch_configuration(deadline)
         if cluster in ("", self.cluster):  # another one can have fewer shards
-            self._reset_routes(shards)
+            self._reset_routes([shard for shard, group in tried.items() if self._group_of_shard[shard] is group])
+
+    def _ask_sources_of(self, tried: Mapping[int, GroupClient | None]) -> None:
+        if (configuration := self._configuration) is None:
+            return
+        lacking = {shard for shard, group in tried.items() if group and group.gid == configuration.shards[shard]}
+        for gid, shards in configuration.sources_of(configuration.groups).items():
+            if (asked := sorted(lacking.intersection(shards))) and (configuration.num, gid) not in self._asked_sources:
+                ensureDeferred(self._ask_source(configuration, gid, asked))
 
     async def _back_off(self, retries: int, deadline: float) -> None:
         await self._controllers.sleep(
@@ -307,6 +320,8 @@ class KeyRouter:
         call.last_failure, call.retry_after = f"group {gid} does not serve shard {call.shard}", None
         self._newest_num_seen = max(self._newest_num_seen, answer.num)
         hinted = self._client_of(answer.gid) if answer.gid != gid else None
+        if hinted is None or _is_failing(hinted):
+            hinted = self._client_of(self._configuration.source_behind(call.shard, gid, answer.num)) or hinted
         if hinted is None or call.redirected or self._is_outdated:
             self._group_of_shard[call.shard] = self._client_of(self._configuration.shards[call.shard])
             self.retry_later(call)

@@ -163,7 +163,7 @@ class StepSender:
         for place, (_, waiting, _) in enumerate(batch):
             outcome = outcomes[place] if place < len(outcomes) else Refused("Unavailable", text)
             if type(outcome) is WrongGroup and not outcome.is_locked:
-                self._follow(outcome)
+                self._follow(gid, outcome)
             if not waiting.called:
                 waiting.callback(outcome)
 
@@ -179,10 +179,13 @@ class StepSender:
         except KVError as error:
             return error
 
-    def _follow(self, answer: WrongGroup) -> None:
+    def _follow(self, gid: int, answer: WrongGroup) -> None:
         self._hints.pop(answer.shard, None)
-        if answer.gid:
-            self._hints[answer.shard] = (answer.gid, self._configuration.num)
+        hinted = answer.gid
+        if not hinted or hinted in self.silent:
+            hinted = self._configuration.source_behind(answer.shard, gid, answer.num) or hinted
+        if hinted:
+            self._hints[answer.shard] = (hinted, self._configuration.num)
         if answer.num != self._configuration.num or not answer.gid:
             self._refresh()
 
