@@ -127,7 +127,7 @@ class KeyRouter:
         self._refresh_requested = False
         self._refreshing = False
         # (Number of the configuration, gid) of the sources that are being asked.
-        self._asked_sources: set[tuple[int, int]] = set()
+        self._asked_shards: set[tuple[int, int]] = set()
         self.is_closed = False
         self.takes_calls = True  # False: the Clerk is being closed, so ``begin`` takes only calls on leases and jobs
 
@@ -249,8 +249,8 @@ class KeyRouter:
             raise closed_error()
         tried = {shard: self._group_of_shard[shard] for shard in shards if shard < self.known_shards}
         self._ask_sources_of(tried)
-        await self._back_off(retries, deadline)
         cluster = self.cluster
+        await self._back_off(retries, deadline)
         await self.fetch_configuration(deadline)
         if cluster in ("", self.cluster):  # another one can have fewer shards
             self._reset_routes([shard for shard, group in tried.items() if self._group_of_shard[shard] is group])
@@ -260,8 +260,7 @@ class KeyRouter:
             return
         lacking = {shard for shard, group in tried.items() if group and group.gid == configuration.shards[shard]}
         for gid, shards in configuration.sources_of(configuration.groups).items():
-            if (asked := sorted(lacking.intersection(shards))) and (configuration.num, gid) not in self._asked_sources:
-                ensureDeferred(self._ask_source(configuration, gid, asked))
+            ensureDeferred(self._ask_source(configuration, gid, sorted(lacking.intersection(shards))))
 
     async def _back_off(self, retries: int, deadline: float) -> None:
         await self._controllers.sleep(
@@ -320,7 +319,7 @@ class KeyRouter:
         call.last_failure, call.retry_after = f"group {gid} does not serve shard {call.shard}", None
         self._newest_num_seen = max(self._newest_num_seen, answer.num)
         hinted = self._client_of(answer.gid) if answer.gid != gid else None
-        if hinted is None or _is_failing(hinted):
+        if hinted is None or (_is_failing(hinted) and call.waits % 2 == 0):  # it may have recovered since
             hinted = self._client_of(self._configuration.source_behind(call.shard, gid, answer.num)) or hinted
         if hinted is None or call.redirected or self._is_outdated:
             self._group_of_shard[call.shard] = self._client_of(self._configuration.shards[call.shard])
@@ -631,8 +630,7 @@ class KeyRouter:
         """
         if self._configuration is not None and not self.is_closed:
             for gid, shards in self._sources_of_failing(self._configuration).items():
-                if (self._configuration.num, gid) not in self._asked_sources:
-                    ensureDeferred(self._ask_source(self._configuration, gid, shards))
+                ensureDeferred(self._ask_source(self._configuration, gid, shards))
 
     def _sources_of_failing(self, configuration: Configuration) -> dict[int, list[int]]:
         failing = {group.gid for group in self._groups.values() if _is_failing(group)}
@@ -640,7 +638,10 @@ class KeyRouter:
 
     async def _ask_source(self, configuration: Configuration, gid: int, shards: Sequence[int]) -> None:
         """Route those shards to a source that it serves, and the others to their owners."""
-        self._asked_sources.add((configuration.num, gid))
+        if not (asked := {(configuration.num, shard) for shard in shards} - self._asked_shards):
+            return
+        self._asked_shards |= asked
+        shards = sorted([shard for _, shard in asked])
         try:
             served = await self._served_by(gid, shards)
             if configuration is self._configuration and not self.is_closed:
@@ -651,7 +652,7 @@ class KeyRouter:
                 if not served:
                     await self._controllers.sleep(SOURCE_IN_VAIN_SECONDS)
         finally:
-            self._asked_sources.remove((configuration.num, gid))
+            self._asked_shards -= asked
 
     async def _served_by(self, gid: int, shards: Sequence[int]) -> set[int]:
         """Return those of the shards that a group serves. All count while it holds one for long work."""
