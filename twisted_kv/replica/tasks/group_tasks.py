@@ -58,6 +58,8 @@ from twisted_kv.state_machine.move_commands import Freeze
 from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY
 
 _log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
+UNHELD_POLLS_MAX: Final = 3
+"""The first polls of a new group end at once, because the controllers need its reports."""
 NEW_OWNER_TIMEOUT_SECONDS = 10.0
 """Long enough for the new owner to elect a leader. A shard that is frozen early is unavailable until it is copied."""
 NEWEST_SECONDS: Final = 1.0
@@ -182,13 +184,7 @@ class GroupTasks(Tasks):
 
     async def next_configuration(self, task: NextConfiguration) -> None:
         """Fetch the next configuration, check that its group of this gid is this one, and append it to the log."""
-        if self.claim is not ClaimState.CONFIRMED:
-            await self._replica.read(Read(()))
-            await self._claim.confirm()
-        answer = await self._fetch_configuration(task.num, task.users)
-        await self._check_not_lost(answer.configuration)
-        if answer.configuration.num != task.num:
-            raise NotReady
+        answer = await self._poll(task)
         # A new leader may not have applied its whole log, which can end with a recovery of the group.
         await self._replica.read(Read(()))
         mine = await self._claim.is_mine(answer)
@@ -205,6 +201,25 @@ class GroupTasks(Tasks):
         if not isinstance(reply, Done):
             self._log_refusal(task.num, reply)
             raise NotReady
+
+    async def _poll(self, task: NextConfiguration) -> ConfigurationAnswer:
+        """Wait for a configuration. The polls also deliver new permissions, so there is normally no pause between them.
+
+        Raises:
+            NotReady: the controllers keep answering without holding the request.
+        """
+        unheld = 0
+        while unheld < UNHELD_POLLS_MAX:
+            if self.claim is not ClaimState.CONFIRMED:
+                await self._replica.read(Read(()))
+                await self._claim.confirm()
+            began = self._clock.seconds()
+            answer = await self._fetch_configuration(task.num, task.users)
+            unheld = unheld + 1 if self._clock.seconds() - began < PAUSE_SECONDS else 0
+            await self._check_not_lost(answer.configuration)
+            if answer.configuration.num == task.num:
+                return answer
+        raise NotReady
 
     async def _check_not_lost(self, fetched: Configuration) -> None:
         """Raise NotReady if the controllers have lost the applied configuration, and made another one with its number.
