@@ -70,11 +70,11 @@ def test_the_timing_on_the_architecture_page():
     page = " ".join((ROOT / "docs/internals/design.md").read_text().split())
     for text in (
         f"After {SUSPECT_SECONDS:g} s without a response",
-        f"confirm it within {CHECK_SECONDS:g} s",
+        f"no confirmation arrives within {CHECK_SECONDS:g} s",
         f"probe for up to {LEADER_HELD_SECONDS:g} s",
-        f"TCP gets {TIMEOUTS.connect:g} s",
-        f"the login gets {TIMEOUTS.handshake:g} s",
-        f"doubles up to {TIMEOUTS.handshake_max:g} s",
+        f"TCP connection may take {TIMEOUTS.connect:g} s",
+        f"handshake and login {TIMEOUTS.handshake:g} s",
+        f"doubles, up to {TIMEOUTS.handshake_max:g} s",
         f"a ping after {TIMEOUTS.ping_after:g} s and is closed {TIMEOUTS.ping:g} s later",
     ):
         assert text in page
