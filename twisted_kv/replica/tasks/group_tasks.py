@@ -321,7 +321,8 @@ class GroupTasks(Tasks):
         blocking: list[HandOver] = []
         try:
             while not blocking:
-                await deferLater(self._clock, NEWEST_SECONDS)
+                left = self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()
+                await deferLater(self._clock, left if ROUNDING_SECONDS < left < NEWEST_SECONDS else NEWEST_SECONDS)
                 with suppress(*REPEATED_ERRORS):
                     blocking = await self._find_overdue(gid, now() + ROUNDING_SECONDS - self._asked_at[gid])
         finally:
