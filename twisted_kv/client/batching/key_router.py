@@ -126,7 +126,7 @@ class KeyRouter:
         self._queried_num = 0
         self._refresh_requested = False
         self._refreshing = False
-        # (Number of the configuration, gid) of the sources that are being asked.
+        # (Configuration number, shard) while the source of that shard is being asked, or is in its backoff.
         self._asked_shards: set[tuple[int, int]] = set()
         self.is_closed = False
         self.takes_calls = True  # False: the Clerk is being closed, so ``begin`` takes only calls on leases and jobs
@@ -248,19 +248,12 @@ class KeyRouter:
         if self.is_closed:
             raise closed_error()
         tried = {shard: self._group_of_shard[shard] for shard in shards if shard < self.known_shards}
-        self._ask_sources_of(tried)
+        self._ask_sources({shard for shard, group in tried.items() if group and group.gid == self._owners[shard]})
         cluster = self.cluster
         await self._back_off(retries, deadline)
         await self.fetch_configuration(deadline)
         if cluster in ("", self.cluster):  # another one can have fewer shards
             self._reset_routes([shard for shard, group in tried.items() if self._group_of_shard[shard] is group])
-
-    def _ask_sources_of(self, tried: Mapping[int, GroupClient | None]) -> None:
-        if (configuration := self._configuration) is None:
-            return
-        lacking = {shard for shard, group in tried.items() if group and group.gid == configuration.shards[shard]}
-        for gid, shards in configuration.sources_of(configuration.groups).items():
-            ensureDeferred(self._ask_source(configuration, gid, sorted(lacking.intersection(shards))))
 
     async def _back_off(self, retries: int, deadline: float) -> None:
         await self._controllers.sleep(
@@ -410,7 +403,7 @@ class KeyRouter:
                 self._reroute(group)
         self._refresh_requested = True
         self._refresh()
-        self._ask_sources()
+        self._ask_sources(self._shards_of_failing())
 
     def _explain_timeout(self, call: Call) -> str:
         if other := self._describe_other_cluster():
@@ -584,7 +577,7 @@ class KeyRouter:
             self.route(call)
         for group in stopped:
             self._retire(group)
-        self._ask_sources()
+        self._ask_sources(self._shards_of_failing())
 
     def _retire(self, group: GroupClient) -> None:
         """Keep the client of a group whose servers have changed until its requests have ended."""
@@ -621,20 +614,24 @@ class KeyRouter:
                 routes[shard] = owner
         self._set_routes(routes)
         if has_stayed:
-            self._ask_sources()
+            self._ask_sources(self._shards_of_failing())
 
-    def _ask_sources(self) -> None:
-        """Find the shards whose owners do not answer and have not taken them over yet.
+    def _ask_sources(self, shards: Collection[int]) -> None:
+        """Find out which of these shards are still served by their sources.
 
         Calls are not simply tried at the source, since it has usually given the shard away, and may be shut down.
         """
-        if self._configuration is not None and not self.is_closed:
-            for gid, shards in self._sources_of_failing(self._configuration).items():
-                ensureDeferred(self._ask_source(self._configuration, gid, shards))
+        if (configuration := self._configuration) is not None and shards and not self.is_closed:
+            for gid, given in configuration.sources_of(configuration.groups).items():
+                ensureDeferred(self._ask_source(configuration, gid, [shard for shard in given if shard in shards]))
 
-    def _sources_of_failing(self, configuration: Configuration) -> dict[int, list[int]]:
+    @property
+    def _owners(self) -> Sequence[int]:
+        return () if self._configuration is None else self._configuration.shards
+
+    def _shards_of_failing(self) -> set[int]:
         failing = {group.gid for group in self._groups.values() if _is_failing(group)}
-        return configuration.sources_of(failing) if failing else {}
+        return {shard for shard, gid in enumerate(self._owners) if gid in failing}
 
     async def _ask_source(self, configuration: Configuration, gid: int, shards: Sequence[int]) -> None:
         """Route those shards to a source that it serves, and the others to their owners."""

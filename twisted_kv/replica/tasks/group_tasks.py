@@ -336,8 +336,8 @@ class GroupTasks(Tasks):
         if silent_seconds < NEWEST_SECONDS:
             return []
         is_late = silent_seconds >= NEW_OWNER_TIMEOUT_SECONDS
-        overdue = [each for each in self._handed_to(gid) if is_late or await self._pulls.is_abandoned(each.taker)]
-        blocking = await self._find_blocking() if overdue else []
+        overdue = {each for each in self._handed_to(gid) if is_late or await self._pulls.is_abandoned(each.taker)}
+        blocking = set(await self._find_blocking() if overdue else ())
         return [each for each in self._handed_to(gid) if each in overdue and (each.shard, each.num) in blocking]
 
     def _handed_to(self, gid: int) -> list[HandOver]:
