@@ -8,12 +8,13 @@ from twisted.internet.defer import DeferredList, gatherResults
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Enqueue, Increment, Is, Put
 from twisted_kv.client.calls import router
+from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import contention
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.group import spanning_transactions
-from twisted_kv.transport.protocol import SHARD_LOCK
+from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
 pytestmark = pytest.mark.slow
 
@@ -243,3 +244,32 @@ def test_a_reservation_that_waits_for_a_dead_group_delays_locks_for_two_seconds_
     while not doomed.called:
         assert bank.cluster.run(bank.transfer(bank.bob, bank.ann), 2.0)
         bank.cluster.pass_time(0.2)
+
+
+@pytest.mark.parametrize(("held", "timeout"), [(1.8, 2.0), (3.8, 4.0), (9.6, 10.0), (9.8, 10.0), (12.0, 10.0)])
+def test_a_transaction_without_rivals_waits_for_a_lock_until_its_timeout(bank, held, timeout):
+    bank.withheld.update([SHARD_FINISH, SHARD_ASK])
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
+    bank.cluster.sleep(held).addCallback(lambda _: bank.deliver())
+    call = bank.transfer(bank.ann, bank.bob, timeout=timeout)
+    [(succeeded, result)] = bank.cluster.run(DeferredList([call], consumeErrors=True))
+    assert succeeded == (held < timeout)
+    assert succeeded or result.value.definite
+
+
+def test_a_function_without_rivals_waits_for_its_turn_until_its_timeout(bank):
+    attempts = []
+
+    async def add(tx):
+        attempts.append(await tx.get(bank.ann))
+        tx.put(bank.ann, str(int(attempts[-1]) + 1))
+        if len(attempts) == 1:
+            await bank.clerk.increment(bank.ann)
+
+    bank.cluster.run(bank.clerk.transaction(add))  # after this conflict, the function begins with a turn
+    began = bank.cluster.now
+    for _ in range(7):
+        bank.cluster.start(bank.clerk.router.new_turn(0.4, True, 0.0).take(Wanted(written=[bank.ann]), began + 10))
+    bank.cluster.pass_time(0.05)
+    bank.cluster.run(bank.clerk.transaction(add, timeout=3.0))
+    assert attempts == ["10", "11", "12"] and bank.cluster.now - began > 2.8

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from twisted_kv.client.batching.batcher import RETRY_MARGIN_SECONDS
 from twisted_kv.client.batching.pending_calls import Call
 from twisted_kv.interfaces import Random
 from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, FULL_HOME, FULL_KEY_QUEUE
@@ -15,8 +16,8 @@ from twisted_kv.state_machine.transactions import with_redirects
 HOMES_MAX: Final = 1000
 SPARE_SECONDS: Final = 0.5
 SPARE_SHARE: Final = 1 / 8
-"""A contended transaction is retried only if it has this much time, or this share of its timeout, left. A later attempt
-could still be undecided at the deadline. Behind a long queue it needs four times as much."""
+"""After the coordinator has rejected a transaction for lack of time or room, a retry needs this much time, or this
+share of its timeout. A later attempt could still be undecided at the deadline. A long queue needs four times that."""
 
 
 class Aborts:
@@ -50,8 +51,11 @@ class Aborts:
         spare = min(SPARE_SECONDS, SPARE_SHARE * call.timeout)
         if text.startswith(QUEUE_IS_FULL):
             backoff, spare = FULL_KEY_QUEUE, 4 * spare
-        elif KEY_IS_LOCKED in text:
+        elif text.startswith(KEY_IS_LOCKED):
             backoff = ABORTED_TRANSACTION
+        elif KEY_IS_LOCKED in text:  # only this attempt has timed out
+            usable = call.deadline - now - 3 * write_seconds - RETRY_MARGIN_SECONDS
+            return min(ABORTED_TRANSACTION.delay(0, self._random), usable / 4) if usable > 0 else None
         elif TOO_MANY_OPEN in text:
             backoff = FULL_HOME
         else:

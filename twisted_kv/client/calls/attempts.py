@@ -30,8 +30,8 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import READ_STEP, STEPS_MAX, Condition, Step, Transaction
 
 TURN_SECONDS: Final = 0.2
-"""A turn lasts this long, plus three times the function's run time, plus one commit. That doubles whenever it was too
-short. A commit that outlasts its turn waits for the next turn and cuts it short, so the loss would spread."""
+"""The base length of a turn. ``turn_seconds`` adds time for the function and its commit, because a commit that outlasts
+its turn also spoils the next one."""
 FURTHER_TURNS_MAX: Final = 32
 """So many reads of an attempt take a turn on keys that the last attempt has not read."""
 REREADS_MAX: Final = 100
@@ -40,7 +40,7 @@ MARGIN_SECONDS_MIN: Final = 0.05
 MARGIN_SECONDS_MAX: Final = 1.0
 """After a conflict the call ends three commits early: a commit that meets the deadline has an unknown outcome."""
 SPARE_SHARE: Final = 1 / 8
-"""A call stops waiting for a turn when it has this share of its timeout left, or MARGIN_SECONDS_MAX if that is less."""
+"""Under overload, a call stops waiting for a turn with this share of its timeout left (at most MARGIN_SECONDS_MAX)."""
 
 _TIMED_OUT: Final = (
     "the timeout of the transaction has passed; nothing was written. The time of its function counts too"
@@ -316,17 +316,17 @@ class Attempts:
     def _commit_seconds(self) -> float:
         return min(self._router.hot_keys.commit_seconds, (self._deadline - self._began) / 4)
 
-    def _spare_seconds(self) -> float:
+    def _spare_seconds(self, turn: Turn) -> float:
         """Return how long before its deadline the call stops waiting for a turn.
 
         The oldest call gets the next turn. Under overload, no turn would be of use if it waited until its deadline.
         """
-        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began))
+        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began)) if turn.is_crowded else 0.0
         return max(self._margin, share, 2.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
 
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()
-        await turn.take(wanted, self._deadline - MARGIN_SECONDS_MIN / 2, self._spare_seconds)
+        await turn.take(wanted, self._deadline - MARGIN_SECONDS_MIN / 2, lambda: self._spare_seconds(turn))
         if turn.is_late:
             self._margin = inf
             self._router.hot_keys.add(
@@ -334,7 +334,7 @@ class Attempts:
             )
         elif turn.has_waited:
             self._margin = max(
-                self._margin * 2 / 3, self._spare_seconds() / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN
+                self._margin * 2 / 3, self._spare_seconds(turn) / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN
             )
         waited = self._clock.seconds() - began  # that is not the time of the function
         attempt.began += waited

@@ -29,6 +29,7 @@ from twisted_kv.state_machine.commit_commands import (
     TURNS,
     HeldRequest,
     TakeTurn,
+    contention_in,
 )
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.transport.protocol import KV_WAIT, Outcomes
@@ -57,6 +58,7 @@ class Turn:
         has_waited: whether another turn was in the way.
         is_refused: whether a group has given no turn, for example because its leader is too old for that.
         is_late: whether it was refused because others had the turn for as long as it could wait.
+        is_crowded: False if the leader's last refusal showed that few others are waiting.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, request: TakeTurn, began: float) -> None:
@@ -67,6 +69,7 @@ class Turn:
         self._taken: dict[LeaderClient, list[str]] = {}
         self.number = request.number
         self.has_waited = self.is_refused = self.is_late = False
+        self.is_crowded = True
 
     async def take(self, wanted: Wanted, deadline: float, margin: Callable[[], float] = lambda: 0.0) -> None:
         """Wait for the turn on further keys, at most until ``margin()`` seconds before the deadline.
@@ -114,6 +117,7 @@ class Turn:
             self.has_waited |= outcome != Done(False) and outcome != Done()
             if type(outcome) is Done:
                 return outcome.value is not None
+            self.is_crowded = contention_in(outcome) is not None
             if self._clock.seconds() >= deadline - margin():
                 self.is_late = True
                 break

@@ -30,8 +30,8 @@ from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprin
 from twisted_kv.state_machine.outcomes import LOCKED, Outcome
 
 AGE_SECONDS_MAX: Final = 0.5
-"""The time that a transaction has waited at its home counts here too. Otherwise each home would get the same share of a
-key, however many callers it has. The limit bounds how long a new transaction can be overtaken."""
+"""A transaction gets credit for up to this much time that it has waited at its home. Without that credit, a home with
+many callers would get the key no more often than a home with one."""
 _COPIED_NAMES_MAX: Final = 100
 _NO_KEYS: Final = Footprint()
 

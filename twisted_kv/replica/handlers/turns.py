@@ -27,7 +27,7 @@ from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.state_machine.commands import LOCKED, Done, Outcome
-from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX, TakeTurn
+from twisted_kv.state_machine.commit_commands import CROWD_MIN, TURN_SECONDS_MAX, TakeTurn, contended
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 
 TURNS_MAX = HELD_MAX
@@ -192,7 +192,7 @@ class Turns:
             if not call.is_admitted:
                 self._end([turn])
         if not call.is_admitted:
-            return LOCKED
+            return LOCKED if self._count < CROWD_MIN else contended("", self._count)
         if not turn.has_ended:
             self._deadlines.add(turn, polls.clock.seconds() + min(request.seconds, TURN_SECONDS_MAX))
         return Done(has_waited)

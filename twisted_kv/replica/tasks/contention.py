@@ -16,7 +16,8 @@ from twisted_kv.replica.tasks.key_queues import KeyQueues
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import Voting
 from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT, TransactionId
+from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
+from twisted_kv.state_machine.commit_commands import CROWD_MIN, KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT, TransactionId
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
 from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
@@ -114,11 +115,12 @@ class Contention:
     def watch_deadline(self, voting: Voting) -> None:
         """Give up on a waiting transaction while its client can still learn of that."""
         if voting.deadline < inf:
-            self._deadlines.add(voting, voting.gives_up_at(voting.is_queued))
+            self._deadlines.add(voting, voting.deadline - voting.margin)
 
     def _on_deadline(self, voting: Voting) -> None:
         now, key = self._clock.seconds(), voting.locked_key
-        if not voting.is_queued and now < (latest := voting.gives_up_at(is_early=False)):
+        share = 0.0 if len(self._votings) <= CROWD_MIN else 1.0 if voting.is_queued else 0.5
+        if now + ROUNDING_SECONDS < (latest := voting.deadline - share * voting.margin):
             self._deadlines.add(voting, latest)
         elif self._has_time(voting, voting.deadline - now):
             self._deadlines.add(voting, (now + voting.deadline) / 2)
@@ -129,8 +131,8 @@ class Contention:
     def _has_time(self, voting: Voting, seconds_left: float) -> bool:
         """Return whether a transaction can still finish and respond, at the recent rate of its queue.
 
-        Those behind it count too if they have much more time. So the end of a burst uses its whole timeout, whereas
-        under constant overload the key goes to transactions that are not close to their deadline.
+        The estimate includes later transactions that have much more time left. A burst has none of those, so it can use
+        its whole timeout. Under constant overload, the key goes to transactions that are far from their deadline.
         """
         if (key := self.queues.key_of(voting.id)) is None:
             return False

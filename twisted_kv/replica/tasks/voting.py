@@ -32,7 +32,7 @@ class Voting:
         concludes: whether the home's group reserves its part instead of locking it.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it has last made progress.
-        deadline: when its client stops waiting.
+        deadline: the last moment at which an abort still reaches its client in time.
         votes: shard → the vote of its group.
         parts: the shards of one group → their part.
         waits_for: each group that is asked → why it has not voted.
@@ -86,13 +86,10 @@ class Voting:
     def has_met_lock(self) -> bool:
         return self.locked_key is not None or WAITS_FOR_LOCK in self.waits_for.values()
 
-    def gives_up_at(self, is_early: bool) -> float:
-        """Return when it stops waiting for a key, so that its client learns of the abort in time.
-
-        It leaves a long queue early. Otherwise, under overload, every lock would go to a transaction without time.
-        """
-        margin = min(MARGIN_SECONDS_MAX + self.extra_seconds, MARGIN_SHARE * (self.deadline - self.began))
-        return self.deadline - (margin if is_early else margin / 2)
+    @property
+    def margin(self) -> float:
+        """How long before its deadline it leaves the queue of an overloaded key."""
+        return min(MARGIN_SECONDS_MAX + self.extra_seconds, MARGIN_SHARE * (self.deadline - self.began))
 
     def advance(self, now: float, seconds: float) -> None:
         """Note some progress, and allow so much time for the next."""
