@@ -23,11 +23,11 @@ SOURCES = {
     "Key size in UTF-8 (keys must not be empty)": ("constants.KEY_BYTES_MAX",),
     "Value size by default, including after an append": ("constants.VALUE_BYTES_DEFAULT",),
     "Value size with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
-    "Value size in a [plain script](../other-clients/perspective-broker.md#large-values)": (
+    "Value size in a [plain Perspective Broker script](../other-clients/perspective-broker.md#large-values)": (
         "transport.jelly.STRING_BYTES_MAX",
     ),
-    "Steps in a transaction, and separately its conditions": ("state_machine.transactions.STEPS_MAX",),
-    "Transaction size, including about 15 bytes per step, and separately its results": (
+    "Steps or conditions per transaction (counted separately)": ("state_machine.transactions.STEPS_MAX",),
+    "Size of a transaction (including about 15 bytes per step) or of its results": (
         "constants.VALUE_BYTES_CEILING",
     ),
     "Duration of a [turn on a contended key](../programming/keys.md#contended-keys)": (
@@ -41,7 +41,7 @@ SOURCES = {
     "Time that a session is kept without a write": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
     "Sessions per shard": ("constants.SESSIONS_PER_SHARD_MAX",),
     "Users": ("state_machine.users.USERS_MAX",),
-    "Read prefixes per user, and separately write prefixes": ("state_machine.users.PREFIXES_MAX",),
+    "Read or write prefixes per user (counted separately)": ("state_machine.users.PREFIXES_MAX",),
     "Characters per prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
     "Burst of failed logins per user and address": ("access.login_throttle.LOGINS_AT_ONCE",),
     "Failed logins per second after that burst": ("access.login_throttle.LOGINS_PER_SECOND",),
@@ -49,21 +49,21 @@ SOURCES = {
     "Idle unauthenticated connections, with no TLS handshake or login in progress": (
         "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
     ),
-    "Time for which such a connection may be idle, and for one handshake step": (
+    "Idle timeout for such a connection, and timeout per handshake step": (
         "transport.listener.CONNECTION_LIMITS.authentication_seconds",
         "transport.listener.CONNECTION_LIMITS.handshake_seconds",
     ),
     "Total size of in-flight requests per server": ("etcd.http_server.BODIES_BYTES_MAX",),
-    "Watches per call": ("etcd.watch.WATCHES_MAX",),
+    "Watches per stream": ("etcd.watch.WATCHES_MAX",),
     "Arguments per request, including the command name": ("redis.requests.LIMITS.words_max",),
     "Size of a request or a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
     "Reply size": ("redis.replies.REPLY_BYTES_MAX",),
     "Keys read by a command, `MULTI` or script": ("redis.execution.view.KEYS_MAX",),
-    "Keys and pages changed by one of these, and their size": (
+    "Keys and collection pages changed by a command, `MULTI` or script, and their size": (
         "state_machine.transactions.STEPS_MAX",
         "constants.VALUE_BYTES_CEILING",
     ),
-    "Total size of the values and pages read and written by one of these": ("redis.execution.view.HANDLED_BYTES_MAX",),
+    "Bytes read and written by a command, `MULTI` or script": ("redis.execution.view.HANDLED_BYTES_MAX",),
     "Collection members read or written by one command": ("redis.commands.containers.MEMBERS_MAX",),
     "List elements searched by one command": ("redis.commands.list_commands.SEARCHED_MAX",),
     "Key size for a collection": ("redis.execution.view.COLLECTION_KEY_BYTES_MAX",),

@@ -95,7 +95,7 @@ class Clerk(clerk.Clerk):
 
 
 class ControllerClerk(controller_clerk.ControllerClerk):
-    """A client for administering one cluster. Concurrent calls are independent changes.
+    """A client for administering one cluster. Concurrent calls are applied independently.
 
     Args:
         controllers: the controllers' Twisted client endpoint strings, as a sequence or a comma-separated string.

@@ -223,7 +223,7 @@ class ControllerClerk:
         return self.leader_client.endpoints
 
     def owner(self, gid: int, *, claimed_by: Collection[str] = (), timeout: float | None = None) -> Deferred[Owner]:
-        """Fire with the Owner of ``gid``: the group in the latest configuration, or else the last one to leave.
+        """Fire with the Owner of ``gid``: the group that has this gid now, or else the last group that had it.
 
         Args:
             claimed_by: group identities to prefer. A group with one of these identities is returned even if another

@@ -65,7 +65,7 @@ class RecordedTransaction:
         return keys if isinstance(keys, int) else len(keys)
 
     def read_balances(self, balances: Iterable[int]) -> None:
-        """Record the balances of all the accounts that other transactions transfer amounts between."""
+        """Record the balances of all accounts involved in other transactions' transfers."""
         self._sum = sum(balances)
 
     def __str__(self) -> str:
@@ -118,7 +118,7 @@ class TransactionHistory:
         recorded.outcome, recorded._ended = "committed", next(self._events)
 
     def check(self, total: int | None = None) -> None:
-        """Check that the transactions have a serial order in which each follows all that returned before it started.
+        """Check that the transactions are strictly serializable: they have a serial order that respects real time.
 
         Args:
             total: the expected sum of all balances. By default, any sum is accepted as long as it never changes.

@@ -57,7 +57,7 @@ class RecordedHistory:
 
     @property
     def calls(self) -> Sequence[RecordedCall]:
-        """All calls that did or may have taken effect, in order of invocation. Bytes are shown as Latin-1."""
+        """All calls that took effect or may have, in order of invocation. Bytes are shown as Latin-1."""
         return sorted([call for calls in self._history.by_key().values() for call in calls], key=_invoked)
 
     @property
@@ -139,7 +139,7 @@ def recorded(
 
 
 class SimulatedClerk(clerk.Clerk):
-    """A Clerk that records its calls. Keys written by unrecorded calls are excluded from the check.
+    """A Clerk that records its calls. Keys written by unrecorded calls are not checked for linearizability.
 
     Attributes:
         name: the name of the Clerk's simulated host.
