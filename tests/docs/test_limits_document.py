@@ -27,9 +27,7 @@ SOURCES = {
         "transport.jelly.STRING_BYTES_MAX",
     ),
     "Steps or conditions per transaction (counted separately)": ("state_machine.transactions.STEPS_MAX",),
-    "Size of a transaction (including about 15 bytes per step) or of its results": (
-        "constants.VALUE_BYTES_CEILING",
-    ),
+    "Size of a transaction (including about 15 bytes per step) or of its results": ("constants.VALUE_BYTES_CEILING",),
     "Duration of a [turn on a contended key](../programming/keys.md#contended-keys)": (
         "state_machine.commit_commands.TURN_SECONDS_MAX",
     ),

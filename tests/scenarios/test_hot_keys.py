@@ -273,3 +273,9 @@ def test_a_function_without_rivals_waits_for_its_turn_until_its_timeout(bank):
     bank.cluster.pass_time(0.05)
     bank.cluster.run(bank.clerk.transaction(add, timeout=3.0))
     assert attempts == ["10", "11", "12"] and bank.cluster.now - began > 2.8
+
+
+def test_a_few_rivals_on_a_slow_link_get_definite_errors(bank):
+    bank.cluster.network(delay=(0.05, 0.055))
+    done, errors = run_callers(bank, lambda _: bank.transfer(bank.ann, bank.bob, timeout=1.0), 8, 6.0)
+    assert done and errors and all(error.definite for error in errors)

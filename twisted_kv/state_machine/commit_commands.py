@@ -23,10 +23,10 @@ ABORTED: Final = "Aborted"
 REDIRECT: Final = "retry it in the shard of the hot key "
 KEY_IS_LOCKED: Final = "other transactions have locked "
 QUEUE_IS_FULL: Final = "too many transactions are waiting for "
+"""Clerks look for these three in the text of that refusal. A key follows each of them."""
 CROWD_MIN: Final = 8
 """With this many rivals, a transaction stops waiting well before its deadline. Otherwise an overloaded key would always
 go to one that has no time left to commit."""
-"""Clerks look for these three in the text of that refusal. A key follows each of them."""
 TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 CONTENDED: Final = "Contended"
 SMALL_BYTES_MAX: Final = 256 * KIB

@@ -84,8 +84,8 @@ class WriteBatcher(Batcher):
 
     def _encode_ids(self, calls: list[Call]) -> bytes:
         ids = [(call.shard, session.number, call.sequence) for call in calls if (session := call.session) is not None]
-        # An abort takes about as long to reach this client as its last write took.
-        now, abort_seconds = self._clock.seconds(), self._last_answer_seconds + RETRY_MARGIN_SECONDS
+        # An abort takes as long as a write, and may just miss a request for results, which all calls share.
+        now, abort_seconds = self._clock.seconds(), 2 * self._last_answer_seconds + RETRY_MARGIN_SECONDS
         seconds = [max(call.deadline - now - min(abort_seconds, call.timeout / 4), 1e-3) for call in calls]
         return DECISION_READS.encode(
             ReadDecisions(tuple(ids), self._router.caller, self._router.cluster, tuple(seconds))

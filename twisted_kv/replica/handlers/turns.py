@@ -16,7 +16,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, islice
 from operator import attrgetter
 from typing import Any, Final
 
@@ -192,7 +192,8 @@ class Turns:
             if not call.is_admitted:
                 self._end([turn])
         if not call.is_admitted:
-            return LOCKED if self._count < CROWD_MIN else contended("", self._count)
+            rivals = [*islice(filter(turn.excludes, self._waiting), CROWD_MIN)]
+            return LOCKED if len(rivals) < CROWD_MIN else contended("", len(rivals))
         if not turn.has_ended:
             self._deadlines.add(turn, polls.clock.seconds() + min(request.seconds, TURN_SECONDS_MAX))
         return Done(has_waited)

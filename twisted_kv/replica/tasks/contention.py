@@ -119,7 +119,8 @@ class Contention:
 
     def _on_deadline(self, voting: Voting) -> None:
         now, key = self._clock.seconds(), voting.locked_key
-        share = 0.0 if len(self._votings) <= CROWD_MIN else 1.0 if voting.is_queued else 0.5
+        writers = max(map(self._written.count, voting.shards), default=0)
+        share = 0.0 if writers <= CROWD_MIN else 1.0 if voting.is_queued else 0.5
         if now + ROUNDING_SECONDS < (latest := voting.deadline - share * voting.margin):
             self._deadlines.add(voting, latest)
         elif self._has_time(voting, voting.deadline - now):

@@ -32,7 +32,8 @@ class Voting:
         concludes: whether the home's group reserves its part instead of locking it.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it has last made progress.
-        deadline: the last moment at which an abort still reaches its client in time.
+        deadline: the last moment at which an abort still reaches its client in time. Clients before 0.4 allow no time
+            for that.
         votes: shard → the vote of its group.
         parts: the shards of one group → their part.
         waits_for: each group that is asked → why it has not voted.
