@@ -104,6 +104,23 @@ def test_the_leader_is_found_among_servers_that_do_not_know_the_probe(cluster, c
     cluster.result(waiting, seconds=0.3 if error else 0.8)
 
 
+@pytest.mark.parametrize("drops", [1, 2])
+def test_the_leader_gets_one_direct_retry_after_a_dropped_connection(cluster, client, drops):
+    attempt(cluster, client)
+    for _ in range(drops):
+        attempt(cluster, client, fake.dropped)
+    assert attempt(cluster, client) == Outcomes(1, (Done(None),))
+    assert bool(cluster.network.probes) == (drops > 1)
+
+
+@pytest.mark.parametrize(("error", "seconds"), [(NotSent, 0.05), (None, 0.6)], ids=["killed", "frozen"])
+def test_that_retry_barely_delays_a_failover(cluster, client, error, seconds):
+    attempt(cluster, client)
+    attempt(cluster, client, fake.dropped)
+    cluster.network.cut["g1a"], cluster.groups[1].leader = error, 2
+    assert cluster.result(ensureDeferred(client.call(KV_READ, BODY, 10.0, False)), seconds=seconds)[0].node == 3
+
+
 def test_an_idle_client_sends_nothing(cluster: FakeCluster, client: LeaderClient):
     attempt(cluster, client, fake.dropped)
     cluster.run(60)

@@ -246,7 +246,7 @@ class LeaderMonitor:
                 each.is_candidate, each.failure, each.failures, each.ask_at = False, None, 0, -inf
             self._set_route(route, is_confirmed=True)
 
-    def on_failed(self, route: LeaderRoute, answer: Any) -> None:
+    def on_failed(self, route: LeaderRoute, answer: Any, answer_due: float) -> None:
         """A request has failed on this route. Of several that fail together, only the first counts."""
         if route is not self.route:
             return
@@ -262,6 +262,11 @@ class LeaderMonitor:
         self.servers.insert(len(self.servers) if server.is_down else 0, server)
         self.servers.sort(key=lambda each: named == NOBODY or each.node != named or each.is_down)
         self._back_off(server, answer, self._clock.seconds())
+        if server.is_down and is_reached and self.is_confirmed and route.relays_to == NOBODY:
+            # Perhaps only the connection has failed. If the process is dead, reconnecting is refused immediately.
+            # After a long poll or a long silence, the server is more likely to hang.
+            is_sudden = 0 <= self._clock.seconds() - answer_due < server.patience(SUSPECT_SECONDS)
+            server.is_candidate = is_sudden and server.failures == 1
         self._drop_route()
         self._try_candidate()
         self._update_soon()
