@@ -394,7 +394,7 @@ _OPTIONS: Final = (
     Option(
         "spare",
         read_flag,
-        "Like --join, but only replicate the data until a voter has been unresponsive for --replace-after.",
+        "Like --join, but remain a non-voting replica until a voter has been unresponsive for --replace-after.",
         _WITH_PEERS,
         False,
         flag=True,

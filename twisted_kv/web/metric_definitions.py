@@ -39,7 +39,7 @@ _OF_SERVERS: Final = (
         "twisted_kv_reactor_stall_seconds",
         "gauge",
         "Longest time the server was unresponsive in the last minute.",
-        act_when="above 0.25: 0.4 or more triggers an election",
+        act_when="above 0.25 (a stall of 0.4 s triggers an election)",
     ),
     Metric("twisted_kv_reactor_stall_longest_seconds", "gauge", "Longest reactor stall since startup."),
     Metric(
@@ -341,7 +341,7 @@ _OF_MEMBERS: Final = (
         "twisted_kv_configuration",
         "gauge",
         "Current configuration number.",
-        act_when="groups keep differing: a move is stuck",
+        act_when="it stays different across groups: a move is stuck",
     ),
     Metric("twisted_kv_sessions", "gauge", "Client sessions."),
 )
@@ -402,7 +402,7 @@ _OF_GROUPS: Final = (
         "Shards that this leader has too little memory to receive.",
         act_when="above 0",
     ),
-    Metric("twisted_kv_shards", "gauge", "Shards served or parked."),
+    Metric("twisted_kv_shards", "gauge", "Shards served, or retained by the last group to leave."),
     Metric("twisted_kv_shard_keys", "gauge", "Keys in the shard.", ("shard",)),
     Metric(
         "twisted_kv_shard_bytes",
@@ -480,8 +480,8 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_oldest_lock_seconds",
         "gauge",
-        "Age of a leader's oldest cross-group transaction lock. It waits for the coordinator shard's group (`home`) "
-        "if that group is unresponsive, otherwise for the `decision`.",
+        "Age of a leader's oldest cross-group transaction lock. The `home` label is the coordinator's gid. "
+        "The `waits_for` label is `home` if that group is unresponsive, and `decision` otherwise.",
         ("home", "waits_for"),
         act_when="above 10: bring that group back",
     ),

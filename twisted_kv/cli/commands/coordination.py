@@ -136,7 +136,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # of a later click t
 def once(
     options: ConnectionOptions, name: str, command: tuple[str, ...], within: float, ttl: float, wait: float | None
 ) -> int:
-    """Run COMMAND on only one machine, once per TIME.
+    """Run COMMAND on only one machine, once per period (--for).
 
     The first machine to ask runs COMMAND and exits with its status. The others wait for it to finish, print which
     machine ran it, and exit with 0. If COMMAND fails or its machine dies, the next machine runs it. As with "lock",
