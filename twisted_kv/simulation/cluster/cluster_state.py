@@ -153,10 +153,11 @@ class ClusterState:
         known: list[Configuration] = [machine.query(QueryConfiguration(-1)).configuration for machine in machines]
         return max(known, key=lambda configuration: configuration.num)
 
-    def report_of(self, gid: int) -> ConfigurationAnswer:
+    def report_of(self, gid: int, identity: str = "") -> ConfigurationAnswer:
         """Return what the most advanced running controller knows of a group; nothing if none runs."""
         machines = [self.machine(name) for name in self.groups[CONTROLLERS] if name in self._running]
-        answers: list[ConfigurationAnswer] = [machine.query(QueryConfiguration(-1, gid)) for machine in machines]
+        query = QueryConfiguration(-1, gid, identity=identity)
+        answers: list[ConfigurationAnswer] = [machine.query(query) for machine in machines]
         nothing = ConfigurationAnswer("", Configuration(), "")
         return max(answers, key=lambda answer: (answer.configuration.num, answer.committed), default=nothing)
 

@@ -80,6 +80,12 @@ class ReplaceableMembers(ClusterState):
         """Nobody tries to use a lost group any more."""
         del self._specs[gid]
 
+    def bring_back_group(self, names: Sequence[str]) -> None:
+        """Make a forgotten group an ordinary part of the cluster again."""
+        self._specs[self._by_name[names[0]].key] = [self._by_name[name] for name in names]
+        for name in names:
+            self.bring_back(name)
+
     @contextmanager
     def returning(self, names: Sequence[str]) -> Iterator[None]:
         """Run the members of a forgotten group. They may stop by themselves."""

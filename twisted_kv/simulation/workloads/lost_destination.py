@@ -74,14 +74,21 @@ class LostDestination:
             each.start()
         lost = cluster.checker.migrations.shards_held_by(self.gid)
         is_lost = is_reached and (self._phase == "serving" or not lost)
+        identities = {replica.members.identity for name in members if (replica := cluster.replica(name))}
+        has_copies = any(cluster.machine(name).shards_status() for name in members if name in cluster.alive)
         if is_lost:
             self._lose(lost, administrators)
+        has_claimed = has_copies or any(cluster.report_of(self.gid, each).is_abandoned for each in identities)
         nemesis.start()
-        if is_lost and not lost and chance(self._random, 0.5):
+        if not is_lost or lost or not chance(self._random, 0.5):
+            world.run_for(seconds)
+        elif has_claimed or not identities:
             world.reach("abandoned group returned")
             with cluster.returning(members):
                 world.run_for(seconds)
-        else:
+        else:  # it is indistinguishable from a new group, so it may join and receive the only copy of a shard
+            self._is_removed = False
+            cluster.bring_back_group(members)
             world.run_for(seconds)
 
     def remove_again(self) -> None:
