@@ -113,6 +113,14 @@ def test_the_leader_gets_one_direct_retry_after_a_dropped_connection(cluster, cl
     assert bool(cluster.network.probes) == (drops > 1)
 
 
+def test_a_watch_on_the_dropped_connection_does_not_prevent_that_retry(cluster, client):
+    attempt(cluster, client)
+    cluster.faults = [fake.dropped, fake.dropped]
+    client.attempt(KV_WATCH, BODY, 1e9)
+    attempt(cluster, client)
+    assert attempt(cluster, client) == Outcomes(1, (Done(None),)) and not cluster.network.probes
+
+
 @pytest.mark.parametrize(("error", "seconds"), [(NotSent, 0.05), (None, 0.6)], ids=["killed", "frozen"])
 def test_that_retry_barely_delays_a_failover(cluster, client, error, seconds):
     attempt(cluster, client)

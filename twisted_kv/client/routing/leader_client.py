@@ -365,7 +365,7 @@ class LeaderClient:
             monitor.check()  # the caller's deadline says nothing about the server
         elif kind in RETRYABLE or route.server.misfit is not None:
             route.server.is_down = is_silence(result)
-            monitor.on_failed(route, answer, attempt.answer_due)
+            monitor.on_failed(route, answer, min(attempt.answer_due, self._answer_due()))
             if type(route.server.misfit) is NotReached and attempt.verb.startswith("ctl_"):
                 return self._check_controllers(answer)
         elif kind is not Rejected:
