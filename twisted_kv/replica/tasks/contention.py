@@ -119,7 +119,7 @@ class Contention:
 
     def _on_deadline(self, voting: Voting) -> None:
         now, key = self._clock.seconds(), voting.locked_key
-        writers = max(map(self._written.count, voting.shards), default=0)
+        writers = max([voting.rivals, *map(self._written.count, voting.shards)])
         share = 0.0 if writers <= CROWD_MIN else 1.0 if voting.is_queued else 0.5
         if now + ROUNDING_SECONDS < (latest := voting.deadline - share * voting.margin):
             self._deadlines.add(voting, latest)

@@ -77,6 +77,8 @@ DOUBT_SECONDS = 30.0
 PROBE_SECONDS: Final = 0.1
 DOUBTING_MAX = LEVEL_3_OPEN_MAX // 2
 """So many transactions wait for doubted groups. Further ones are aborted, so that their homes have room for others."""
+OLD_CLIENT_SECONDS: Final = 0.1
+"""The time allowed for an abort to reach a client before 0.4. Newer clients measure and subtract it themselves."""
 SUBSCRIBERS_MAX: Final = 4
 """A client has one request for each result, but late copies of its earlier ones can follow that."""
 
@@ -162,6 +164,7 @@ class Coordinator:
         known = [self._votings[id_] for id_ in query.ids if id_ in self._votings]
         own = [voting for voting in known if voting.row.caller == query.caller]
         given = dict(zip(query.ids, query.seconds, strict=False))
+        seconds_left -= min(OLD_CLIENT_SECONDS, seconds_left / 2)
         for voting in own:
             voting.on_end = [*voting.on_end[-SUBSCRIBERS_MAX + 1 :], on_end]
             if (seconds := given.get(voting.id, seconds_left)) > 0:
@@ -375,7 +378,7 @@ class Coordinator:
             await deferLater(self._clock, RETRY_SECONDS)
 
     async def _on_contention(self, voting: Voting, key: str, rivals: int) -> None:
-        voting.locked_key = key
+        voting.locked_key, voting.rivals = key, rivals
         verdict = self._contention.resolve(voting, key, rivals)
         if isinstance(verdict, str):
             await self._abort(voting, verdict)

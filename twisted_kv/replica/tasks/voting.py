@@ -32,12 +32,12 @@ class Voting:
         concludes: whether the home's group reserves its part instead of locking it.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it has last made progress.
-        deadline: the last moment at which an abort still reaches its client in time. Clients before 0.4 allow no time
-            for that.
+        deadline: the last moment at which an abort still reaches its client in time.
         votes: shard → the vote of its group.
         parts: the shards of one group → their part.
         waits_for: each group that is asked → why it has not voted.
         locked_key: the last key for which it had to wait.
+        rivals: how many transactions wanted that key, according to its group.
         is_queued: whether it waits in the queue of that key.
         queues_left: how many more times it may wait in a queue. Otherwise it could alternate between two keys.
         probed: the groups whose probe has succeeded.
@@ -66,6 +66,7 @@ class Voting:
     parts: dict[tuple[int, ...], Transaction] = field(default_factory=dict)
     waits_for: dict[int, str] = field(default_factory=dict)
     locked_key: str | None = None
+    rivals: int = 0
     is_queued: bool = False
     queues_left: int = 2
     probed: set[int] = field(default_factory=set)
