@@ -75,14 +75,15 @@ class LostDestination:
         lost = cluster.checker.migrations.shards_held_by(self.gid)
         is_lost = is_reached and (self._phase == "serving" or not lost)
         identities = {replica.members.identity for name in members if (replica := cluster.replica(name))}
-        has_copies = any(cluster.machine(name).shards_status() for name in members if name in cluster.alive)
+        has_claimed = cluster.report_of(self.gid).claimed_by in identities
         if is_lost:
             self._lose(lost, administrators)
-        has_claimed = has_copies or any(cluster.report_of(self.gid, each).is_abandoned for each in identities)
+        # Its last request may have been the claim.
+        has_claimed = has_claimed or any(cluster.report_of(self.gid, each).is_abandoned for each in identities)
         nemesis.start()
-        if not is_lost or lost or not chance(self._random, 0.5):
+        if not is_lost or lost or not identities or not chance(self._random, 0.5):
             world.run_for(seconds)
-        elif has_claimed or not identities:
+        elif has_claimed:
             world.reach("abandoned group returned")
             with cluster.returning(members):
                 world.run_for(seconds)
