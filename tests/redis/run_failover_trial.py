@@ -244,7 +244,10 @@ def run_planned_stop(cluster: Cluster, count: int) -> tuple[bool, str]:
             time.sleep(0.01)
         cluster.hosts.processes[number].terminate()
     cluster.revive(number)
-    return len(taken) == count, f"of {count} jobs {count - len(taken)} were lost"
+    errors = {repr(error) for worker in workers if (error := worker.exception())}
+    left = client.llen("jobs")
+    text = f"of {count} jobs {count - len(taken) - left} were lost and {left} not taken; errors: {errors or 'none'}"
+    return len(taken) == count, text
 
 
 def run(cluster: Cluster, name: str, packages: Path, directory: Path, count: int) -> tuple[bool, str]:
