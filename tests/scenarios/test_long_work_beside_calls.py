@@ -1,4 +1,4 @@
-"""Long work holds only what it touches (docs/internals/design.md, "Long work"), with whole clusters in virtual time.
+"""Long work holds only what it touches (docs/internals/design.md, "Long-running work"): whole clusters, virtual time.
 
 At the end of each test, the cluster's checkers have compared every command with the model, and all members' data.
 """

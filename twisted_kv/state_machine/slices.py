@@ -1,4 +1,4 @@
-"""Work that may be too long for one turn of the reactor (docs/internals/design.md, "Long work").
+"""Work that may be too long for one turn of the reactor (docs/internals/design.md, "Long-running work").
 
 Such work is a generator. Wherever it can pause, it yields how much it has done since its last yield, and in the end it
 returns its result. The replica decides where it really pauses (replica/log/work_queue). The amounts are counted, never

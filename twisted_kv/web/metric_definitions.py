@@ -402,7 +402,7 @@ _OF_GROUPS: Final = (
         "Shards that this leader has too little memory to receive.",
         act_when="above 0",
     ),
-    Metric("twisted_kv_shards", "gauge", "Shards served, or retained by the last group to leave."),
+    Metric("twisted_kv_shards", "gauge", "Shards that this group serves, or retains if it was the last to leave."),
     Metric("twisted_kv_shard_keys", "gauge", "Keys in the shard.", ("shard",)),
     Metric(
         "twisted_kv_shard_bytes",
@@ -422,7 +422,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_leases",
         "gauge",
-        "Leases in all shards held; a lease counts once in each shard with its keys.",
+        "Leases in all shards held; a lease counts once per shard in which it has keys.",
         act_when="it grows without more clients: leases are not being revoked",
     ),
     Metric(
@@ -436,7 +436,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_queue_oldest_job_seconds",
         "gauge",
-        "Age of the oldest job that has not finished or failed, since it was first due.",
+        "Time since the oldest unfinished job was first due, excluding failed jobs.",
         ("queue",),
         act_when="longer than your jobs should take: the workers are down or too few, or a job keeps failing",
     ),

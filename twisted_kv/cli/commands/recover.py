@@ -68,7 +68,7 @@ ONLY_ONE: Final = "If the controllers were recovered before, stop these servers,
 def recover_command(
     options: ConnectionOptions, directories: tuple[Path, ...], again: bool, newer_servers_lost: bool, yes: bool
 ) -> int:
-    """Recover a group that has lost a majority of its directories.
+    """Recover a group that has lost a majority of its data directories.
 
     Use this only if the loss is permanent. The recovered group has one server; add more afterward.
 
