@@ -245,7 +245,9 @@ def run_planned_stop(cluster: Cluster, count: int) -> tuple[bool, str]:
         cluster.hosts.processes[number].terminate()
     cluster.revive(number)
     errors = {repr(error) for worker in workers if (error := worker.exception())}
-    left = client.llen("jobs")
+    left = 0
+    with suppress(RedisConnectionError):
+        left = client.llen("jobs")
     text = f"of {count} jobs {count - len(taken) - left} were lost and {left} not taken; errors: {errors or 'none'}"
     return len(taken) == count, text
 

@@ -7,12 +7,14 @@ from twisted.internet.defer import DeferredList, gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Enqueue, Increment, Is, Put
+from twisted_kv.client.batching import write_batcher
 from twisted_kv.client.calls import router
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import contention
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.state_machine.commit_commands import ReadDecisions
 from twisted_kv.state_machine.group import spanning_transactions
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
@@ -279,3 +281,26 @@ def test_a_few_rivals_on_a_slow_link_get_definite_errors(bank):
     bank.cluster.network(delay=(0.05, 0.055))
     done, errors = run_callers(bank, lambda _: bank.transfer(bank.ann, bank.bob, timeout=1.0), 8, 6.0)
     assert done and errors and all(error.definite for error in errors)
+
+
+def test_an_older_client_learns_of_the_abort_before_its_timeout(bank, monkeypatch):
+    monkeypatch.setattr(write_batcher, "ReadDecisions", lambda *fields: ReadDecisions(*fields[:3]))
+    bank.withheld.update([SHARD_FINISH, SHARD_ASK])
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
+    with pytest.raises(KVError) as raised:
+        bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=1.0))
+    assert raised.value.definite
+
+
+def test_a_function_can_use_its_whole_timeout_after_a_short_wait_for_its_turn(bank):
+    pauses = [lambda: bank.clerk.increment(bank.ann), lambda: bank.cluster.sleep(0), lambda: bank.cluster.sleep(9.4)]
+
+    async def copy(tx):
+        tx.put(bank.ann, await tx.get(bank.ann))
+        await pauses.pop(0)()
+
+    bank.cluster.run(bank.clerk.transaction(copy))
+    began = bank.cluster.now
+    bank.cluster.run(bank.clerk.router.new_turn(0.4, True, 0.0).take(Wanted(written=[bank.ann]), began + 10))
+    bank.cluster.run(bank.clerk.transaction(copy, timeout=10.0))
+    assert bank.cluster.now - began > 9.8

@@ -327,16 +327,15 @@ class Attempts:
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()
         await turn.take(wanted, self._deadline - MARGIN_SECONDS_MIN / 2, lambda: self._spare_seconds(turn))
+        waited = self._clock.seconds() - began  # that is not the time of the function
         if turn.is_late:
             self._margin = inf
             self._router.hot_keys.add(
                 self._function, [key for key in self._contended if key in wanted.written], self._work_seconds
             )
         elif turn.has_waited:
-            self._margin = max(
-                self._margin * 2 / 3, self._spare_seconds(turn) / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN
-            )
-        waited = self._clock.seconds() - began  # that is not the time of the function
+            spare = min(self._spare_seconds(turn), SPARE_SHARE * waited)  # a short wait is no sign of overload
+            self._margin = max(self._margin * 2 / 3, spare / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
         attempt.began += waited
         attempt.validated_at += waited
 

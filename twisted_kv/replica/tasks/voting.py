@@ -37,7 +37,7 @@ class Voting:
         parts: the shards of one group → their part.
         waits_for: each group that is asked → why it has not voted.
         locked_key: the last key for which it had to wait.
-        rivals: how many transactions wanted that key, according to its group.
+        rivals: how many transactions have ``blind_writes`` to that key, according to its group.
         is_queued: whether it waits in the queue of that key.
         queues_left: how many more times it may wait in a queue. Otherwise it could alternate between two keys.
         probed: the groups whose probe has succeeded.
