@@ -28,7 +28,7 @@ def test_every_error_has_one_row() -> None:
 
 def test_the_attributes_of_the_errors() -> None:
     text = " ".join(PAGE.split())
-    [unknown] = re.findall(r"`.definite` is false only for ([^:]+):", text)
+    [unknown] = re.findall(r"`.definite` .+? is false only for (.+?), and for an error from", text)
     [retryable] = re.findall(r"`.retryable`, .+? is true only for ([^.]+)\.", text)
     kinds = {name: getattr(twisted_kv, name) for name in KINDS}
     assert {*re.findall(r"`(\w+)`", unknown)} == {name for name, kind in kinds.items() if not kind.definite}

@@ -71,9 +71,9 @@ def test_the_timing_on_the_architecture_page():
     for text in (
         f"After {SUSPECT_SECONDS:g} s without a response",
         f"no confirmation arrives within {CHECK_SECONDS:g} s",
-        f"probe for up to {LEADER_HELD_SECONDS:g} s",
-        f"TCP connection may take {TIMEOUTS.connect:g} s",
-        f"handshake and login {TIMEOUTS.handshake:g} s",
+        f"knows of a leader, or after {LEADER_HELD_SECONDS:g} s",
+        f"{TIMEOUTS.connect:g} s for the TCP connect",
+        f"{TIMEOUTS.handshake:g} s for each TLS handshake or login step",
         f"doubles, up to {TIMEOUTS.handshake_max:g} s",
         f"a ping after {TIMEOUTS.ping_after:g} s and is closed {TIMEOUTS.ping:g} s later",
     ):
