@@ -2,12 +2,15 @@
 
 from types import SimpleNamespace
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.turns import Turns
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.commit_commands import TakeTurn
 from twisted_kv.state_machine.keys.footprints import Access, Footprint
 
 
@@ -67,3 +70,15 @@ def test_a_deposed_leader_empties_a_long_queue_without_recursion():
     key.queue._is_leader = lambda: False
     key.queue.admit()
     assert len(ended) == 600
+
+
+def test_many_turns_expire_together_behind_a_lock_without_recursion():
+    key, ended, access = Key(), [], Access.exclusive(Footprint(("k",)))
+    turns = Turns(key.queue, key.queue._ages, key.queue._long_polls, lambda: True)
+    for number in range(1, 601):
+        taking = turns.take(TakeTurn(number, 1.0), access, (), 1.0, 1.0, lambda: succeed(None))
+        ensureDeferred(taking).addCallback(ended.append)
+    key.clock.rightNow = 1  # a busy reactor handles requests before its overdue timers
+    turns.end(1)
+    key.clock.advance(0)
+    assert len(ended) == 600 and Done not in map(type, ended) and not turns.reserved

@@ -110,6 +110,7 @@ class Turns:
         self._long_polls = long_polls
         self._is_leader = is_leader
         self._waiting: list[_Turn] = []
+        self._resuming: deque[_Turn] = deque()
         self._reserved_keys = AccessSet()
         self._count = 0
         self._serials = count()
@@ -248,9 +249,13 @@ class Turns:
                 left += self._of_attempt.get(turn.request.number, ())
         if any(each.is_reserved for each in ended):
             self._queue.admit()
-        for turn in (*ended, *given):
-            if not turn.decided.called:
-                turn.decided.callback(None)
+        # A request that resumes may end its turn at once, which would nest as deeply as the queue is long.
+        is_nested = bool(self._resuming)
+        self._resuming += (*ended, *given)
+        while self._resuming and not is_nested:
+            if not (decided := self._resuming[0].decided).called:
+                decided.callback(None)
+            self._resuming.popleft()
 
     def _find_blocker(self, turn: _Turn) -> _Turn | None:
         # An attempt that has a turn may be the reason why the older ones wait.
