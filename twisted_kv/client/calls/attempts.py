@@ -179,7 +179,7 @@ class Attempts:
         self._function = function
         self._give_up = give_up
         self._conflicts = self._lost_turns = 0
-        self._margin = self._work_seconds = 0.0
+        self._margin = self._work_seconds = self._waited = 0.0
         self._contended: Sequence[str] = ()
         self.present = Attempt(self._began)
 
@@ -328,13 +328,14 @@ class Attempts:
         began = self._clock.seconds()
         await turn.take(wanted, self._deadline - MARGIN_SECONDS_MIN / 2, lambda: self._spare_seconds(turn))
         waited = self._clock.seconds() - began  # that is not the time of the function
+        self._waited += waited
         if turn.is_late:
             self._margin = inf
             self._router.hot_keys.add(
                 self._function, [key for key in self._contended if key in wanted.written], self._work_seconds
             )
         elif turn.has_waited:
-            spare = min(self._spare_seconds(turn), SPARE_SHARE * waited)  # a short wait is no sign of overload
+            spare = min(self._spare_seconds(turn), SPARE_SHARE * self._waited)  # a short wait is no sign of overload
             self._margin = max(self._margin * 2 / 3, spare / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
         attempt.began += waited
         attempt.validated_at += waited

@@ -110,7 +110,8 @@ class Turns:
         self._long_polls = long_polls
         self._is_leader = is_leader
         self._waiting: list[_Turn] = []
-        self._resuming: deque[_Turn] = deque()
+        self._ready: deque[_Turn] = deque()
+        self._is_resuming = False
         self._reserved_keys = AccessSet()
         self._count = 0
         self._serials = count()
@@ -249,13 +250,19 @@ class Turns:
                 left += self._of_attempt.get(turn.request.number, ())
         if any(each.is_reserved for each in ended):
             self._queue.admit()
-        # A request that resumes may end its turn at once, which would nest as deeply as the queue is long.
-        is_nested = bool(self._resuming)
-        self._resuming += (*ended, *given)
-        while self._resuming and not is_nested:
-            if not (decided := self._resuming[0].decided).called:
-                decided.callback(None)
-            self._resuming.popleft()
+        self._ready += (*ended, *given)
+        self._resume_ready()
+
+    def _resume_ready(self) -> None:
+        if self._is_resuming:  # each request may end its turn at once, which would nest as deeply as the queue is long
+            return
+        self._is_resuming = True
+        try:
+            while self._ready:
+                if not (decided := self._ready.popleft().decided).called:
+                    decided.callback(None)
+        finally:
+            self._is_resuming = False
 
     def _find_blocker(self, turn: _Turn) -> _Turn | None:
         # An attempt that has a turn may be the reason why the older ones wait.
