@@ -455,7 +455,7 @@ async def fail_jobs(c: Cluster, numbers: range) -> None:
     for part in in_parts(numbers, 250):
         names = [job_name(0, number, str(number)) for number in part]
         await c.clerk.transact(
-            then=[s for name in names for s in steps_to_fail(f"queue/{TAG}/", name, "job", FailedJob(1, ""))]
+            then=[s for name in names for s in steps_to_fail(f"queue/{TAG}/", name, "job", FailedJob(1, ""), None)]
         )
 
 
