@@ -10,11 +10,11 @@ from twisted_kv import Enqueue, Increment, Is, Put
 from twisted_kv.client.batching import write_batcher
 from twisted_kv.client.calls import router
 from twisted_kv.client.calls.turns import Wanted
-from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.errors import BadRequest, Conflict, KVError
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import contention
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
-from twisted_kv.state_machine.commit_commands import ReadDecisions
+from twisted_kv.state_machine.commit_commands import CROWD_MIN, ReadDecisions
 from twisted_kv.state_machine.group import spanning_transactions
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
@@ -304,3 +304,28 @@ def test_a_function_can_use_its_whole_timeout_after_a_short_wait_for_its_turn(ba
     bank.cluster.run(bank.clerk.router.new_turn(0.4, True, 0.0).take(Wanted(written=[bank.ann]), began + 10))
     bank.cluster.run(bank.clerk.transaction(copy, timeout=10.0))
     assert bank.cluster.now - began > 9.8
+
+
+@pytest.mark.parametrize("rivals", [0, CROWD_MIN - 1, CROWD_MIN])
+def test_after_a_long_wait_for_its_turn_a_function_ends_early_only_if_many_others_wait(bank, rivals):
+    pauses = [lambda: bank.clerk.increment(bank.ann), lambda: bank.cluster.sleep(0)]
+    pauses.append(lambda: bank.cluster.sleep(began + 9.8 - bank.cluster.now))
+
+    async def copy(tx):
+        tx.put(bank.ann, await tx.get(bank.ann))
+        await pauses.pop(0)()
+
+    def take_turns(count, since, seconds):
+        for _ in range(count):
+            turn = bank.clerk.router.new_turn(0.4, True, since)
+            bank.cluster.start(turn.take(Wanted(written=[bank.ann]), began + 10, lambda: 10 - seconds))
+
+    bank.cluster.run(bank.clerk.transaction(copy))
+    began = bank.cluster.now
+    take_turns(19, 0.0, 9)
+    bank.cluster.sleep(0.1).addCallback(lambda _: take_turns(CROWD_MIN, bank.cluster.now, 7.55))
+    bank.cluster.sleep(0.1).addCallback(lambda _: take_turns(rivals, bank.cluster.now, 9))
+    bank.cluster.pass_time(0.01)
+    [(succeeded, result)] = bank.cluster.run(DeferredList([bank.clerk.transaction(copy)], consumeErrors=True))
+    assert not pauses and succeeded == (rivals < CROWD_MIN)
+    assert succeeded or result.type is Conflict

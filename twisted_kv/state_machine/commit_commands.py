@@ -12,7 +12,7 @@ import msgspec
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, SHARDS_MAX
-from twisted_kv.state_machine.outcomes import Refused
+from twisted_kv.state_machine.outcomes import Done, Refused
 
 BATCH_STEPS_MAX: Final = 10_000
 TURN_KEYS_MAX: Final = 50_000
@@ -27,6 +27,8 @@ QUEUE_IS_FULL: Final = "too many transactions are waiting for "
 CROWD_MIN: Final = 8
 """With this many rivals, a transaction stops waiting well before its deadline. Otherwise an overloaded key would always
 go to one that has no time left to commit."""
+CROWDED_TURN: Final = Done("crowded")
+"""A turn was granted after a wait, and CROWD_MIN rivals still wait. Clients before 0.4 treat it as Done(True)."""
 TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 CONTENDED: Final = "Contended"
 SMALL_BYTES_MAX: Final = 256 * KIB
@@ -231,7 +233,8 @@ _Ranges = Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TURN_RA
 class TakeTurn(msgspec.Struct, frozen=True, array_like=True):
     """Ask a leader to delay other writes of some keys for a while (replica/handlers/turns). It is not logged.
 
-    Outcome: Done(whether it had to wait for another turn); Done(None) if no turn is given; LOCKED: ask again.
+    Outcome: Done(whether it had to wait for another turn) or CROWDED_TURN; Done(None) if no turn is given.
+    LOCKED or ``contended``: ask again.
 
     Attributes:
         number: random, and the same in all requests of one attempt and in its commit.

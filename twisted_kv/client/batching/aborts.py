@@ -16,8 +16,8 @@ from twisted_kv.state_machine.transactions import with_redirects
 HOMES_MAX: Final = 1000
 SPARE_SECONDS: Final = 0.5
 SPARE_SHARE: Final = 1 / 8
-"""After the coordinator has rejected a transaction for lack of time or room, a retry needs this much time, or this
-share of its timeout. A later attempt could still be undecided at the deadline. A long queue needs four times that."""
+"""A transaction that was rejected under overload is retried only while SPARE_SECONDS or this share of its timeout
+remains, because a later attempt could still be undecided at the deadline. A full queue quadruples that margin."""
 
 
 class Aborts:

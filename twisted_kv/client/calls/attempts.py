@@ -335,7 +335,8 @@ class Attempts:
                 self._function, [key for key in self._contended if key in wanted.written], self._work_seconds
             )
         elif turn.has_waited:
-            spare = min(self._spare_seconds(turn), SPARE_SHARE * self._waited)  # a short wait is no sign of overload
+            # A commit can be slow under overload, whose signs are a long wait and a long queue.
+            spare = min(self._spare_seconds(turn), SPARE_SHARE * self._waited) if turn.delays_crowd else 0.0
             self._margin = max(self._margin * 2 / 3, spare / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
         attempt.began += waited
         attempt.validated_at += waited

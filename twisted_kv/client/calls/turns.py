@@ -23,6 +23,7 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, KVError
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.commit_commands import (
+    CROWDED_TURN,
     HELD_REQUESTS,
     TURN_KEYS_MAX,
     TURN_RANGES_MAX,
@@ -59,6 +60,7 @@ class Turn:
         is_refused: whether a group has given no turn, for example because its leader is too old for that.
         is_late: whether it was refused because others had the turn for as long as it could wait.
         is_crowded: False if the leader's last refusal showed that few others are waiting.
+        delays_crowd: whether many others were still waiting when a group granted it.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, request: TakeTurn, began: float) -> None:
@@ -68,7 +70,7 @@ class Turn:
         self._began = began
         self._taken: dict[LeaderClient, list[str]] = {}
         self.number = request.number
-        self.has_waited = self.is_refused = self.is_late = False
+        self.has_waited = self.is_refused = self.is_late = self.delays_crowd = False
         self.is_crowded = True
 
     async def take(self, wanted: Wanted, deadline: float, margin: Callable[[], float] = lambda: 0.0) -> None:
@@ -116,6 +118,7 @@ class Turn:
             outcome = answer.outcomes[0] if type(answer) is Outcomes and answer.outcomes else Done()
             self.has_waited |= outcome != Done(False) and outcome != Done()
             if type(outcome) is Done:
+                self.delays_crowd |= outcome == CROWDED_TURN
                 return outcome.value is not None
             self.is_crowded = contention_in(outcome) is not None
             if self._clock.seconds() >= deadline - margin():

@@ -78,7 +78,7 @@ PROBE_SECONDS: Final = 0.1
 DOUBTING_MAX = LEVEL_3_OPEN_MAX // 2
 """So many transactions wait for doubted groups. Further ones are aborted, so that their homes have room for others."""
 OLD_CLIENT_SECONDS: Final = 0.1
-"""The time allowed for an abort to reach a client before 0.4. Newer clients measure and subtract it themselves."""
+"""The assumed time for an abort to reach a client older than 0.4. Newer clients allow for their own latency."""
 SUBSCRIBERS_MAX: Final = 4
 """A client has one request for each result, but late copies of its earlier ones can follow that."""
 

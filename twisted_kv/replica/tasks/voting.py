@@ -90,7 +90,7 @@ class Voting:
 
     @property
     def margin(self) -> float:
-        """How long before its deadline it leaves the queue of an overloaded key."""
+        """The transaction stops waiting for an overloaded key when it has this many seconds left."""
         return min(MARGIN_SECONDS_MAX + self.extra_seconds, MARGIN_SHARE * (self.deadline - self.began))
 
     def advance(self, now: float, seconds: float) -> None:
