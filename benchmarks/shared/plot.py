@@ -41,7 +41,7 @@ def draw(
         spread: Any = ([rate.median - rate.least for rate in rates], [rate.greatest - rate.median for rate in rates])
         upper.bar(places, [rate.median for rate in rates], width, yerr=spread, label=title, color=f"C{number}")
         lower.bar(places, [cell.p99_ms for cell in own.values()], width, color=f"C{number}")
-    for axes, text in ((upper, "operations per second"), (lower, "99th percentile of the latency, ms")):
+    for axes, text in ((upper, "operations per second"), (lower, "99th percentile latency, ms")):
         axes.set_yscale("log")
         axes.set_ylabel(text)
         axes.grid(axis="y", alpha=0.3)
