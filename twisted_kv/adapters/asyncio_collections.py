@@ -86,7 +86,7 @@ class Job:
 
     @property
     def lost(self) -> asyncio.Future[None]:
-        """A new Future that completes when this worker loses the job, so that another worker may run it."""
+        """A new Future that completes when this worker loses the job, meaning another worker may run it."""
         return LossFuture(self.wrapped.lost)
 
     async def finish(self) -> None:

@@ -81,7 +81,7 @@ class Job(OfClient):
         value: the value that was added to the queue.
         attempt: the attempt number, from 1. An earlier worker may have done the work before it failed or died.
         token: a fencing token that increases with each worker, so that a resource can reject an earlier one.
-        lost: an Event that is set when this worker loses the job, so that another worker may run it.
+        lost: an Event that is set when this worker loses the job, meaning another worker may run it.
     """
 
     def __init__(self, background: Background, client: Any, wrapped: job_queue.Job) -> None:

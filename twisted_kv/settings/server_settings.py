@@ -517,7 +517,7 @@ _OPTIONS: Final = (
     Option(
         "tls-key",
         read_file,
-        "Private key for --tls-cert (PEM), readable only by this user.",
+        "Private key for --tls-cert (PEM), readable only by its owner.",
         _WITH_REPLICAS,
         None,
     ),

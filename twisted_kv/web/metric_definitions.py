@@ -232,12 +232,12 @@ _OF_MEMBERS: Final = (
         "twisted_kv_proposals_pending",
         "gauge",
         "Commands in this leader's log that await a response.",
-        act_when="it stays high: a majority is missing",
+        act_when="it stays high: no majority is reachable",
     ),
     Metric(
         "twisted_kv_proposals_failed_total",
         "counter",
-        "Logged commands that got no response: `overwritten` (not executed) or `abandoned` (outcome unknown).",
+        "Proposals that got no response: `overwritten` (not executed) or `abandoned` (outcome unknown).",
         ("reason",),
         act_when="it grows without leader changes",
     ),
@@ -246,7 +246,7 @@ _OF_MEMBERS: Final = (
         "twisted_kv_reads_pending",
         "gauge",
         "Linearizable reads that await a response.",
-        act_when="it stays high: a majority is missing",
+        act_when="it stays high: no majority is reachable",
     ),
     Metric(
         "twisted_kv_requests_total",
@@ -357,7 +357,7 @@ _OF_GROUPS: Final = (
         "twisted_kv_controllers_reachable",
         "gauge",
         "Controllers that responded to the last probe.",
-        act_when="0: the group serves, but gets no new configuration",
+        act_when="0: the group serves requests, but gets no new configuration",
     ),
     Metric(
         "twisted_kv_request_seconds",
@@ -369,8 +369,8 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_request_errors_total", "counter", "Error responses, including those that clients retry.", ("error",)
     ),
-    Metric("twisted_kv_keys", "gauge", "Keys in all shards held."),
-    Metric("twisted_kv_data_bytes", "gauge", "Size of keys and values in all shards held."),
+    Metric("twisted_kv_keys", "gauge", "Keys stored on this member."),
+    Metric("twisted_kv_data_bytes", "gauge", "Size of keys and values on this member."),
     Metric(
         "twisted_kv_memory_limit_bytes",
         "gauge",
@@ -422,8 +422,8 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_leases",
         "gauge",
-        "Leases in all shards held; a lease counts once per shard in which it has keys.",
-        act_when="it grows without more clients: leases are not being revoked",
+        "Leases on this member; a lease counts once per shard in which it has keys.",
+        act_when="it grows without new clients: leases are not being revoked",
     ),
     Metric(
         "twisted_kv_queue_jobs",

@@ -99,7 +99,7 @@ class Job:
 
     @property
     def lost(self) -> Deferred[None]:
-        """A new Deferred that fires when this worker loses the job, so that another worker may run it."""
+        """A new Deferred that fires when this worker loses the job, meaning another worker may run it."""
         return self.lease.lost
 
     def finish(self) -> Deferred[None]:
