@@ -1,5 +1,6 @@
 """Cross-group transactions share one hot key at full speed, and degrade gracefully where they must be serial."""
 
+from contextlib import nullcontext
 from itertools import count
 
 import pytest
@@ -292,22 +293,18 @@ def test_an_older_client_learns_of_the_abort_before_its_timeout(bank, monkeypatc
     assert raised.value.definite
 
 
-def test_a_function_can_use_its_whole_timeout_after_a_short_wait_for_its_turn(bank):
-    pauses = [lambda: bank.clerk.increment(bank.ann), lambda: bank.cluster.sleep(0), lambda: bank.cluster.sleep(9.4)]
-
-    async def copy(tx):
-        tx.put(bank.ann, await tx.get(bank.ann))
-        await pauses.pop(0)()
-
-    bank.cluster.run(bank.clerk.transaction(copy))
-    began = bank.cluster.now
-    bank.cluster.run(bank.clerk.router.new_turn(0.4, True, 0.0).take(Wanted(written=[bank.ann]), began + 10))
-    bank.cluster.run(bank.clerk.transaction(copy, timeout=10.0))
-    assert bank.cluster.now - began > 9.8
-
-
-@pytest.mark.parametrize("rivals", [0, CROWD_MIN - 1, CROWD_MIN])
-def test_after_a_long_wait_for_its_turn_a_function_ends_early_only_if_many_others_wait(bank, rivals):
+@pytest.mark.parametrize(
+    ("turns_ahead", "rivals", "arrive", "leave", "succeeds"),
+    [
+        pytest.param(1, 0, 0.1, 9, True, id="short wait"),
+        pytest.param(1, CROWD_MIN, 0.1, 9, True, id="short wait, many rivals"),
+        pytest.param(19, CROWD_MIN - 1, 0.1, 9, True, id="few rivals"),
+        pytest.param(19, CROWD_MIN, 0.1, 7.55, True, id="the rivals have left"),
+        pytest.param(19, CROWD_MIN, 0.1, 9, False, id="many rivals"),
+        pytest.param(19, CROWD_MIN, 7.56, 9, False, id="the rivals have just arrived"),
+    ],
+)
+def test_a_function_can_use_its_whole_timeout_except_under_overload(bank, turns_ahead, rivals, arrive, leave, succeeds):
     pauses = [lambda: bank.clerk.increment(bank.ann), lambda: bank.cluster.sleep(0)]
     pauses.append(lambda: bank.cluster.sleep(began + 9.8 - bank.cluster.now))
 
@@ -315,17 +312,16 @@ def test_after_a_long_wait_for_its_turn_a_function_ends_early_only_if_many_other
         tx.put(bank.ann, await tx.get(bank.ann))
         await pauses.pop(0)()
 
-    def take_turns(count, since, seconds):
+    def take_turns(count, since, until):
         for _ in range(count):
             turn = bank.clerk.router.new_turn(0.4, True, since)
-            bank.cluster.start(turn.take(Wanted(written=[bank.ann]), began + 10, lambda: 10 - seconds))
+            bank.cluster.start(turn.take(Wanted(written=[bank.ann]), began + 10, lambda: 10 - until))
 
     bank.cluster.run(bank.clerk.transaction(copy))
     began = bank.cluster.now
-    take_turns(19, 0.0, 9)
-    bank.cluster.sleep(0.1).addCallback(lambda _: take_turns(CROWD_MIN, bank.cluster.now, 7.55))
-    bank.cluster.sleep(0.1).addCallback(lambda _: take_turns(rivals, bank.cluster.now, 9))
+    take_turns(turns_ahead, 0.0, 9)
+    bank.cluster.sleep(arrive).addCallback(lambda _: take_turns(rivals, bank.cluster.now, leave))
     bank.cluster.pass_time(0.01)
-    [(succeeded, result)] = bank.cluster.run(DeferredList([bank.clerk.transaction(copy)], consumeErrors=True))
-    assert not pauses and succeeded == (rivals < CROWD_MIN)
-    assert succeeded or result.type is Conflict
+    with nullcontext() if succeeds else pytest.raises(Conflict):
+        bank.cluster.run(bank.clerk.transaction(copy, timeout=10.0))
+    assert not pauses

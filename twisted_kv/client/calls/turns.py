@@ -59,7 +59,7 @@ class Turn:
         has_waited: whether another turn was in the way.
         is_refused: whether a group has given no turn, for example because its leader is too old for that.
         is_late: whether it was refused because others had the turn for as long as it could wait.
-        is_crowded: False if the leader's last refusal showed that few others are waiting.
+        is_crowded: False if the leader's last report showed that few others are waiting.
         delays_crowd: whether many others were still waiting when a group granted it.
     """
 
@@ -118,7 +118,8 @@ class Turn:
             outcome = answer.outcomes[0] if type(answer) is Outcomes and answer.outcomes else Done()
             self.has_waited |= outcome != Done(False) and outcome != Done()
             if type(outcome) is Done:
-                self.delays_crowd |= outcome == CROWDED_TURN
+                if outcome == CROWDED_TURN:
+                    self.is_crowded = self.delays_crowd = True
                 return outcome.value is not None
             self.is_crowded = contention_in(outcome) is not None
             if self._clock.seconds() >= deadline - margin():

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count, islice
 from operator import attrgetter
@@ -80,6 +80,12 @@ class _Turn:
         self.blocker = blocker
         if blocker is not None:
             blocker.blocked[self] = None
+
+    def followers(self) -> Iterator[_Turn]:
+        """Yield the turns that wait for this one, directly or behind others."""
+        for turn in self.blocked:
+            yield turn
+            yield from turn.followers()
 
     def delays(self, call: QueuedCall) -> bool:
         """Return whether a write or a lock must wait for the end of this turn."""
@@ -194,13 +200,10 @@ class Turns:
             if not call.is_admitted:
                 self._end([turn])
         if not call.is_admitted:
-            return contended("", CROWD_MIN) if self._is_crowded(turn) else LOCKED
+            return contended("", CROWD_MIN) if _is_crowd(filter(turn.excludes, self._waiting)) else LOCKED
         if not turn.has_ended:
             self._deadlines.add(turn, polls.clock.seconds() + min(request.seconds, TURN_SECONDS_MAX))
-        return CROWDED_TURN if has_waited and self._is_crowded(turn) else Done(has_waited)
-
-    def _is_crowded(self, turn: _Turn) -> bool:
-        return len([*islice(filter(turn.excludes, self._waiting), CROWD_MIN)]) == CROWD_MIN
+        return CROWDED_TURN if has_waited and _is_crowd(turn.followers()) else Done(has_waited)
 
     def end(self, number: int) -> None:
         """End the turns of an attempt."""
@@ -275,6 +278,10 @@ class Turns:
         if not self._reserved_keys.used.overlaps(turn.access.used):
             return None
         return next((other for other in self._all_reserved() if other.excludes(turn)), None)
+
+
+def _is_crowd(turns: Iterable[_Turn]) -> bool:
+    return len([*islice(turns, CROWD_MIN)]) == CROWD_MIN
 
 
 def _remove(by_attempt: dict[int, list[_Turn]], turn: _Turn) -> None:
