@@ -7,7 +7,7 @@ version refuses to open a directory whose level it does not understand.
 
 What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
 commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is that of commit
-ca0f87fe and of version 0.3.0. No release has level 4 yet.
+ca0f87fe and of version 0.3.0. Level 4 is that of version 0.4.0.
 
 Level 1 has transactions over several shards, or with more than 128 steps. Level 2 has those with scans, more than 1,000
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
