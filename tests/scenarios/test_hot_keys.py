@@ -297,7 +297,7 @@ def test_an_older_client_learns_of_the_abort_before_its_timeout(bank, monkeypatc
     ("turns_ahead", "rivals", "arrive", "leave", "succeeds"),
     [
         pytest.param(1, 0, 0.1, 9, True, id="short wait"),
-        pytest.param(1, CROWD_MIN, 0.1, 9, True, id="short wait, many rivals"),
+        pytest.param(4, CROWD_MIN, 0.1, 9, True, id="short wait, many rivals"),
         pytest.param(19, CROWD_MIN - 1, 0.1, 9, True, id="few rivals"),
         pytest.param(19, CROWD_MIN, 0.1, 7.55, True, id="the rivals have left"),
         pytest.param(19, CROWD_MIN, 0.1, 9, False, id="many rivals"),

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import count, islice
 from operator import attrgetter
@@ -38,6 +38,8 @@ UNHELD_SECONDS: Final = 0.25
 """The same time for a client that is too old to send held requests, and whose timeout is therefore unknown."""
 LOCK_SECONDS_LEFT: Final = 2.0
 """Assumed for a lock that waits for a turn, since the timeout of its client is not known."""
+OVERLOAD_SECONDS: Final = 1.0
+"""A call that gets its turn sooner is not told about its rivals, because counting them can scan the whole queue."""
 _NO_TURN: Final = Done(None)
 _RANK: Final = attrgetter("rank")
 
@@ -49,7 +51,7 @@ class _Turn:
     Attributes:
         rank: when its call began, and a serial number. The lowest rank goes first.
         decided: fires when it is reserved, or has ended without that.
-        blocked: the waiting turns that are examined again when it ends. So no event examines the whole queue.
+        blocked: the waiting turns that are examined again when it ends, instead of the whole queue.
         read: the part of its keys that the attempt reads.
         reserved_at: since when it delays others.
         delayed_at: when a write first met it. Readers then no longer join it, so that the write gets through.
@@ -80,12 +82,6 @@ class _Turn:
         self.blocker = blocker
         if blocker is not None:
             blocker.blocked[self] = None
-
-    def followers(self) -> Iterator[_Turn]:
-        """Yield the turns that wait for this one, directly or behind others."""
-        for turn in self.blocked:
-            yield turn
-            yield from turn.followers()
 
     def delays(self, call: QueuedCall) -> bool:
         """Return whether a write or a lock must wait for the end of this turn."""
@@ -200,10 +196,14 @@ class Turns:
             if not call.is_admitted:
                 self._end([turn])
         if not call.is_admitted:
-            return contended("", CROWD_MIN) if _is_crowd(filter(turn.excludes, self._waiting)) else LOCKED
+            return contended("", CROWD_MIN) if self._is_crowded(turn) else LOCKED
         if not turn.has_ended:
             self._deadlines.add(turn, polls.clock.seconds() + min(request.seconds, TURN_SECONDS_MAX))
-        return CROWDED_TURN if has_waited and _is_crowd(turn.followers()) else Done(has_waited)
+        is_old = polls.clock.seconds() - turn.rank[0] > OVERLOAD_SECONDS
+        return CROWDED_TURN if has_waited and is_old and self._is_crowded(turn) else Done(has_waited)
+
+    def _is_crowded(self, turn: _Turn) -> bool:
+        return len([*islice(filter(turn.excludes, self._waiting), CROWD_MIN)]) == CROWD_MIN
 
     def end(self, number: int) -> None:
         """End the turns of an attempt."""
@@ -278,10 +278,6 @@ class Turns:
         if not self._reserved_keys.used.overlaps(turn.access.used):
             return None
         return next((other for other in self._all_reserved() if other.excludes(turn)), None)
-
-
-def _is_crowd(turns: Iterable[_Turn]) -> bool:
-    return len([*islice(turns, CROWD_MIN)]) == CROWD_MIN
 
 
 def _remove(by_attempt: dict[int, list[_Turn]], turn: _Turn) -> None:
