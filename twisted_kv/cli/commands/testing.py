@@ -129,7 +129,7 @@ def explore_command(
     walk_depth: int,
     seed: int,
 ) -> int:
-    """Model-check every state of three simulated consensus cores.
+    """Model-check every state of Raft or Paxos on three simulated members.
 
     The network may drop, duplicate and delay messages. On a violation, prints the steps that lead to it and exits with
     1.
