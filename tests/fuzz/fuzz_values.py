@@ -66,11 +66,11 @@ class Values:
         self._texts = tuple(texts)
         self._valid = valid
         self._draws: dict[type, Callable[[Any, int], Any]] = {
-            inspect.IntType: self._int,
-            inspect.StrType: lambda kind, depth: self.text(),
+            inspect.IntType: lambda kind, depth: self._within(kind, self.number()),
+            inspect.StrType: lambda kind, depth: self.text()[: kind.max_length if valid else None],
             inspect.BytesType: lambda kind, depth: self.octets(),
             inspect.BoolType: lambda kind, depth: random.random() < 0.5,
-            inspect.FloatType: lambda kind, depth: one_of(random, (0.0, -1.0, 1e308, 0.1)),
+            inspect.FloatType: lambda kind, depth: self._within(kind, one_of(random, (0.0, -1.0, 1e308, 0.1))),
             inspect.NoneType: lambda kind, depth: None,
             inspect.AnyType: lambda kind, depth: self.anything(),
             inspect.RawType: lambda kind, depth: Raw(msgpack.encode(self.anything())),
@@ -87,7 +87,7 @@ class Values:
         }
 
     def of(self, shape: Any) -> Any:
-        """Return a value of a type. Constraints are ignored, so numbers may be out of range."""
+        """Return a value of a type. Its constraints are ignored unless ``valid`` is set."""
         return self._drawn(_inspected(shape), 0)
 
     def of_kind(self, kind: Any) -> Any:
@@ -126,12 +126,12 @@ class Values:
     def _drawn(self, kind: Any, depth: int) -> Any:
         return self._draws[type(kind)](kind, depth)
 
-    def _int(self, kind: Any, depth: int) -> int:
-        number = self.number()
+    def _within(self, kind: Any, drawn: float) -> float:
+        number = drawn
         if self._valid:
             number = max(number, kind.ge if kind.ge is not None else number)
             number = min(number, kind.le if kind.le is not None else number)
-        return number
+        return type(drawn)(number)
 
     def _struct(self, kind: Any, depth: int) -> Any:
         return kind.cls(*[self._drawn(field.type, depth + 1) for field in kind.fields])
