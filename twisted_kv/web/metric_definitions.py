@@ -402,7 +402,7 @@ _OF_GROUPS: Final = (
         "Shards that this leader has too little memory to receive.",
         act_when="above 0",
     ),
-    Metric("twisted_kv_shards", "gauge", "Shards that this group serves, or retains if it was the last to leave."),
+    Metric("twisted_kv_shards", "gauge", "Shards that this group serves, or keeps because all groups have left."),
     Metric("twisted_kv_shard_keys", "gauge", "Keys in the shard.", ("shard",)),
     Metric(
         "twisted_kv_shard_bytes",
