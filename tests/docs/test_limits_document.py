@@ -66,15 +66,11 @@ SOURCES = {
     "List elements searched by one command": ("redis.commands.list_commands.SEARCHED_MAX",),
     "Key size for a collection": ("redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
     "Keys that clients are blocked on, per server": ("redis.execution.waiters.KEYS_MAX",),
-    "Script size, run time excluding commands, and memory": (
-        "redis.commands.script_commands.SCRIPT_BYTES_MAX",
-        "redis.lua.processes.SCRIPT_SECONDS_MAX",
-        "redis.lua.processes.SCRIPT_MEMORY_BYTES_MAX",
-    ),
-    "Commands per script, and run time including commands": (
-        "redis.lua.processes.CALLS_MAX",
-        "redis.lua.processes.TOTAL_SECONDS_MAX",
-    ),
+    "Script size": ("redis.commands.script_commands.SCRIPT_BYTES_MAX",),
+    "Script memory": ("redis.lua.processes.SCRIPT_MEMORY_BYTES_MAX",),
+    "Script run time, excluding the Redis commands that it calls": ("redis.lua.processes.SCRIPT_SECONDS_MAX",),
+    "Script run time, including those commands": ("redis.lua.processes.TOTAL_SECONDS_MAX",),
+    "Commands per script": ("redis.lua.processes.CALLS_MAX",),
 }
 """First cell of a row → constants with its figures, in this order."""
 IN_SENTENCES = [
@@ -86,7 +82,7 @@ IN_SENTENCES = [
     ("limits", "at least {} connections", "transport.listener.CONNECTION_LIMITS.connections_max", 1),
     ("limits", "no more than {}, unless", "constants.CONNECTIONS_DEFAULT_MAX", 1),
     ("limits", "a connection {} s after", "transport.tcp_options.VANISHED_SECONDS", 1),
-    ("limits", "or {} s on `--etcd`", "etcd.http_server.IDLE_SECONDS", 1),
+    ("limits", "or after {} s on `--etcd`", "etcd.http_server.IDLE_SECONDS", 1),
     ("etcd", "larger than {} MiB", "admin.import_formats.LINE_BYTES_MAX", constants.MIB),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
     ("console", "after {} minutes without use", "web.console_auth.SESSION_SECONDS", 60),
