@@ -24,8 +24,8 @@ PROCESS = {family.name + ("_total" if family.type == "counter" else "") for fami
 
 
 def test_every_outcome_is_in_the_document() -> None:
-    [listed] = re.findall(r"`outcome`: `([a-z_ ]+)`", DOCUMENT)
-    assert sorted(listed.split()) == sorted({*OUTCOMES.values(), "done", "error"})
+    [listed] = re.findall(r"The `outcome` label is ([^.]+)", DOCUMENT)
+    assert sorted(re.findall(r"`(\w+)`", listed)) == sorted({*OUTCOMES.values(), "done", "error"})
 
 
 def expressions() -> Iterator[tuple[str, str]]:

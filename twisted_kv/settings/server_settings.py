@@ -473,7 +473,7 @@ _OPTIONS: Final = (
     Option(
         "history-bytes",
         number(0),
-        "Maximum bytes of history to keep for watches and reads at a revision, in addition to the latest 8 MiB "
+        "Maximum bytes of history to keep for watches and reads at a revision, excluding the latest 8 MiB of changes "
         f"(default {HISTORY_BYTES_DEFAULT // MIB} MiB, or 1/16 of the memory limit if less).",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,

@@ -82,7 +82,7 @@ _OF_SERVERS: Final = (
     Metric(
         "twisted_kv_certificate_files_unusable",
         "gauge",
-        "1 if new certificate files do not match, so the old ones remain in use.",
+        "1 if new certificate files are unusable, so the old ones remain in use.",
         act_when="1",
     ),
     Metric(
@@ -429,7 +429,7 @@ _OF_GROUPS: Final = (
         "twisted_kv_queue_jobs",
         "gauge",
         "Jobs in a queue that this leader serves: `waiting`, `running`, `delayed` or `failed`. A queue with no jobs, "
-        "IDs or workers has no series.",
+        "remembered job IDs or workers has no series.",
         ("queue", "state"),
         act_when="`waiting` keeps growing: add workers. `failed` is above 0: `twisted-kv queue jobs` shows the errors",
     ),
@@ -462,7 +462,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_two_phase_commits_total",
         "counter",
-        "Cross-group transactions started here.",
+        "Cross-group transactions coordinated by this group.",
         act_when="a large share of writes: give keys that change together the same tag",
     ),
     Metric(
@@ -474,7 +474,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_open_transactions",
         "gauge",
-        "Unfinished cross-group transactions started here.",
+        "Unfinished cross-group transactions coordinated by this group.",
     ),
     Metric("twisted_kv_locks", "gauge", "Locks held by cross-group transactions, one per shard."),
     Metric(
@@ -483,7 +483,7 @@ _OF_GROUPS: Final = (
         "Age of a leader's oldest cross-group transaction lock. The `home` label is the coordinator's gid. "
         "The `waits_for` label is `home` if that group is unresponsive, and `decision` otherwise.",
         ("home", "waits_for"),
-        act_when="above 10: bring that group back",
+        act_when="above 10: bring the coordinator back",
     ),
     Metric(
         "twisted_kv_lease_changes_total",

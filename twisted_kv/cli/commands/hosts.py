@@ -123,7 +123,7 @@ def init_cluster(
     authority: Path | None,
     **given: int | None,
 ) -> int:
-    """Create a cluster on the host running in --data, and print a join token.
+    """Create a cluster on the running host whose directory is --data, and print a join token.
 
     Run this once, on the first machine. If the directory contains servers from an existing cluster, such as a kv-node,
     the host adopts them and their data.

@@ -65,7 +65,7 @@ class RecordedTransaction:
         return keys if isinstance(keys, int) else len(keys)
 
     def read_balances(self, balances: Iterable[int]) -> None:
-        """Record the balances of all accounts involved in other transactions' transfers."""
+        """In a bank-transfer test, record all account balances. ``check`` verifies that their sum never changes."""
         self._sum = sum(balances)
 
     def __str__(self) -> str:

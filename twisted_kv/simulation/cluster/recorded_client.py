@@ -96,7 +96,7 @@ class RecordedHistory:
     def record(
         self, client: str, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]
     ) -> Deferred[T]:
-        """Record a call and its result. Returns the Deferred that ``ask`` returns."""
+        """Record the call that ``ask()`` makes, and its result. Returns the Deferred that ``ask`` returns."""
         if isinstance(value, bytes) and not value.isascii():
             self._binary.add(key)
         if verb == "put_hash":
