@@ -43,7 +43,7 @@ def table(samples: Sequence[TransferSample]) -> Table:
                 )
             )
     head = ("keys", "transfers/s: median (min–max)", "relative to the first row", "p50, p99 ms")
-    return Table((*head, "max latency of the other client, ms"), lines)
+    return Table((*head, "max latency of the other calls, ms"), lines)
 
 
 @click.command()
