@@ -224,7 +224,7 @@ def test_the_command(tmp_path: Path, real_servers: RealServers) -> None:
         clerk.queue("orders").put("added", id="1")
         errors = kv(*undo, input="", status=1).errors
         assert "this deletes 4 keys (3 of queues), replaces 1" in errors and "nothing was changed" in errors
-        assert "4 were added" in kv(*undo, "--check", status=1).output
+        assert "4 keys in the cluster are not in the backup" in kv(*undo, "--check", status=1).output
         assert "or queue clear" in kv("restore", "--merge", saved, status=0).output
         assert f"restored from the backup of {begun}, which has 2 keys" in kv(*undo, input="replace\n", status=0).output
         assert dict(clerk.items()) == {"shop/1": "right", "cart/1": "right", "web": ""}
