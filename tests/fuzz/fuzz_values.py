@@ -87,7 +87,7 @@ class Values:
         }
 
     def of(self, shape: Any) -> Any:
-        """Return a value of a type. Its constraints are ignored unless ``valid`` is set."""
+        """Return a value of a type. Without ``valid``, it may violate the type's constraints."""
         return self._drawn(_inspected(shape), 0)
 
     def of_kind(self, kind: Any) -> Any:

@@ -144,6 +144,11 @@ async def test_the_directory_of_a_replaced_server_is_refused(tmp_path, consensus
         await harness.join(100)
         old, *others = servers = harness.cluster.groups[100]
         await harness.clerk.put("key", "old", timeout=TIMEOUT_SECONDS)
+
+        async def has_the_key():  # the other two can acknowledge a write without it
+            return (await harness.status(old))["keys"] == 1
+
+        await harness.wait_until(has_the_key)
         await harness.kill(old)
         new = joining_server(harness, consensus, 100, 4)
         servers.append(new)
