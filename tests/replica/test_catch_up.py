@@ -15,6 +15,8 @@ from twisted_kv.replica.log.catch_up import (
     GIVEN_UP_FROM,
     INSTALLED_BYTES_PER_SECOND,
     KEPT_TIMES,
+    OUTRUN_KEPT_BYTES,
+    OUTRUN_SECONDS,
     SLOWED_FROM,
     STALLED_SECONDS,
     CatchUp,
@@ -28,9 +30,9 @@ SNAPSHOT = 100
 class Leader:
     """Node 2 fetches the snapshot at index SNAPSHOT, and node 3 is dead. Each write is an entry."""
 
-    def __init__(self):
+    def __init__(self, log_bytes_max=LOG):
         self.clock, self.index, self.matched, self.answers = Clock(), SNAPSHOT, 0, True
-        self.catch_up = CatchUp(some_parts(clock=self.clock, log_bytes_max=LOG), self.peers)
+        self.catch_up = CatchUp(some_parts(clock=self.clock, log_bytes_max=log_bytes_max), self.peers)
         self.catch_up.on_checkpoint(SNAPSHOT)
         self.send(0.0)
 
@@ -139,3 +141,20 @@ def test_nothing_is_kept_for_a_snapshot_whose_following_entries_are_deleted():
     leader.catch_up.on_compacted(SNAPSHOT + 1)
     leader.send(0.5)
     assert leader.catch_up.needed_after() == inf
+
+
+@pytest.mark.parametrize("has_recovered", [False, True])
+def test_a_tiny_log_is_exceeded_only_for_a_member_that_writes_keep_outrunning(has_recovered):
+    leader = Leader(log_bytes_max=1000)
+    leader.catch_up.on_compacted(SNAPSHOT)
+    for snapshot in range(int(OUTRUN_SECONDS)):
+        leader.send(0.5, snapshot=snapshot)
+        leader.write_for(1, 1000)
+        assert leader.catch_up.needed_after() == inf
+    leader.matched = leader.index if has_recovered else 0
+    assert leader.catch_up.needed_after() == inf
+    leader.clock.advance(1)
+    leader.send(0.5, snapshot=99)
+    leader.write_for(1, 1000)
+    assert leader.catch_up.needed_after() == (inf if has_recovered else SNAPSHOT)
+    assert leader.write(OUTRUN_KEPT_BYTES) and leader.catch_up.needed_after() == inf

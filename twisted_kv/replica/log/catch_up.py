@@ -31,6 +31,10 @@ _log: Final = Logger("twisted_kv.replica.catch_up.CatchUp")
 SLOWED_FROM: Final = 2
 KEPT_TIMES: Final = 4
 GIVEN_UP_FROM: Final = 5
+OUTRUN_SECONDS: Final = 10.0
+OUTRUN_KEPT_BYTES: Final = 4 * MIB
+"""With a tiny ``log_bytes_max``, even the lowest write rate can outrun every snapshot. After OUTRUN_SECONDS of that,
+the member matters more than the size of the log, and this much is kept for it."""
 
 ADVANCING_SECONDS: Final = 5.0
 """Writes are slowed down for so long after the last progress of a member."""
@@ -104,6 +108,8 @@ class CatchUp:
         # (index, applied_bytes) of the checkpoints, from the one at which the log begins.
         self._checkpoints = [(0, 0)]
         self._transfers: dict[int, _CatchingUp] = {}
+        # Node → when the log was first dropped because that member lacked too much of it.
+        self._outrun_at: dict[int, float] = {}
         # For small and for large commands: when the accepted ones have used up their time.
         self._free_at = [0.0, 0.0]
 
@@ -141,7 +147,10 @@ class CatchUp:
 
     def needed_after(self) -> float:
         """Return the index after which the log must be kept; infinity if nobody needs it."""
-        self._update(self._peers() if self._transfers else ())
+        peers = self._peers() if self._transfers or self._outrun_at else ()
+        behind = {*self._transfers, *_lacking(peers, self._checkpoints[0][0])}
+        self._outrun_at = {node: at for node, at in self._outrun_at.items() if node in behind}
+        self._update(peers)
         return min([transfer.index for transfer in self._transfers.values()], default=inf)
 
     def check_write(self, size: int) -> None:
@@ -182,9 +191,14 @@ class CatchUp:
             matched = min([peer.matched for peer in peers if abs(peer.node) in transfer.receivers], default=-1)
             if matched > transfer.index:
                 transfer.index, transfer.advanced_at, transfer.ends_at = matched, now, now + STALLED_SECONDS
-            is_too_far = self._bytes_after(transfer.index) > GIVEN_UP_FROM * self._log_bytes_max
+            if is_too_far := self._bytes_after(transfer.index) > self._kept_bytes_max(node, now):
+                self._outrun_at.setdefault(node, now)
             if matched >= max(transfer.index, self._checkpoints[-1][0]) or is_too_far or now > transfer.ends_at:
                 del self._transfers[node]
+
+    def _kept_bytes_max(self, node: int, now: float) -> int:
+        is_starving = now > self._outrun_at.get(node, inf) + OUTRUN_SECONDS
+        return max(GIVEN_UP_FROM * self._log_bytes_max, OUTRUN_KEPT_BYTES if is_starving else 0)
 
     def _bytes_after(self, index: int) -> int:
         return self.applied_bytes - self._checkpoints[self._checkpoint_before(index)][1]
