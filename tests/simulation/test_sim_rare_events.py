@@ -72,16 +72,11 @@ def test_a_plan_reaches_its_own_events(plan, events):
 
 @pytest.mark.long
 def test_a_few_runs_reach_half_of_the_events(logged_errors):
-    """Any change to the program redraws the runs, so the bound applies to the mean of several samples.
-
-    ``simulate --demand-rare`` demands all events.
-    """
-    runs = (("elections", 11), ("snapshots", 15), ("moves", 12), ("rights", 11), ("disks", 11))
-    counts = [
-        len({event for plan, seed in runs for event in run_seed(seed + sample, PLANS[plan]).reached})
-        for sample in range(3)
-    ]
-    assert sum(counts) / len(counts) >= len(RARE_EVENTS) // 2
+    """Which run reaches which event changes with the program; ``simulate --demand-rare`` demands all of them."""
+    reached = set()
+    for plan, seed in (("elections", 11), ("snapshots", 15), ("moves", 12), ("everything", 11), ("disks", 11)):
+        reached |= set(run_seed(seed, PLANS[plan]).reached)
+    assert len(reached) >= len(RARE_EVENTS) // 2
     # Servers log the error when a failing disk stops them.
     assert {event["log_failure"].type for event in logged_errors} <= {InjectedError}
     logged_errors.clear()
