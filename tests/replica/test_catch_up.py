@@ -15,8 +15,8 @@ from twisted_kv.replica.log.catch_up import (
     GIVEN_UP_FROM,
     INSTALLED_BYTES_PER_SECOND,
     KEPT_TIMES,
-    OUTRUN_KEPT_BYTES,
-    OUTRUN_SECONDS,
+    LATE_BUDGET_BYTES_MIN,
+    LATE_SECONDS,
     SLOWED_FROM,
     STALLED_SECONDS,
     CatchUp,
@@ -143,18 +143,58 @@ def test_nothing_is_kept_for_a_snapshot_whose_following_entries_are_deleted():
     assert leader.catch_up.needed_after() == inf
 
 
-@pytest.mark.parametrize("has_recovered", [False, True])
-def test_a_tiny_log_is_exceeded_only_for_a_member_that_writes_keep_outrunning(has_recovered):
+def outrun_leader(answers=True):
+    """Return a leader with a tiny log, whose writes have outrun every snapshot of node 2 for LATE_SECONDS."""
     leader = Leader(log_bytes_max=1000)
     leader.catch_up.on_compacted(SNAPSHOT)
-    for snapshot in range(int(OUTRUN_SECONDS)):
+    leader.answers = answers
+    for snapshot in range(int(LATE_SECONDS)):
         leader.send(0.5, snapshot=snapshot)
-        leader.write_for(1, 1000)
+        leader.write_for(0.99, 1000)
         assert leader.catch_up.needed_after() == inf
-    leader.matched = leader.index if has_recovered else 0
-    assert leader.catch_up.needed_after() == inf
+    leader.answers = True
+    return leader
+
+
+def needed_after_next_transfer(leader):
     leader.clock.advance(1)
     leader.send(0.5, snapshot=99)
     leader.write_for(1, 1000)
-    assert leader.catch_up.needed_after() == (inf if has_recovered else SNAPSHOT)
-    assert leader.write(OUTRUN_KEPT_BYTES) and leader.catch_up.needed_after() == inf
+    return leader.catch_up.needed_after()
+
+
+@pytest.mark.parametrize("answers", [True, False], ids=["answers", "silent while it installs"])
+def test_a_tiny_log_is_exceeded_within_a_bound_for_a_member_that_writes_keep_outrunning(answers):
+    leader = outrun_leader(answers)
+    assert needed_after_next_transfer(leader) == SNAPSHOT
+    assert leader.write(GIVEN_UP_FROM * LATE_BUDGET_BYTES_MIN) and leader.catch_up.needed_after() == inf
+
+
+def test_a_member_that_has_caught_up_loses_the_larger_budget():
+    leader = outrun_leader()
+    leader.matched = leader.index
+    assert leader.catch_up.needed_after() == inf
+    leader.matched = 0
+    assert needed_after_next_transfer(leader) == inf
+
+
+def test_a_full_disk_ends_the_larger_budget():
+    leader = outrun_leader()
+    leader.catch_up.give_up()
+    assert needed_after_next_transfer(leader) == inf
+
+
+def test_a_distant_member_that_never_reaches_the_latest_checkpoint_stops_slowing_writes():
+    leader = outrun_leader()
+    leader.clock.advance(1)
+    leader.send(1.0, snapshot=99)
+    assert leader.write(SLOWED_FROM * LATE_BUDGET_BYTES_MIN + 1)
+    indexes, accepted = [], []
+    for _ in range(2000):
+        leader.clock.advance(0.1)
+        accepted.append([leader.write(4000) for _ in range(5)])
+        leader.catch_up.on_checkpoint(leader.index)
+        indexes.append(leader.index)
+        leader.matched = indexes[-3] if len(indexes) > 50 else SNAPSHOT
+    assert not all(map(all, accepted[:50])) and all(map(all, accepted[60:]))
+    assert leader.catch_up.needed_after() == leader.matched < leader.index

@@ -6,7 +6,7 @@ delays no small one.
 
 Writes are slowed down only while the member advances. One that stands still, or begins again and gets no further than
 before, slows nobody. The log is no longer kept for a member that lacks too much or has long made no progress, or when
-the leader's disk is full. That member then needs another snapshot.
+the leader's disk is full. That member then needs another snapshot. The next checkpoint deletes the released entries.
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ from twisted_kv.replica.member_parts import MemberParts
 
 _log: Final = Logger("twisted_kv.replica.catch_up.CatchUp")
 
-# In multiples of ``log_bytes_max``, what a member lacks: from there on writes are slowed down, so that it stays below
-# the second number. The lowest rate, or one large command, can exceed that; then its entries are no longer kept.
+# A member's lag, in multiples of its budget. Throttling starts at SLOWED_FROM, and aims to keep the lag below
+# KEPT_TIMES. The lowest rate, or one large command, can exceed that; the log is released at GIVEN_UP_FROM.
 SLOWED_FROM: Final = 2
 KEPT_TIMES: Final = 4
 GIVEN_UP_FROM: Final = 5
-OUTRUN_SECONDS: Final = 10.0
-OUTRUN_KEPT_BYTES: Final = 4 * MIB
-"""With a tiny ``log_bytes_max``, even the lowest write rate can outrun every snapshot. After OUTRUN_SECONDS of that,
-the member matters more than the size of the log, and this much is kept for it."""
+SLOWED_UNTIL: Final = 1 / 16
+"""Throttling ends here at the latest, because a distant member may never reach the latest checkpoint of a tiny log."""
+LATE_SECONDS: Final = 10.0
+LATE_BUDGET_BYTES_MIN: Final = MIB
+"""A member's budget is ``log_bytes_max``. If that is tiny, even throttled writes outrun every snapshot, so a member
+that has not caught up after LATE_SECONDS gets at least this budget."""
 
 ADVANCING_SECONDS: Final = 5.0
 """Writes are slowed down for so long after the last progress of a member."""
@@ -108,8 +110,8 @@ class CatchUp:
         # (index, applied_bytes) of the checkpoints, from the one at which the log begins.
         self._checkpoints = [(0, 0)]
         self._transfers: dict[int, _CatchingUp] = {}
-        # Node → when the log was first dropped because that member lacked too much of it.
-        self._outrun_at: dict[int, float] = {}
+        # Node → the start of its first transfer since it last reached the latest checkpoint.
+        self._behind_since: dict[int, float] = {}
         # For small and for large commands: when the accepted ones have used up their time.
         self._free_at = [0.0, 0.0]
 
@@ -126,6 +128,7 @@ class CatchUp:
         if self._log_bytes_max < 0 or chunk.index < self._checkpoints[0][0]:
             return
         now = self._clock.seconds()
+        self._behind_since.setdefault(chunk.node, now)
         transfer = self._transfers.get(chunk.node) or _CatchingUp(chunk.snapshot, chunk.index, now)
         if transfer.snapshot != chunk.snapshot:
             transfer = _CatchingUp(chunk.snapshot, chunk.index, now, transfer.best_share)
@@ -144,13 +147,11 @@ class CatchUp:
     def give_up(self) -> None:
         """Keep nothing for those who catch up now."""
         self._transfers.clear()
+        self._behind_since.clear()
 
     def needed_after(self) -> float:
         """Return the index after which the log must be kept; infinity if nobody needs it."""
-        peers = self._peers() if self._transfers or self._outrun_at else ()
-        behind = {*self._transfers, *_lacking(peers, self._checkpoints[0][0])}
-        self._outrun_at = {node: at for node, at in self._outrun_at.items() if node in behind}
-        self._update(peers)
+        self._update(self._peers() if self._transfers or self._behind_since else ())
         return min([transfer.index for transfer in self._transfers.values()], default=inf)
 
     def check_write(self, size: int) -> None:
@@ -159,18 +160,21 @@ class CatchUp:
             return
         now, peers, is_large = self._clock.seconds(), self._peers(), size > SMALL_BYTES
         self._update(peers)
-        rate = min([self._rate(transfer, peers, now) for transfer in self._transfers.values()], default=inf)
+        rate = min([self._rate(node, peers, now) for node in self._transfers], default=inf)
         wait = self._free_at[is_large] - now
         if rate < inf and wait > BURST_SECONDS:
             raise Overloaded("writes are slowed down until a member has caught up", min(wait, RETRY_SECONDS_MAX))
         self._free_at[is_large] = now + (max(0.0, wait) + size / rate if rate < inf else 0.0)
 
-    def _rate(self, transfer: _CatchingUp, peers: Sequence[PeerStatus], now: float) -> float:
+    def _rate(self, node: int, peers: Sequence[PeerStatus], now: float) -> float:
         """Return the bytes per second that small commands may have, and large ones as well."""
+        transfer, budget = self._transfers[node], self._budget(node, now)
         lacking = self._bytes_after(transfer.index)
+        if lacking < SLOWED_UNTIL * budget:
+            transfer.slows_writes = False
         is_silent = not transfer.receivers and not _lacking(peers, transfer.index)
         is_stalled = is_silent or now > transfer.advanced_at + ADVANCING_SECONDS
-        if is_stalled or not (transfer.slows_writes or lacking > SLOWED_FROM * self._log_bytes_max):
+        if is_stalled or not (transfer.slows_writes or lacking > SLOWED_FROM * budget):
             return inf
         if not transfer.slows_writes:
             transfer.slows_writes = True
@@ -182,23 +186,26 @@ class CatchUp:
             )
         # The longer it takes beyond the expected time, the slower the writes, until the member is faster than they are.
         seconds = max(transfer.expected_at - now, (now - transfer.began_at) / 2, 1.0)
-        return max(BYTES_PER_SECOND_MIN, (KEPT_TIMES * self._log_bytes_max - lacking) / seconds / 2)
+        return max(BYTES_PER_SECOND_MIN, (KEPT_TIMES * budget - lacking) / seconds / 2)
 
     def _update(self, peers: Sequence[PeerStatus]) -> None:
         """Follow the receivers through the log, and forget those that have caught up, or will not."""
-        now = self._clock.seconds()
+        now, latest = self._clock.seconds(), self._checkpoints[-1][0]
+        if self._behind_since:
+            behind = {abs(peer.node) for peer in peers if peer.matched < latest}
+            self._behind_since = {node: since for node, since in self._behind_since.items() if node in behind}
         for node, transfer in [*self._transfers.items()]:
             matched = min([peer.matched for peer in peers if abs(peer.node) in transfer.receivers], default=-1)
             if matched > transfer.index:
                 transfer.index, transfer.advanced_at, transfer.ends_at = matched, now, now + STALLED_SECONDS
-            if is_too_far := self._bytes_after(transfer.index) > self._kept_bytes_max(node, now):
-                self._outrun_at.setdefault(node, now)
-            if matched >= max(transfer.index, self._checkpoints[-1][0]) or is_too_far or now > transfer.ends_at:
+            is_too_far = self._bytes_after(transfer.index) > GIVEN_UP_FROM * self._budget(node, now)
+            if matched >= max(transfer.index, latest) or is_too_far or now > transfer.ends_at:
                 del self._transfers[node]
 
-    def _kept_bytes_max(self, node: int, now: float) -> int:
-        is_starving = now > self._outrun_at.get(node, inf) + OUTRUN_SECONDS
-        return max(GIVEN_UP_FROM * self._log_bytes_max, OUTRUN_KEPT_BYTES if is_starving else 0)
+    def _budget(self, node: int, now: float) -> int:
+        """Return the unit, in bytes, of the limits on this member's lag."""
+        is_late = now > self._behind_since.get(node, inf) + LATE_SECONDS
+        return max(self._log_bytes_max, LATE_BUDGET_BYTES_MIN if is_late else 0)
 
     def _bytes_after(self, index: int) -> int:
         return self.applied_bytes - self._checkpoints[self._checkpoint_before(index)][1]
