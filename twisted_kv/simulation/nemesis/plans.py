@@ -266,6 +266,8 @@ PLANS: Final[Mapping[str, Plan]] = {
             | _POWER
             | {"repeated_power_cut": 2.0, "failing_disk": 2.0, "flip_bit": 2.0, "wipe": 1.0}
             | {"outdated_directory": 1.0, "crash_while_saving": 2.0, "kill_at_log_write": 1.0},
+            shape=ShapeHints(users=True),
+            consensus=MIXED,
         ),
         Plan(
             "moves",
