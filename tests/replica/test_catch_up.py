@@ -85,6 +85,16 @@ def test_writes_are_slowed_down_so_that_the_log_lasts_for_transfer_and_installat
     assert leader.catch_up.needed_after() == SNAPSHOT
 
 
+def test_writes_stay_slowed_down_when_the_lag_falls_below_the_starting_point():
+    leader = Leader()
+    for _ in range(SLOWED_FROM):
+        assert leader.write(LOG)
+    leader.send(1.0)
+    assert leader.write_for(0.3, MIB) < 30 * MIB
+    leader.matched = SNAPSHOT + 1
+    assert leader.write_for(0.03, MIB) < 3 * MIB and leader.catch_up.needed_after() == leader.matched
+
+
 def test_small_writes_do_not_wait_for_large_ones_but_are_limited_too():
     leader = Leader()
     leader.clock.advance(10)
