@@ -116,7 +116,7 @@ add_write_command(
 add_write_command(
     "puthash",
     "put_hash",
-    "Store the hash of the old value and VALUE. Prints the old value.\n\n"
+    "Hash the old value together with VALUE, and store the result. Prints the old value.\n\n"
     f"{_FROM_STDIN}\n\n{_EXAMPLE} puthash chain next",
 )
 
