@@ -80,7 +80,7 @@ class StoreBroken(AssertionError):
 
 
 class SimulatedCluster:
-    """A cluster of controllers and joined groups that runs in one process, in virtual time.
+    """A complete cluster of controllers and groups that runs in one process, in virtual time.
 
     It is a single-use context manager.
 

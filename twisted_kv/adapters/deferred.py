@@ -90,7 +90,7 @@ class Clerk(clerk.Clerk):
         self._router.redirect(controllers)
 
     def close(self) -> Deferred[None]:
-        """End all calls and close all connections. Fires when the client has nothing left in the reactor."""
+        """End all calls and close all connections. Fires when the shutdown is complete."""
         return super().close().addCallback(lambda _: self._own_network.close())
 
 
@@ -130,7 +130,7 @@ class ControllerClerk(controller_clerk.ControllerClerk):
             clients_without_controllers[self] = None
 
     def close(self) -> Deferred[None]:
-        """End all calls and close all connections. Fires when the client has nothing left in the reactor."""
+        """End all calls and close all connections. Fires when the shutdown is complete."""
         return super().close().addCallback(lambda _: self._own_network.close())
 
 

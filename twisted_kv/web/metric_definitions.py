@@ -402,7 +402,7 @@ _OF_GROUPS: Final = (
         "Shards that this leader has too little memory to receive.",
         act_when="above 0",
     ),
-    Metric("twisted_kv_shards", "gauge", "Shards that this group serves, or keeps because all groups have left."),
+    Metric("twisted_kv_shards", "gauge", "Shards served by this group, or kept after all groups have left."),
     Metric("twisted_kv_shard_keys", "gauge", "Keys in the shard.", ("shard",)),
     Metric(
         "twisted_kv_shard_bytes",
@@ -483,7 +483,7 @@ _OF_GROUPS: Final = (
         "Age of a leader's oldest cross-group transaction lock. The `home` label is the coordinator's gid. "
         "The `waits_for` label is `home` if that group is unresponsive, and `decision` otherwise.",
         ("home", "waits_for"),
-        act_when="above 10: bring the coordinator back",
+        act_when="above 10: repair the coordinator's group",
     ),
     Metric(
         "twisted_kv_lease_changes_total",

@@ -117,7 +117,7 @@ class Job:
         error: BaseException | str | JobError | None = None,
         value: str | bytes | None = None,
     ) -> Deferred[None]:
-        """Requeue the job after ``delay`` seconds, behind the jobs that are waiting by then.
+        """Move the job to the back of the queue after ``delay`` seconds.
 
         The current attempt counts toward the limit. If it was the last one, the job is marked as failed with ``error``,
         which is an exception or a string and defaults to the exception being handled. If the store rejects the request

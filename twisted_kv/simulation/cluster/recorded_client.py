@@ -57,7 +57,7 @@ class RecordedHistory:
 
     @property
     def calls(self) -> Sequence[RecordedCall]:
-        """All calls that took effect or may have, in order of invocation. Bytes are shown as Latin-1."""
+        """All calls that may have taken effect, in order of invocation. Bytes are shown as Latin-1."""
         return sorted([call for calls in self._history.by_key().values() for call in calls], key=_invoked)
 
     @property
