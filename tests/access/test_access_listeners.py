@@ -14,7 +14,7 @@ from twisted.logger import formatEvent, globalLogPublisher
 
 from tests.access.listener_clients import CLIENTS, Answer, Client, Server
 from tests.support.certificates import Certificates
-from twisted_kv.access import control
+from twisted_kv.access import broker, control
 from twisted_kv.access.control import AccessControl
 from twisted_kv.access.login_throttle import LOGINS_AT_ONCE, LOGINS_PER_SECOND
 from twisted_kv.credentials import Credentials
@@ -175,6 +175,27 @@ async def test_a_rotated_password_is_valid_until_its_grace_period_ends(trial: Tr
     access.wall_time = lambda: 100.0
     assert await before.request() is await old.request() is await trial.log_in("bob", "right") is REFUSED
     assert await new.request() is DONE
+
+
+@pytest.mark.slow
+@pytest_twisted.ensureDeferred
+async def test_only_clerks_are_disconnected_before_a_grace_period_ends_and_not_all_at_once(
+    trial: Trial, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Other clients cannot reread their password, so an early reconnection would not help them."""
+    shares = iter([0.9, 0.5, 0.1])
+    monkeypatch.setattr(broker, "uniform", lambda low, high: low + next(shares) * (high - low))
+    access, clients = trial.server.setup.access, [await trial.connect() for _ in range(3)]
+    for client in clients:
+        assert await client.log_in("bob", "right") is DONE
+    trial.server.users, served = ROTATED, []
+    for now in (20.0, 60.0, 70.0, 90.0, 99.0):
+        access.wall_time = lambda now=now: now
+        trial.clock.now += 1
+        clients = [client for client in clients if await client.request() is DONE]
+        served.append(len(clients))
+    assert served == ([3, 3, 2, 1, 0] if trial.kind == "broker" else [3] * 5)
+    assert await trial.log_in("bob", "right") is DONE
 
 
 @pytest.mark.slow

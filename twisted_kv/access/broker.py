@@ -12,6 +12,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import inf
+from random import uniform
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -48,6 +50,8 @@ from twisted_kv.transport.tls import Identity, binding_of
 REFUSALS_AT_ONCE: Final = 200
 REFUSALS_PER_SECOND: Final = 10.0
 """Of one user, or of one address before the login. A client that is refused more often is disconnected."""
+RECONNECT_SPREAD_SECONDS: Final = 60.0
+"""Connections with a rotated password are closed at random times within this last part of its grace period."""
 NONCE_BYTES_MAX: Final = 64
 LOGIN_FAILED: Final = "the user name or the password is wrong"
 
@@ -115,6 +119,7 @@ class ConnectionPermissions:
         # Of a login that has begun: the user name, the data to prove upon (scram.proof_data), and the users then.
         self._started_login: tuple[str, bytes, Users] | None = None
         self._accepted_login: Login | None = None
+        self._close_early_seconds: float | None = None
         self._refusal = ""
         self._logged_verbs: set[str] = set()
         # The rights of a server follow from its certificate alone, so they are looked up once for each verb.
@@ -249,8 +254,20 @@ class ConnectionPermissions:
             raise self._refuse(NotAuthorized(text), refusals.LOGIN)
         return binding or b""
 
+    def _must_reconnect(self, login: Login) -> bool:
+        """Return whether the password is invalid, or so close to expiry that it is this connection's turn to close.
+
+        If all clients reconnected at the end of the grace period, their handshakes would delay lease renewals. At least
+        half of the remaining period passes first, so that the new password can reach the client.
+        """
+        if (left := self._access.seconds_left(login)) == inf:
+            return False
+        if self._close_early_seconds is None:
+            self._close_early_seconds = uniform(0, min(left / 2, RECONNECT_SPREAD_SECONDS))
+        return left <= self._close_early_seconds
+
     def _find_permitted(self, permissions: RolePermissions, find: Callable[[str], Any], name: str) -> Any:
-        if (login := self._accepted_login) is not None and not self._access.is_valid(login):
+        if (login := self._accepted_login) is not None and self._must_reconnect(login):
             # A client that knows the new secret connects again.
             self._connection.cut(f"user {login.name} was removed or has a new password")
             raise NotAuthorized(LOGIN_FAILED)

@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -256,15 +257,18 @@ class AccessControl:
 
     def is_valid(self, login: Login) -> bool:
         """Return False if the user was removed, or if the secret was replaced and has no grace period left."""
+        return self.seconds_left(login) > 0
+
+    def seconds_left(self, login: Login) -> float:
+        """Return how long a login remains valid: the rest of its grace period, 0, or infinity."""
         if login.verifier is None:
-            return True
+            return inf
         users = self.users()
         user = users.find_user(login.caller)
         if user is not None and user.verifier == login.verifier:
-            return True
-        return any(
-            each.verifier == login.verifier and self.wall_time() < each.until for each in users.previous_of(login.name)
-        )
+            return inf
+        ends = [each.until for each in users.previous_of(login.name) if each.verifier == login.verifier]
+        return max([0.0, *[end - self.wall_time() for end in ends]])
 
     def retry_after(self, caller: str) -> float:
         """Count a request. If the caller has made too many, return the seconds until the next one; otherwise 0.0."""
