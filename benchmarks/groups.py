@@ -78,7 +78,7 @@ def table(samples: Sequence[Sample]) -> Table:
         "puts/s: median (min–max)",
         "relative to the first row",
         "scaling efficiency",
-        "Clerk µs/put",
+        "client CPU per put, µs",
         "p50, p99 ms",
         "group servers, % of a core",
         "errors",

@@ -72,7 +72,8 @@ def command(**options: Any) -> int:
     about = [f"{CONTROLLERS} controllers and one group, without TLS; controllers are frozen with SIGSTOP"]
 
     def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:
-        yield Turn(System("imports", ()), ALL_ANSWER, partial(run_program, workspace.children, IMPORTS), first_count=1)
+        run = partial(run_program, workspace.children, IMPORTS)
+        yield Turn(System("importing the client", ()), ALL_ANSWER, run, first_count=1)
         for tree in trees:
             yield from start_cluster(workspace, tree)
 

@@ -41,7 +41,7 @@ def tables(samples: dict[tuple[str, str], list[tuple[float, float]]], large: int
         rates = [f"{median(side):,.0f}" for side in zip(*pairs, strict=True)]
         return [*rates, f"{median(one / other for one, other in pairs):.2f}"]
 
-    header = ("commands per second", f"{SMALL:,} members", f"{large:,} members", "time ratio")
+    header = ("commands per second", f"{SMALL:,} members", f"{large:,} members", "slowdown")
     return [Table(header, [(f"{system}, {load}", *cells(pairs)) for (system, load), pairs in samples.items()])]
 
 

@@ -144,7 +144,7 @@ def table(samples: Sequence[Sample], megabytes: float) -> Table:
         ("moving shard: longest gap between responses, ms", [f"{each.moved['gap_ms']:.0f}" for each in samples]),
         ("moving shard: max latency, ms", [f"{each.moved['during']['moved']['max_ms']:.0f}" for each in samples]),
     ]
-    for stream, title in (("source", "source group"), ("target", "target group")):
+    for stream, title in (("source", "source group"), ("target", "destination group")):
         rows.append(
             (
                 f"p99 of other keys, {title}: before → during the move, ms",
@@ -154,7 +154,7 @@ def table(samples: Sequence[Sample], megabytes: float) -> Table:
     rows += [
         ("consistency check duration, s", [f"{each.moved['hash_seconds']:.1f}" for each in samples]),
         (
-            "p99 of the target group: before the move → during the check, ms",
+            "p99 of the destination group: before the move → during the check, ms",
             [_p99(each.moved, "target", "hashing") for each in samples],
         ),
         ("longest server pause, ms", [f"{max(each.moved['stalls_ms'].values()):.0f}" for each in samples]),

@@ -42,7 +42,7 @@ def table(samples: Sequence[TransferSample]) -> Table:
                     ", ".join(others),
                 )
             )
-    head = ("keys", "transfers/s: median (min–max)", "relative to the first row", "p50, p99 ms")
+    head = ("keys", "transactions/s: median (min–max)", "relative to the first row", "p50, p99 ms")
     return Table((*head, "max latency of the other calls, ms"), lines)
 
 
