@@ -138,7 +138,7 @@ def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callabl
 
 
 class Tx(optimistic.TransactionWrites):
-    """The transaction object that ``Clerk.transaction`` passes to its function. Reads see its earlier writes."""
+    """The object that ``Clerk.transaction`` passes to its function. Reads see the transaction's earlier writes."""
 
     get = as_tx_read(optimistic.Tx.get)
     exists = as_tx_read(optimistic.Tx.exists)

@@ -444,8 +444,8 @@ _OPTIONS: Final = (
     Option(
         "memory-max",
         read_memory,
-        "Memory limit, such as 4G. A group rejects new data before reaching it, and a host divides it among its "
-        "servers (default: the machine's memory, or the container or service limit if lower).",
+        "Memory limit, such as 4G. A group rejects new data before it reaches the limit. A host divides the limit "
+        "among its servers (default: the machine's memory, or the container or service limit if lower).",
         default=None,
     ),
     Option(
@@ -549,7 +549,7 @@ _OPTIONS: Final = (
     Option(
         "etcd-space",
         read_space,
-        f"Name of the space that etcd clients use; all its keys are in one shard (default {ETCD_SPACE!r}).",
+        f"Name of the keyspace that etcd clients use; all its keys are in one shard (default {ETCD_SPACE!r}).",
         default=ETCD_SPACE,
     ),
     Option("redis", read_server_endpoint, "Endpoint of the Redis listener (default: none).", default=None),

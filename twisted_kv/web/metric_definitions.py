@@ -57,7 +57,7 @@ _OF_SERVERS: Final = (
     Metric(
         "twisted_kv_connections_refused_total",
         "counter",
-        "Connections refused because all others were busy.",
+        "Connections refused at the limit, because no existing one was idle.",
         act_when="it grows",
     ),
     Metric(
@@ -89,7 +89,7 @@ _OF_SERVERS: Final = (
         "twisted_kv_transfer_bytes",
         "gauge",
         "Size of large requests and responses in transit.",
-        act_when="it stays high: new ones get `Overloaded`",
+        act_when="it stays high: new large requests fail with `Overloaded`",
     ),
     Metric(
         "twisted_kv_redis_connections",
@@ -104,7 +104,7 @@ _OF_SERVERS: Final = (
         "counter",
         "Completed etcd calls, by API (`grpc` or `json`) and gRPC status code; 0 is success.",
         ("api", "code"),
-        act_when="4 or 14 grows: no leader; 8 grows: a limit was reached",
+        act_when="code 4 or 14 grows: no leader; code 8 grows: a limit was reached",
     ),
 )
 _OF_HOSTS: Final = (
@@ -163,14 +163,14 @@ _OF_HOSTS: Final = (
     Metric(
         "twisted_kv_backup_age_seconds",
         "gauge",
-        "Time since the last successful scheduled backup started, or since setup if there is none.",
+        "Time since the last successful scheduled backup started or, if there is none, since backups were configured.",
         act_when="above two intervals: see `twisted-kv status`",
     ),
     Metric("twisted_kv_backup_interval_seconds", "gauge", "Configured interval between scheduled backups."),
     Metric(
         "twisted_kv_placement_warnings",
         "gauge",
-        "Placement warnings: a group depends on one zone.",
+        "Warnings that the failure of one zone would stop a group.",
         act_when="above 0: add hosts in other zones",
     ),
 )
@@ -449,7 +449,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_watches",
         "gauge",
-        "Watch requests waiting at this leader: about one per client and tag.",
+        "Watch requests waiting at this leader: about one per combination of client and key tag.",
         act_when="near 50,000: additional requests return at once, so clients poll constantly",
     ),
     Metric(
@@ -476,7 +476,7 @@ _OF_GROUPS: Final = (
         "gauge",
         "Unfinished cross-group transactions coordinated by this group.",
     ),
-    Metric("twisted_kv_locks", "gauge", "Locks held by cross-group transactions, one per shard."),
+    Metric("twisted_kv_locks", "gauge", "Locks held by cross-group transactions: one per transaction and shard."),
     Metric(
         "twisted_kv_oldest_lock_seconds",
         "gauge",
@@ -494,8 +494,8 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_comparisons_total",
         "counter",
-        "Consistency checks by this leader: `same`, `differ` (a minority is stopped), `undecided` (no majority "
-        "agrees) or `skipped` (too few members took part).",
+        "Replica consistency checks run by this leader: `same`, `differ` (some members differ from the majority, and "
+        "must exit), `undecided` (no majority agrees) or `skipped` (too few members took part).",
         ("result",),
         act_when="`differ` or `undecided` grows",
     ),
@@ -515,7 +515,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_migration_pause_seconds",
         "histogram",
-        "Time for which a received shard was unavailable.",
+        "How long each incoming shard was unavailable during its move.",
         act_when="above 1",
     ),
     Metric(

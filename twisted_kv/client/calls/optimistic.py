@@ -235,7 +235,7 @@ class TransactionWrites:
 
 
 class Tx(TransactionWrites):
-    """The transaction object that ``Clerk.transaction`` passes to its function. Reads see its earlier writes."""
+    """The object that ``Clerk.transaction`` passes to its function. Reads see the transaction's earlier writes."""
 
     # The Tx of the other Clerks borrow these methods, so they may use only TransactionWrites.
 
@@ -290,7 +290,7 @@ class Tx(TransactionWrites):
         reverse: bool = False,
         limit: int | None = None,
     ) -> KeyIterator[str]:
-        """Iterate over keys in order, like ``items``. A change to a value does not cause a retry."""
+        """Iterate over keys in order, like ``items``. A change to their values does not cause a conflict."""
         return KeyIterator(self._read_page, KeyScan("keys", prefix, start, end, reverse, limit), None)
 
     def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> Deferred[int]:
