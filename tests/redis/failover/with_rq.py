@@ -3,8 +3,16 @@ from datetime import UTC, datetime
 import jobs
 from kv_hosts import connect
 from rq import Queue, Retry, SimpleWorker
+from rq.registry import StartedJobRegistry
 
-# A worker that loses its connection during the maintenance would keep this lock for 15 minutes.
+
+def clean_up(registry, *arguments, original=StartedJobRegistry.cleanup, **options):
+    registry.connection.expire(registry.cleanup_lock_key, jobs.RECOVERY_SECONDS, lt=True)
+    return original(registry, *arguments, **options)
+
+
+# A worker that loses its connection during the maintenance would keep these two locks for 5 and 15 minutes.
+StartedJobRegistry.cleanup = clean_up
 Queue.acquire_maintenance_lock = lambda queue: bool(
     queue.connection.set(queue.registry_cleaning_key, 1, nx=True, ex=jobs.RECOVERY_SECONDS)
 )
