@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -178,24 +179,35 @@ async def test_a_rotated_password_is_valid_until_its_grace_period_ends(trial: Tr
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_shortened", [False, True])
 @pytest_twisted.ensureDeferred
 async def test_only_clerks_are_disconnected_before_a_grace_period_ends_and_not_all_at_once(
-    trial: Trial, monkeypatch: pytest.MonkeyPatch
+    trial: Trial, monkeypatch: pytest.MonkeyPatch, is_shortened: bool
 ) -> None:
     """Other clients cannot reread their password, so an early reconnection would not help them."""
-    shares = iter([0.9, 0.5, 0.1])
+    shares = cycle([0.9, 0.5, 0.1])
     monkeypatch.setattr(broker, "uniform", lambda low, high: low + next(shares) * (high - low))
-    access, clients = trial.server.setup.access, [await trial.connect() for _ in range(3)]
+
+    async def count_served(now: float) -> int:
+        trial.server.setup.access.wall_time = lambda: now
+        trial.clock.now += 1
+        clients[:] = [client for client in clients if await client.request() is DONE]
+        return len(clients)
+
+    clients = [await trial.connect() for _ in range(3)]
     for client in clients:
         assert await client.log_in("bob", "right") is DONE
-    trial.server.users, served = ROTATED, []
-    for now in (20.0, 60.0, 70.0, 90.0, 99.0):
-        access.wall_time = lambda now=now: now
-        trial.clock.now += 1
-        clients = [client for client in clients if await client.request() is DONE]
-        served.append(len(clients))
+    if is_shortened:
+        trial.server.users = Users(2, ROTATED.users, b"", (PreviousSecret("bob", BOB.verifier, 9999.0),))
+        assert await count_served(0) == 3
+    trial.server.users = ROTATED
+    served = [await count_served(now) for now in (20, 60, 70, 90, 99)]
     assert served == ([3, 3, 2, 1, 0] if trial.kind == "broker" else [3] * 5)
-    assert await trial.log_in("bob", "right") is DONE
+
+    # A client that returns with the old password is served until the end.
+    clients[:] = [await trial.connect()]
+    assert await clients[0].log_in("bob", "right") is DONE
+    assert [await count_served(now) for now in (99, 99.99, 100)] == [1, 1, 0]
 
 
 @pytest.mark.slow

@@ -119,7 +119,8 @@ class ConnectionPermissions:
         # Of a login that has begun: the user name, the data to prove upon (scram.proof_data), and the users then.
         self._started_login: tuple[str, bytes, Users] | None = None
         self._accepted_login: Login | None = None
-        self._close_early_seconds: float | None = None
+        # The Unix times at which the password expires, and at which the connection is therefore closed.
+        self._expiry = self._closes_at = inf
         self._refusal = ""
         self._logged_verbs: set[str] = set()
         # The rights of a server follow from its certificate alone, so they are looked up once for each verb.
@@ -212,6 +213,8 @@ class ConnectionPermissions:
             self._refusal = refusal.text
             raise self._refuse(refusal, refusals.LOGIN)
         self._accepted_login = login
+        if (expiry := self._access.expiry_of(login)) <= self._access.wall_time() + RECONNECT_SPREAD_SECONDS:
+            self._expiry = self._closes_at = expiry  # another early reconnection would probably use this password, too
         self._access.remember(login)
         self._permissions = self._authenticator.permissions_of(CallerRole.USER, None, user)
         self._connection.on_authenticated()
@@ -260,11 +263,11 @@ class ConnectionPermissions:
         If all clients reconnected at the end of the grace period, their handshakes would delay lease renewals. At least
         half of the remaining period passes first, so that the new password can reach the client.
         """
-        if (left := self._access.seconds_left(login)) == inf:
-            return False
-        if self._close_early_seconds is None:
-            self._close_early_seconds = uniform(0, min(left / 2, RECONNECT_SPREAD_SECONDS))
-        return left <= self._close_early_seconds
+        now, expiry = self._access.wall_time(), self._access.expiry_of(login)
+        if now < expiry != self._expiry:
+            self._expiry = expiry
+            self._closes_at = expiry - uniform(0, min((expiry - now) / 2, RECONNECT_SPREAD_SECONDS))
+        return now >= min(expiry, self._closes_at)
 
     def _find_permitted(self, permissions: RolePermissions, find: Callable[[str], Any], name: str) -> Any:
         if (login := self._accepted_login) is not None and self._must_reconnect(login):

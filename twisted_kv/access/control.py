@@ -257,10 +257,10 @@ class AccessControl:
 
     def is_valid(self, login: Login) -> bool:
         """Return False if the user was removed, or if the secret was replaced and has no grace period left."""
-        return self.seconds_left(login) > 0
+        return self.wall_time() < self.expiry_of(login)
 
-    def seconds_left(self, login: Login) -> float:
-        """Return how long a login remains valid: the rest of its grace period, 0, or infinity."""
+    def expiry_of(self, login: Login) -> float:
+        """Return the Unix time at which a login expires: infinity, the end of a grace period, or minus infinity."""
         if login.verifier is None:
             return inf
         users = self.users()
@@ -268,7 +268,7 @@ class AccessControl:
         if user is not None and user.verifier == login.verifier:
             return inf
         ends = [each.until for each in users.previous_of(login.name) if each.verifier == login.verifier]
-        return max([0.0, *[end - self.wall_time() for end in ends]])
+        return max(ends, default=-inf)
 
     def retry_after(self, caller: str) -> float:
         """Count a request. If the caller has made too many, return the seconds until the next one; otherwise 0.0."""
