@@ -167,7 +167,7 @@ SCENARIOS: Final[dict[str, tuple[str, Callable[[Round], Figures]]]] = {
     "kill": ("{running} running, a host is killed", Round.kill),
     "freeze": ("{running} running, a host is frozen", Round.freeze),
     "restart": ("{running} running, rolling restart", Round.restart),
-    "burst": ("{running} running, {retrying} more start together", Round.burst),
+    "burst": ("{running} running, {retrying} more start (with retries)", Round.burst),
     "outage": ("1 running, no group has a leader", Round.outage),
 }
 """Name → title and method. They always run in this order, in which the running processes have to start only once."""

@@ -73,7 +73,7 @@ def command(**options: Any) -> int:
 
     def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:
         run = partial(run_program, workspace.children, IMPORTS)
-        yield Turn(System("importing the client", ()), ALL_ANSWER, run, first_count=1)
+        yield Turn(System("importing Twisted only", ()), ALL_ANSWER, run, first_count=1)
         for tree in trees:
             yield from start_cluster(workspace, tree)
 

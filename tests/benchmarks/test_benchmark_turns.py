@@ -110,7 +110,7 @@ def needs(*modules: str) -> pytest.MarkDecorator:
     [
         (f"batches --replicas=1 --against={ROOT}", f"twisted-kv ÷ twisted-kv ({ROOT})"),
         ("job-queue --systems=node --workers=2", "kv-node"),
-        ("new-client", "twisted-kv get ÷ importing the client"),
+        ("new-client", "twisted-kv get ÷ importing Twisted only"),
         ("one-thread --no-etcd", "twisted-kv"),
         pytest.param("one-thread", "twisted-kv ÷ etcd", marks=needs("pyetcd")),
         pytest.param("job-queue --systems=rq,node --workers=2", "kv-node ÷ RQ on Redis", marks=needs("rq")),
