@@ -495,7 +495,7 @@ _OF_GROUPS: Final = (
         "twisted_kv_comparisons_total",
         "counter",
         "Replica consistency checks run by this leader: `same`, `differ` (some members differ from the majority, and "
-        "must exit), `undecided` (no majority agrees) or `skipped` (too few members took part).",
+        "are stopped automatically), `undecided` (no majority agrees) or `skipped` (too few members took part).",
         ("result",),
         act_when="`differ` or `undecided` grows",
     ),
