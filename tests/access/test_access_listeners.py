@@ -186,7 +186,7 @@ async def test_only_clerks_are_disconnected_before_a_grace_period_ends_and_not_a
 ) -> None:
     """Other clients cannot reread their password, so an early reconnection would not help them."""
     shares = cycle([0.9, 0.5, 0.1])
-    monkeypatch.setattr(broker, "uniform", lambda low, high: low + next(shares) * (high - low))
+    monkeypatch.setattr(broker._random, "uniform", lambda low, high: low + next(shares) * (high - low))
 
     async def count_served(now: float) -> int:
         trial.server.setup.access.wall_time = lambda: now

@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from random import uniform
+from secrets import SystemRandom
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -56,6 +56,7 @@ NONCE_BYTES_MAX: Final = 64
 LOGIN_FAILED: Final = "the user name or the password is wrong"
 
 _log: Final = Logger("twisted_kv.server.authentication.ConnectionPermissions")
+_random: Final = SystemRandom()
 
 
 class Authenticator:
@@ -266,7 +267,7 @@ class ConnectionPermissions:
         now, expiry = self._access.wall_time(), self._access.expiry_of(login)
         if now < expiry != self._expiry:
             self._expiry = expiry
-            self._closes_at = expiry - uniform(0, min((expiry - now) / 2, RECONNECT_SPREAD_SECONDS))
+            self._closes_at = expiry - _random.uniform(0, min((expiry - now) / 2, RECONNECT_SPREAD_SECONDS))
         return now >= min(expiry, self._closes_at)
 
     def _find_permitted(self, permissions: RolePermissions, find: Callable[[str], Any], name: str) -> Any:
