@@ -51,7 +51,7 @@ REFUSALS_AT_ONCE: Final = 200
 REFUSALS_PER_SECOND: Final = 10.0
 """Of one user, or of one address before the login. A client that is refused more often is disconnected."""
 RECONNECT_SPREAD_SECONDS: Final = 60.0
-"""Connections with a rotated password are closed at random times within this last part of its grace period."""
+"""Connections with a rotated password are closed at a random time, at most this long before the password expires."""
 NONCE_BYTES_MAX: Final = 64
 LOGIN_FAILED: Final = "the user name or the password is wrong"
 
@@ -265,7 +265,7 @@ class ConnectionPermissions:
         half of the remaining period passes first, so that the new password can reach the client.
         """
         now, expiry = self._access.wall_time(), self._access.expiry_of(login)
-        if now < expiry != self._expiry:
+        if now < expiry and expiry != self._expiry:
             self._expiry = expiry
             self._closes_at = expiry - _random.uniform(0, min((expiry - now) / 2, RECONNECT_SPREAD_SECONDS))
         return now >= min(expiry, self._closes_at)
