@@ -9,6 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
+from twisted.spread import pb
 
 from tests.transport.pb_testing import MemoryTransport, echo
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -325,6 +326,26 @@ def test_hazard_s6_a_connection_without_input_is_aborted():
     env.connection.send("step", b"y")
     env.pump()
     assert env.got == [b"y"] or env.got == [b"x", b"y"]
+
+
+def test_a_silent_connection_is_aborted_although_the_process_was_paused_while_sending_the_ping(monkeypatch):
+    env = connected()
+    env.connection.send("step", b"lost")
+    call_remote, call_later, paused = pb.RemoteReference.callRemote, env.clock.callLater, []
+
+    def pause_and_call(reference, name):
+        paused.append(name)
+        env.clock.rightNow += TIMEOUTS.ping_after + 0.2
+        return call_remote(reference, name)
+
+    def call_later_like_a_reactor(delay, *arguments):
+        assert delay >= 0
+        return call_later(delay, *arguments)
+
+    monkeypatch.setattr(pb.RemoteReference, "callRemote", pause_and_call)
+    monkeypatch.setattr(env.clock, "callLater", call_later_like_a_reactor)
+    env.advance(TIMEOUTS.ping_after + TIMEOUTS.ping + 1.5, pumping=False)
+    assert paused == [chunks.PING] and env.client.aborted
 
 
 def test_a_connection_with_answers_is_not_aborted_because_of_a_late_ping():

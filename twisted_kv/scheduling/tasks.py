@@ -41,9 +41,12 @@ class Timer:
         return self._call.getTime() if self._call is not None and self._call.active() else None
 
     def start(self, seconds: float, function: Callable[..., object], *arguments: object) -> None:
-        """Call a function after so long, in place of the call that is still to come."""
+        """Call a function after a delay, and cancel the pending call.
+
+        A negative delay counts as zero: a deadline can pass while the caller computes the time that is left.
+        """
         self.stop()
-        self._call = self._clock.callLater(seconds, function, *arguments)
+        self._call = self._clock.callLater(max(0.0, seconds), function, *arguments)
 
     def stop(self) -> None:
         """Cancel the call that is still to come."""

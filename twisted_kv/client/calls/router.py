@@ -136,8 +136,8 @@ class Router(KeyRouter):
 
     async def _finish_work(self) -> None:
         deadline = self.clock.seconds() + RELEASE_SECONDS
-        while self._unfinished and self.clock.seconds() < deadline:  # to undo some work is further work
-            await self.wait_briefly([*self._unfinished], deadline - self.clock.seconds())
+        while self._unfinished and (left := deadline - self.clock.seconds()) > 0:  # to undo some work is further work
+            await self.wait_briefly([*self._unfinished], left)
 
     def finish_before_exit(self) -> Deferred[None]:
         """Return the jobs that nobody has got, delete the keys of ended leases, and close the idle sessions."""

@@ -180,7 +180,7 @@ class LeaderClient:
             return succeed(self.monitor.route is not None)
         waiting: Deferred[bool] = Deferred(self._cancel_waiting)
         timer = self._waiting[waiting] = Timer(self._clock)
-        timer.start(max(0.0, seconds), self._end_waiting, waiting, False)
+        timer.start(seconds, self._end_waiting, waiting, False)
         self.monitor.on_waiting(self._clock.seconds())
         return waiting
 

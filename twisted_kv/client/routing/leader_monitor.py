@@ -295,7 +295,7 @@ class LeaderMonitor:
             if next_at <= now:
                 self._check(route.server)
         if next_at != inf and not self._timer.is_running and self._answer_due() != inf:
-            self._timer.start(max(0.0, next_at - self._clock.seconds()), self._update)
+            self._timer.start(next_at - self._clock.seconds(), self._update)
 
     def _ask_next(self, now: float) -> float:
         """Ask one more server if that is due; return when to continue."""
