@@ -134,6 +134,7 @@ def test_without_a_supervisor_nothing_is_done() -> None:
         ({"WATCHDOG_USEC": "2000000", "WATCHDOG_PID": str(os.getpid())}, True),
         ({"WATCHDOG_USEC": "2000000", "WATCHDOG_PID": "1"}, False),
         ({"WATCHDOG_USEC": "0"}, False),
+        ({"WATCHDOG_USEC": "-1"}, False),
         ({"WATCHDOG_USEC": "soon"}, False),
     ],
 )

@@ -111,6 +111,6 @@ def _watchdog_seconds(environment: Mapping[str, str]) -> float | None:
     if environment.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
         return None
     try:
-        return int(environment["WATCHDOG_USEC"]) / 1e6 or None
+        return max(0, int(environment["WATCHDOG_USEC"])) / 1e6 or None
     except (KeyError, ValueError):
         return None
