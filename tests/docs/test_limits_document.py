@@ -28,7 +28,7 @@ SOURCES = {
     ),
     "Steps or conditions per transaction (counted separately)": ("state_machine.transactions.STEPS_MAX",),
     "Size of a transaction (including about 15 bytes per step) or of its results": ("constants.VALUE_BYTES_CEILING",),
-    "Duration of a [turn on a contended key](../programming/keys.md#contended-keys)": (
+    "Time for which a transaction can reserve a [contended key](../programming/keys.md#contended-keys)": (
         "state_machine.commit_commands.TURN_SECONDS_MAX",
     ),
     "Keys per lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
@@ -57,7 +57,7 @@ SOURCES = {
     "Size of a request or a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
     "Reply size": ("redis.replies.REPLY_BYTES_MAX",),
     "Keys read by a command, `MULTI` or script": ("redis.execution.view.KEYS_MAX",),
-    "Keys and collection pages changed by a command, `MULTI` or script, and their size": (
+    "Number and total size of the keys and collection pages that a command, `MULTI` or script changes": (
         "state_machine.transactions.STEPS_MAX",
         "constants.VALUE_BYTES_CEILING",
     ),

@@ -266,7 +266,7 @@ class ControllerClerk:
         return self._change(lambda: RemoveUser(checked_string("a name", name)), timeout)
 
     def users(self, *, timeout: float | None = None) -> Deferred[Users]:
-        """Fire with all users, without their password verifiers."""
+        """Fire with all users, without their password hashes (``verifier``)."""
         return ensureDeferred(self._users(timeout))
 
     def audit(self, first: int = -100, count: int = 100, *, timeout: float | None = None) -> Deferred[Audited]:
