@@ -97,7 +97,7 @@ WITHOUT_CONSTANT = {
     "status 429": "a status of HTTP",
     "code 8": "a status of gRPC",
     "above 127": "the end of ASCII",
-    "2 KiB less": "the rounded room for the key of a list in its page",
+    "2 KiB smaller": "the rounded room for the key of a list in its page",
 }
 """Words with a figure on the page → why no constant has it."""
 LIMITS = {
