@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
-from twisted.internet.task import Clock
+from twisted.internet.task import Clock, deferLater
 from twisted.logger import capturedLogs
 
 from twisted_kv.client.routing.cluster_vote import find_cluster
@@ -37,6 +38,29 @@ class Network:
             return fail(NotSent("refused"))
         answer: Any = NotLeading(1, 0) if cluster == NO_LEADER else WrongCluster(1, cluster, "?")
         return succeed(ANSWERS.encode(answer))
+
+
+class DelayedNetwork:
+    """Controllers of one cluster, each with its own latency."""
+
+    def __init__(self, latencies, handshake_seconds=0.0):
+        self.latencies = {f"c{place}": seconds for place, seconds in enumerate(latencies)}
+        self.requests = 0
+        self.clock = Clock()
+        self.clock.advance(1000)
+        self.connections = SimpleNamespace(handshake_due=lambda endpoint: 1000 + handshake_seconds)
+
+    def call(self, endpoint, verb, body, timeout):
+        self.requests += 1
+        return deferLater(self.clock, self.latencies[endpoint], ANSWERS.encode, WrongCluster(1, "ours", "?"))
+
+    def count_requests(self, seconds_max):
+        """Run a vote, which must finish within this time."""
+        voting = ensureDeferred(find_cluster(self, self.clock, [*self.latencies], 1010))
+        self.clock.pump([0.001] * round(1000 * seconds_max))
+        assert voting.called and voting.result == "ours"
+        assert not self.clock.getDelayedCalls()
+        return self.requests
 
 
 def vote(*clusters: str) -> tuple[Any, Network]:
@@ -73,6 +97,24 @@ def test_a_dead_controller_delays_nobody() -> None:
     """Two of three are a majority."""
     found, network = vote("ours", SILENT, "ours")
     assert found == "ours" and all(request.called for request in network.silent), "it was cancelled"
+
+
+@pytest.mark.parametrize(
+    ("latencies", "requests", "seconds_max"),
+    [
+        pytest.param((0.01, 0.015, 0.01), 2, 0.02, id="healthy"),
+        pytest.param((0.1, 0.15, 0.1), 2, 0.16, id="distant"),
+        pytest.param((0.01, 60, 0.01), 3, 0.04, id="one frozen"),
+        pytest.param((0.15, 60, 0.15), 3, 0.36, id="distant, one frozen"),
+        pytest.param((0.01, 60, 60, 0.01, 0.01), 5, 0.04, id="two of five frozen"),
+    ],
+)
+def test_spares_are_asked_once_a_controller_is_much_slower_than_the_first(latencies, requests, seconds_max):
+    assert DelayedNetwork(latencies).count_requests(seconds_max) == requests
+
+
+def test_no_spare_is_asked_while_a_handshake_makes_progress():
+    assert DelayedNetwork((0.01, 0.5, 0.01), handshake_seconds=0.49).count_requests(0.51) == 2
 
 
 def test_a_cancelled_vote_cancels_its_requests() -> None:

@@ -35,7 +35,8 @@ ROUND_SECONDS: Final = 1.0
 """The timeout of the first round. It doubles while the servers are slow; their handshakes continue meanwhile."""
 ROUND_SECONDS_MAX: Final = 8.0
 SPARE_SECONDS: Final = 0.2
-"""A bare majority is asked first, to save connections. The others follow after this silence, or if they are needed."""
+"""A bare majority is asked first, to save connections. The others follow if they are needed, or after a silence that
+lasts twice as long as the first response took, up to this limit. The silence counts from the last ``handshake_due``."""
 
 
 async def find_cluster(
@@ -102,7 +103,7 @@ async def _ask(
 ) -> tuple[dict[str, Any], float]:
     """Ask until a majority agrees or all calls have ended. Return the answers, and the time of the first response."""
     body = CONFIGURATION_QUERIES.encode(QueryConfiguration(0, cluster=NO_CLUSTER))
-    majority, first_at = len(endpoints) // 2 + 1, inf
+    majority, began, first_at = len(endpoints) // 2 + 1, clock.seconds(), inf
     answers: dict[str, Any] = {}
     requests: list[Deferred[bytes]] = []
     decided: Deferred[None] = Deferred()
@@ -124,10 +125,12 @@ async def _ask(
         if agreeing == majority or len(answers) == len(endpoints):
             decided.callback(None)
         else:
+            ask_spares()
             ask_first(majority + len(answers) - agreeing)
 
     def ask_spares() -> None:
-        left = max(map(connections_of(network).handshake_due, endpoints)) + SPARE_SECONDS - clock.seconds()
+        silent_since = max(began, *map(connections_of(network).handshake_due, endpoints))
+        left = silent_since + min(2 * (first_at - began), SPARE_SECONDS) - clock.seconds()
         if left > 0.001:
             timer.start(left, ask_spares)
         else:
