@@ -17,11 +17,13 @@ git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-fa
 [ -d "$files/debian" ] || unshare --mount --pid --fork --kill-child \
     debootstrap --variant=minbase --include=systemd,dbus,python3-venv,openssh-server bookworm "$files/debian" "$2" | tail -n 5
 version=$(sed -n 's/^FROM .*python:\([0-9.]*\).* AS build$/\1/p' $containerfile)
-[ -d "$files/python" ] || micromamba create -q -y -p "$files/python" -c conda-forge "python=$version"
+[ -d "$files/python" ] || micromamba create -q -y -p "$files/python" -c conda-forge "python=$version" pip
 [ -d "$files/kubernetes" ] || micromamba create -q -y -p "$files/kubernetes" -c conda-forge kubernetes-{server,client}
 
 extras=$(grep -o '\[tls[^]]*]' $containerfile)
+# The pip in .venv can be too old to run on the image's Python.
+pip=("$files/python/bin/python3" -m pip)
 for python in "$files"/{debian/usr,python}/bin/python3; do
-    .venv/bin/python -m pip --python "$python" download -qq --dest "$files/debian/wheels" setuptools "$files/clone$extras"
+    "${pip[@]}" --python "$python" download -qq --dest "$files/debian/wheels" setuptools "$files/clone$extras"
 done
 printf '[global]\nno-index = true\nfind-links = /wheels\n' >"$files/debian/etc/pip.conf"
