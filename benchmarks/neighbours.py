@@ -128,7 +128,7 @@ def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]], titles: Map
 
     def latency(rounds: Sequence[Sample]) -> str:
         typical, failed = Sample(*map(median, zip(*rounds, strict=True))), sum(sample.failed for sample in rounds)
-        return f"{typical.median_ms:,.0f}, {typical.p99_ms:,.0f}" + (f"; {failed} failed" if failed else "")
+        return f"{typical.median_ms:.0f}, {typical.p99_ms:.0f}" + (f"; {failed} failed" if failed else "")
 
     def table(head: str, cell: Callable[[Sequence[Sample]], str], rows: Sequence[str]) -> Table:
         lines = [(titles[row], *[cell(own[row]) if row in own else "" for own in samples.values()]) for row in rows]

@@ -98,7 +98,7 @@ def table_of(samples: Samples, callers: Sequence[int]) -> Table:
             ratios = [f"{rate(own[most]) / base:.2f}" if base else "" for base in bases]
             delays = [max(sample.configuration_seconds for sample in every), max(each.expiry_seconds for each in every)]
             lines.append((ROWS[row], *map(cell, own.values()), *ratios, *[f"{delay:.1f}" for delay in delays]))
-    ratio_heads = [f"{callers[-1]} relative to {base}" for base in ("peak", *others)]
+    ratio_heads = [f"{callers[-1]} callers, relative to {base}" for base in ("peak", *others)]
     return Table(
         (
             "operations per second, by caller count",

@@ -159,11 +159,8 @@ def table(samples: Sequence[Sample], megabytes: float) -> Table:
         ),
         ("longest server pause, ms", [f"{max(each.moved['stalls_ms'].values()):.0f}" for each in samples]),
         ("peak server memory, MB", [f"{max(each.rss.values()) / 1e6:.0f}" for each in samples]),
-        ("keys: checked, incorrect", [f"{each.moved['checked']:,}, {each.moved['lost']}" for each in samples]),
-        (
-            "appends: total, incorrect",
-            [f"{each.moved['appends']:,}, {each.moved['appends_wrong']}" for each in samples],
-        ),
+        ("incorrect keys", [f"{each.moved['lost']} of {each.moved['checked']:,}" for each in samples]),
+        ("incorrect appends", [f"{each.moved['appends_wrong']} of {each.moved['appends']:,}" for each in samples]),
         ("failed calls", [", ".join(f"{n} {k}" for k, n in each.moved["errors"].items()) or "0" for each in samples]),
     ]
     head = ("shard move", *(_heading(number, each) for number, each in enumerate(samples, 1)))

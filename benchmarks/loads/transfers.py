@@ -1,6 +1,6 @@
 """Transfers between two keys, in several interleaved placements: ``python -m benchmarks.loads.transfers TASK``.
 
-Each caller has its own accounts, so transfers do not wait for each other, unless the placement has shared keys. The
+Each caller has its own accounts, so transfers do not wait for each other, unless the placement has hot keys. The
 process prints a TransferSample as JSON after each turn.
 """
 
@@ -26,10 +26,10 @@ from twisted_kv.state_machine.key_shards import shard_of
 ONE_SHARD: Final = "within one shard"
 ONE_GROUP: Final = "two shards of one group"
 TWO_GROUPS: Final = "two groups"
-HOT_KEY: Final = "two groups, one shared key"
+HOT_KEY: Final = "two groups, one hot key"
 HOT_KEY_FIRST: Final = "the same, with that key first"
-HOT_KEY_AND_JOB: Final = "the same, also enqueuing a job"
-TWO_HOT_KEYS: Final = "two groups, two shared keys"
+HOT_KEY_AND_JOB: Final = "two groups, one hot key, enqueuing a job"
+TWO_HOT_KEYS: Final = "two groups, two hot keys"
 ONE_HOT_KEY: Final = (HOT_KEY, HOT_KEY_FIRST, HOT_KEY_AND_JOB)
 PLACEMENTS: Final = (ONE_SHARD, ONE_GROUP, TWO_GROUPS, *ONE_HOT_KEY, TWO_HOT_KEYS)
 PAIRS_PER_CALLER: Final = 16
