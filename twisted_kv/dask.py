@@ -25,7 +25,7 @@ def read(
     credentials: Credentials | None = None,
     timeout: float = CALL_TIMEOUT_SECONDS,
 ) -> Bag:
-    """Return a bag of (key, value) pairs for the keys that start with ``prefix``, in no particular order.
+    """Return a Dask bag of (key, value) pairs for the keys that start with ``prefix``, in no particular order.
 
     This call uses Dask's current scheduler to measure the data and divide it into partitions of up to about 16 MB.
     Workers read the partitions when the bag is computed, so the bag includes keys that were written in the meantime.

@@ -28,7 +28,7 @@ SOURCES = {
     ),
     "Steps or conditions per transaction (counted separately)": ("state_machine.transactions.STEPS_MAX",),
     "Size of a transaction (including about 15 bytes per step) or of its results": ("constants.VALUE_BYTES_CEILING",),
-    "Time for which a transaction can reserve a [contended key](../programming/keys.md#contended-keys)": (
+    "Duration of a transaction's turn on a [contended key](../programming/keys.md#contended-keys)": (
         "state_machine.commit_commands.TURN_SECONDS_MAX",
     ),
     "Keys per lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
@@ -97,7 +97,7 @@ WITHOUT_CONSTANT = {
     "status 429": "a status of HTTP",
     "code 8": "a status of gRPC",
     "above 127": "the end of ASCII",
-    "2 KiB smaller": "the rounded room for the key of a list in its page",
+    "2 KiB smaller": "the margin in list_commands.py at the default value limit",
 }
 """Words with a figure on the page → why no constant has it."""
 LIMITS = {

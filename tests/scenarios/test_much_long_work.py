@@ -1,4 +1,4 @@
-"""Every party advances under much long work (docs/internals/design.md, "The order of a leader's work")."""
+"""Every party advances under much long work (docs/internals/design.md, "Request scheduling")."""
 
 from functools import partial
 from itertools import count, islice

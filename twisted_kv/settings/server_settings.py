@@ -473,7 +473,7 @@ _OPTIONS: Final = (
     Option(
         "history-bytes",
         number(0),
-        "Maximum bytes of history to keep for watches and reads at a revision, excluding the latest 8 MiB of changes "
+        "Maximum bytes of history to keep for watches and reads at a revision, plus up to 8 MiB of recent changes "
         f"(default {HISTORY_BYTES_DEFAULT // MIB} MiB, or 1/16 of the memory limit if less).",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
@@ -488,8 +488,8 @@ _OPTIONS: Final = (
     Option(
         "round-trip-ms",
         number(1, 10_000),
-        "Maximum round-trip time between peers, plus one disk sync; use the same value on all peers. A failed leader "
-        f"is replaced after 4 to 8 times this long (default {ROUND_TRIP_MS_DEFAULT}).",
+        f"Maximum round-trip time between peers, plus one disk sync (default {ROUND_TRIP_MS_DEFAULT}). Use the same "
+        "value on all peers. The election timeout is 4 to 8 times this value.",
         (*_WITH_PEERS, "host"),
         ROUND_TRIP_MS_DEFAULT,
     ),

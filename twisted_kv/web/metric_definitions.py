@@ -46,7 +46,7 @@ _OF_SERVERS: Final = (
         "twisted_kv_connections",
         "gauge",
         "Open connections to this server.",
-        act_when="near `--connections-max`: at the limit, the longest-idle connection is closed",
+        act_when="near `--connections-max`: at the limit, unauthenticated or idle connections are closed",
     ),
     Metric(
         "twisted_kv_connections_accepted_total",
@@ -95,7 +95,7 @@ _OF_SERVERS: Final = (
         "twisted_kv_redis_connections",
         "gauge",
         "Open connections to --redis.",
-        act_when="near `--connections-max`: at the limit, new ones are refused",
+        act_when="near `--connections-max`: at the limit, new connections can be refused",
     ),
     Metric("twisted_kv_redis_commands_total", "counter", "Redis commands processed."),
     Metric("twisted_kv_etcd_connections", "gauge", "Open connections to --etcd.", act_when="near `--connections-max`"),
@@ -231,13 +231,13 @@ _OF_MEMBERS: Final = (
     Metric(
         "twisted_kv_proposals_pending",
         "gauge",
-        "Commands in this leader's log that await a response.",
+        "Commands that this leader has proposed but not yet applied.",
         act_when="it stays high: no majority is reachable",
     ),
     Metric(
         "twisted_kv_proposals_failed_total",
         "counter",
-        "Proposals that got no response: `overwritten` (not executed) or `abandoned` (outcome unknown).",
+        "Failed proposals: `overwritten` (not executed) or `abandoned` (outcome unknown).",
         ("reason",),
         act_when="it grows without leader changes",
     ),
@@ -245,7 +245,7 @@ _OF_MEMBERS: Final = (
     Metric(
         "twisted_kv_reads_pending",
         "gauge",
-        "Linearizable reads that await a response.",
+        "Linearizable reads in progress.",
         act_when="it stays high: no majority is reachable",
     ),
     Metric(
@@ -428,8 +428,8 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_queue_jobs",
         "gauge",
-        "Jobs in a queue that this leader serves: `waiting`, `running`, `delayed` or `failed`. A queue with no jobs, "
-        "remembered job IDs or workers has no series.",
+        "Jobs in a queue that this leader serves: `waiting`, `running`, `delayed` or `failed`. A queue is reported "
+        "only while it has jobs, workers or job IDs kept for deduplication.",
         ("queue", "state"),
         act_when="`waiting` keeps growing: add workers. `failed` is above 0: `twisted-kv queue jobs` shows the errors",
     ),
@@ -481,7 +481,7 @@ _OF_GROUPS: Final = (
         "twisted_kv_oldest_lock_seconds",
         "gauge",
         "Age of a leader's oldest cross-group transaction lock. The `home` label is the coordinator's gid. "
-        "The `waits_for` label is `home` if that group is unresponsive, and `decision` otherwise.",
+        "`waits_for` has the literal value `home` if that group is unresponsive, and `decision` otherwise.",
         ("home", "waits_for"),
         act_when="above 10: repair the coordinator's group",
     ),

@@ -123,7 +123,7 @@ def init_cluster(
     authority: Path | None,
     **given: int | None,
 ) -> int:
-    """Create a cluster on the running host whose directory is --data, and print a join token.
+    """Create a cluster on the running host specified by --data, and print a join token.
 
     Run this once, on the first machine. If the directory contains servers from an existing cluster, such as a kv-node,
     the host adopts them and their data.
@@ -271,7 +271,7 @@ async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: flo
 @click.option("--history", is_flag=True, help="Also show recent changes.")
 @pass_connection_options
 def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, history: bool) -> int:
-    """List the hosts, their servers, and any moves with their reasons.
+    """List the hosts, their servers, and any pending placement changes.
 
     A * marks a leader. Exits with 1 if a problem needs an administrator (as in 'status --check'), or 4 if --timeout
     expires while waiting.

@@ -79,7 +79,7 @@ def write_comparison(found: Mapping[str, Any], as_json: bool, write_line: Callab
 @click.option("--values", is_flag=True, help='With the "entries" table, also show the written data.')
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON per replica.")
 def inspect_command(directory: Path, table: str | None, check: bool, values: bool, as_json: bool) -> int:
-    """Inspect a replica's directory, even while it is running.
+    """Inspect a replica's directory, even while the replica is running.
 
     Changes nothing. With TABLE, prints the rows of a table or view as JSON Lines, decoding entries and sessions. Exits
     with 1 if a file has a problem.

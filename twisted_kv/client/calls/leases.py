@@ -163,7 +163,7 @@ class Lease:
         await self.revoke()
 
     def revoke(self) -> Deferred[None]:
-        """Revoke the lease and delete its keys. Canceling the call only stops the wait; call it again to keep waiting.
+        """Revoke the lease and delete its keys. Canceling does not stop the revocation; call again to wait for it.
 
         Fires within the Clerk's timeout. If necessary, the revocation continues in the background until the lease
         expires.

@@ -307,7 +307,7 @@ class JobQueue:
         return ensureDeferred(self._stored(timeout).retry_all())
 
     def clear(self, *, timeout: float | None = None) -> Deferred[int]:
-        """Atomically remove all jobs and forget their IDs. Fires with the number of jobs removed.
+        """Atomically remove all jobs and free their IDs. Fires with the number of jobs removed.
 
         A running job is not interrupted, but its worker gets LeaseLost when it tries to finish the job.
         """

@@ -218,7 +218,7 @@ class Lock(NotAwaitable):
         return ensureDeferred(read_holders(self._router, self._prefix, self._holders_max, self._timeout))
 
     def release(self) -> Deferred[None]:
-        """Release the lock. Canceling the call only stops the wait; call it again to keep waiting.
+        """Release the lock. Canceling does not stop the release; call again to wait for it.
 
         Fires even if no server responds within the timeout. The release then continues in the background until the time
         to live expires.

@@ -1,4 +1,4 @@
-"""The queue in which commands wait for the log (docs/internals/design.md, "The order of a leader's work").
+"""The queue in which commands wait for the log (docs/internals/design.md, "Request scheduling").
 
 Three ranks go in this order:
 

@@ -53,7 +53,7 @@ class RecordedTransaction:
         self._reads[key] = tuple(items)
 
     def adds(self, prefix: str, key: str) -> None:
-        """Record the creation of a key under a prefix before sending it. Keys under the prefix must not be deleted."""
+        """Record a new key under a prefix before writing the key. Keys under the prefix must not be deleted."""
         self._added.append((prefix, key))
 
     def read_range(self, prefix: str, keys: Iterable[str] | int) -> None:

@@ -139,7 +139,9 @@ def recorded(
 
 
 class SimulatedClerk(clerk.Clerk):
-    """A Clerk that records its calls. Keys written by unrecorded calls are not checked for linearizability.
+    """A Clerk that records get, put, append, delete and put_hash for the linearizability check.
+
+    Keys written by other calls are not checked.
 
     Attributes:
         name: the name of the Clerk's simulated host.
