@@ -67,6 +67,6 @@ def test_every_program_exists_and_has_its_section() -> None:
 
 
 def test_the_prose_has_no_figures() -> None:
-    readme = (ROOT / "README.md").read_text().partition("## Figures")[2].partition("\n## ")[0]
+    readme = (ROOT / "README.md").read_text().partition("## Performance")[2].partition("\n## ")[0]
     prose = SECTION.sub("", readme + (ROOT / "docs" / "internals" / "benchmarks.md").read_text())
     assert re.findall(r".*(?<!database )(?<!HTTP/)\b\d.*", prose) == []

@@ -96,7 +96,7 @@ ON_ONE_CLUSTER = (
 IN_OTHER_TESTS = (
     "Replace a server",
     "Change the number of servers",
-    "A group of two",
+    "A two-server group",
     "Add a spare",
     "Change all addresses",
     "A lost disk",
@@ -209,7 +209,7 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_a_group_of_two_is_restarted_and_gets_a_spare(tmp_path: Path) -> None:
     blocks = [block for block, _ in shell_blocks(WALK)[:4]]
-    pair, spare = PROCEDURES["A group of two"], PROCEDURES["Add a spare"]
+    pair, spare = PROCEDURES["A two-server group"], PROCEDURES["Add a spare"]
     lose = "stop group-100-1\ntwisted-kv --timeout 60 put a 1\ntwisted-kv status\n"
     script = with_free_ports("\0".join([*blocks, START_NEW, *pair, *spare, lose]))
     with working_directory(tmp_path) as directory:

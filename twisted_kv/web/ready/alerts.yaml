@@ -138,7 +138,7 @@ groups:
           summary: "Group {{ $labels.gid }} is degraded: only one server is active"
           description: >-
             New writes are on one disk only, and the group stops if this server fails. Start the other one, or replace
-            it. See "A group of two" in docs/controllers-and-groups/procedures.md.
+            it. See "A two-server group" in docs/controllers-and-groups/procedures.md.
 
       - alert: TwistedKvMemberAlone
         expr: twisted_kv_has_leader == 0
