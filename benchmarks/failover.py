@@ -288,7 +288,7 @@ def description(plan: Plan, peers: Sequence[Replicated]) -> list[str]:
     elections = " and ".join(f"{peer.elections} in {peer.title}" for peer in peers if peer.elections)
     return [
         f"the {plan.role} receives {signal.Signals(plan.signum).name} every {plan.period_seconds:g} s while "
-        f"{plan.clients} clients write, and comes back {plan.down_seconds:g} s later",
+        f"{plan.clients} clients write; it comes back {plan.down_seconds:g} s later",
         f"the election timeout is {elections}",
         f"a Clerk checks its leader after {SUSPECT_SECONDS:g} s without a response, and the etcd client retries "
         f"its put after {ETCD_ATTEMPT_SECONDS:g} s",

@@ -226,7 +226,7 @@ def command(
 
     about = [
         f"a shard of {keys:,} values of {value} bytes moves while puts continue at a fixed rate, "
-        "a third of them to its keys"
+        "and the shard receives a third of the puts"
     ]
 
     def get_results() -> Results:

@@ -203,7 +203,7 @@ _CREDENTIAL_OPTIONS: Final = (
     ("tls-key", "FILE", "Private key for --tls-cert (PEM), readable only by its owner."),
     ("tls-label", "LABEL", "Cluster name, if no client certificate provides it."),
     ("user", "NAME", "Log in as this user, instead of using a certificate."),
-    ("secret-file", "FILE", "File with the password for --user; - reads standard input."),
+    ("secret-file", "FILE", "File with the password for --user; '-' reads standard input."),
 )
 _OPTION_NAMES: Final = tuple(field.name for field in fields(ConnectionOptions))
 _TECHNICAL_BOUND_MIN: Final = 10**12

@@ -176,7 +176,7 @@ def elect(
     ttl: float,
     wait: float | None,
 ) -> int:
-    """Run COMMAND as the leader of the election NAME, like 'lock'.
+    """Wait to win the election NAME, then run COMMAND as 'lock' does.
 
     Other clients see VALUE. Without VALUE and COMMAND, prints the current leader's value, or exits with 1 if there is
     no leader.

@@ -152,7 +152,7 @@ def user() -> None:
 )
 @click.option("--admin", "everything", is_flag=True, help="Grant all permissions.")
 @click.option("--new-secret", is_flag=True, help="Generate a password, and print it once.")
-@click.option("--secret-from", metavar="FILE", help="Read the password from a file; - reads standard input.")
+@click.option("--secret-from", metavar="FILE", help="Read the password from a file; '-' reads standard input.")
 @click.option("--no-secret", is_flag=True, help="Allow only certificates; delete any existing password.")
 @click.option(
     "--out",
