@@ -446,7 +446,7 @@ class Clerk(KeyCalls):
         return JobQueue(self, self._watch_requests, name, ttl, attempts_max, failed_ttl)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
-        """Return a dictionary of the keys that start with ``prefix``, which is kept up to date automatically.
+        """Return an automatically updated dictionary of the keys that start with ``prefix``.
 
         ``async with clerk.live_dict("config/") as settings`` enters its block once all existing keys are loaded. It
         fails with Unavailable if no server responds within the Clerk's timeout, and with NotAuthorized if the
@@ -462,7 +462,7 @@ class Clerk(KeyCalls):
                 raise NotAuthorized(f"the keys that begin with {prefix!r} cannot be read: {error.text}") from None
 
     def leader(self, name: str, *, timeout: float | None = None) -> Deferred[Any]:
-        """Fire with the value of the current leader of the election ``name``, or None if there is no leader."""
+        """Fire with the value that the leader published in the election ``name``, or None if there is no leader."""
         try:
             prefix = queue_prefix("election", name)
         except KVError as error:

@@ -123,7 +123,7 @@ class Broker(dramatiq.Broker):
         tx.add_step(sent.job, partial(announce, self, sent))
 
     def finish_in(self, tx: TransactionWrites) -> None:
-        """Finish the running task's message in a transaction, whose writes then take effect exactly once.
+        """Acknowledge the current message in a transaction, so that the transaction's writes take effect exactly once.
 
         The transaction fails with LeaseLost if another worker has received the message. After the commit, the task is
         not retried, even if it raises an exception.

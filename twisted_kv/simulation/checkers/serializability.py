@@ -49,7 +49,7 @@ class RecordedTransaction:
         self._appends.append((key, item))
 
     def read(self, key: str, items: Iterable[Hashable]) -> None:
-        """Record the list that a key held before this transaction's appends. A missing key is an empty list."""
+        """In a list-append test, record a key's items before this transaction's appends. A missing key has none."""
         self._reads[key] = tuple(items)
 
     def adds(self, prefix: str, key: str) -> None:
