@@ -99,3 +99,18 @@ def test_only_a_change_of_a_long_command_may_come_before_the_model_has_it() -> N
     assert not store.watched.is_early(change)
     store.model.early_revisions.add((0, change.revision))
     assert store.watched.is_early(change) and not store.watched.is_early(store.put("a", "1"))
+
+
+@pytest.mark.parametrize(
+    ("stored_before_start", "skipped", "is_valid"), [(True, 1, True), (True, 2, False), (False, 1, False)]
+)
+def test_a_watch_may_skip_only_what_a_long_command_stored_before_it_started(stored_before_start, skipped, is_valid):
+    store = Store()
+    store.watched.begin()
+    if not stored_before_start:
+        store.watched.started()
+    store.model.early_revisions.add((0, store.keys.revision + 1))
+    store.watched.started()
+    changes = [store.put("a", value) for value in "123"]
+    store.watched.add(changes[skipped])
+    assert (store.watched.violations == []) == is_valid

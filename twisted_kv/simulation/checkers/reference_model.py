@@ -75,7 +75,8 @@ class ReferenceModel:
     Attributes:
         sessions_max, results_max: limits of a shard's table of sessions.
         lost_changes: number of answers to watches that said that changes are lost.
-        early_revisions: (shard, revision) of the changes that a watch got while a long command held their shard.
+        early_revisions: (shard, revision) of the changes that were visible to a watch while a long command held their
+            shard. The model executes that command only when it ends.
     """
 
     def __init__(self, report: ReportViolation) -> None:

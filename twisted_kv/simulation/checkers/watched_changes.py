@@ -53,6 +53,8 @@ class WatchedChanges:
         """The watch has said that no later change can be missed."""
         if self._complete_since is None and not self._has_state:
             self._complete_since = self._revisions()
+            for shard, revision in self._model.early_revisions:
+                self._complete_since[shard] = max(self._complete_since[shard], revision)
 
     def is_early(self, change: Change) -> bool:
         """Return whether a change is of a long command, which the model executes only at its end."""
