@@ -270,9 +270,9 @@ def lease() -> Picture:
 
 
 def pair() -> Picture:
-    """A group of two loses a server, which comes back."""
+    """A two-server group loses a server, which comes back."""
     it = Picture(
-        720, 320, "A group of two: one server fails, the controllers let the other go on alone, both vote again"
+        720, 320, "A two-server group: one server fails, the controllers let the other go on alone, both vote again"
     )
     for top, name in ((24, "controllers"), (128, "server 2"), (222, "server 1")):
         it.words(22, top + 28, name, "strong", "start")

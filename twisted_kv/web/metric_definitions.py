@@ -349,7 +349,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_alone",
         "gauge",
-        "1 if this leader is the only voter in a group of two.",
+        "1 if this leader is the only voter in a two-server group.",
         act_when="1 for longer than a restart",
     ),
     Metric("twisted_kv_controllers", "gauge", "Configured controllers."),

@@ -64,7 +64,7 @@ function makeCard(gid) {
 
 function updateCard(card, group) {
   const isController = group.group === "controller";
-  const words = [`${group.up} of ${group.servers ?? group.up} up`, group.is_pair ? "group of two" : null, group.term === null ? null : `term ${group.term}`];
+  const words = [`${group.up} of ${group.servers ?? group.up} up`, group.is_pair ? "two-server group" : null, group.term === null ? null : `term ${group.term}`];
   if (!isController) words.push(`${formatInteger(group.shards)} shards`, `${formatInteger(group.keys)} keys`, formatBytes(group.bytes), `${formatRate(group.operations_per_second)} ops/s`);
   if (Number.isFinite(group.memory_percent)) words.push(`memory ${group.memory_percent}% full`);
   words.push(group.survives);

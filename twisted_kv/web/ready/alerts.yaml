@@ -215,7 +215,7 @@ groups:
         annotations:
           summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} does not vote"
           description: >-
-            It has not caught up since being added, returning to its group of two, or losing its directory. The group
+            It has not caught up since being added, returning to its two-server group, or losing its directory. The group
             survives fewer failures than it should. See "votes when it has caught up" in docs/troubleshoot/symptoms.md.
 
       - alert: TwistedKvMigrationStuck
