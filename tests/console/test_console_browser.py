@@ -462,7 +462,9 @@ def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path
         cluster.kv("member", "remove", "100", "3")
         cluster.kv("member", "add", "100", f"4={cluster.start_joining(100, 4, '--spare')}", "--timeout", "30")
         page = ready(console(cluster.page()))
-        page.wait_for_selector('#g100:has-text("group of two"):has-text("survives 1 further failure, 2 with spares")')
+        page.wait_for_selector(
+            '#g100:has-text("two-server group"):has-text("survives 1 further failure, 2 with spares")'
+        )
         page.wait_for_selector('#g100 .role[data-role="spare"]')
         cluster.kill("100-2")
         page.wait_for_selector('#troubles:has-text("group 100 is degraded")')
