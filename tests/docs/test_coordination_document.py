@@ -169,7 +169,7 @@ def test_a_worker_continues_after_errors_and_stops(cluster: SimulatedCluster, re
     for value in ("bad", "1"):
         cluster.run(queue.put(value))
     stop = SimpleNamespace(is_set=lambda: cluster.now > begun + 40, wait=cluster.pass_time)
-    recipes["work_on"](SimpleNamespace(queue=open_queue), "mixed", int, stop)
+    recipes["run_worker"](SimpleNamespace(queue=open_queue), "mixed", int, stop)
     assert sorted(attempts) == ["1"] + ["bad"] * 5
     assert [(job.state, job.error[:10]) for job in cluster.run(queue.jobs())] == [("failed", "ValueError")]
 
@@ -249,7 +249,7 @@ def test_service_and_worker_continue_after_the_store_has_paused(kv_store: RealSt
 
             def work() -> None:
                 with twisted_kv.blocking.Clerk(timeout=1) as own:
-                    recipes["work_on"](own, "mail", do, stop)
+                    recipes["run_worker"](own, "mail", do, stop)
 
             await clerk.queue("mail").put("job", timeout=120)
             worker = asyncio.create_task(asyncio.to_thread(work))

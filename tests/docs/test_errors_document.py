@@ -58,7 +58,7 @@ def test_the_example_appends_once_although_the_store_pauses(kv_store: RealStore)
         async with Clerk(timeout=0.3) as clerk:
             await clerk.put("log", "", timeout=120)
             kv_store.pause()
-            await names["noted"](clerk, "log", "line;")
+            await names["append_once"](clerk, "log", "line;")
             return await clerk.get("log", timeout=120)
 
     names["sleep"] = resume_after_two_errors
