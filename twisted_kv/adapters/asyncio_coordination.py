@@ -300,7 +300,7 @@ class Once(Lock):
         return None if self.wrapped is None else cast(once.Once, self.wrapped).done_by
 
     async def finish(self) -> None:
-        """Mark the job as done for the period given to ``once``. Has no effect if another client ran the job."""
+        """Mark the job as done until its ``within`` period ends. Has no effect if another client ran the job."""
         if self.wrapped is not None:
             await to_future(cast(once.Once, self.wrapped).finish())
 

@@ -249,7 +249,7 @@ class Once(Lock):
         return None if self.wrapped is None else cast(once.Once, self.wrapped).done_by
 
     def finish(self) -> None:
-        """Mark the job as done for the period given to ``once``. Has no effect if another client ran the job."""
+        """Mark the job as done until its ``within`` period ends. Has no effect if another client ran the job."""
         wrapped = self.wrapped
         if wrapped is not None:
             self._ask(lambda: cast(once.Once, wrapped).finish())

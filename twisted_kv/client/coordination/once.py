@@ -68,7 +68,7 @@ class Once(Lock):
             await self.release()
 
     def finish(self) -> Deferred[None]:
-        """Mark the job as done for the period given to ``once``. Has no effect if another client ran the job.
+        """Mark the job as done until its ``within`` period ends. Has no effect if another client ran the job.
 
         Fails with LeaseLost if this client could not renew its lock, so that the next client may have started the work.
         During an outage, this call is retried for as long as the lock lasts.
