@@ -9,6 +9,7 @@ import signal
 import socket
 import ssl
 import sys
+import time
 
 import pytest
 import redis
@@ -19,6 +20,7 @@ from twisted_kv.admin.certs import utc_now
 from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.tokens import parse_token
+from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
 
 pytestmark = [
     pytest.mark.process,
@@ -169,6 +171,26 @@ def test_two_of_three_hosts_are_lost_and_the_third_is_recovered(hosts):
     for number in (4, 5):
         hosts.start(number, "--join", token)
     assert [len(names) for names in hosts.settle(3, 4, 5).values()] == [2, 2, 2] and hosts.kv("get", "a") == "1"
+
+
+@pytest.mark.long
+def test_a_newer_replica_is_recovered_after_an_outdated_one_was_rejected(hosts):
+    hosts.found("--replicas", 4, "--replace-after", -1, count=4)
+    [outdated] = [each.name for each in hosts.data(4).glob("group-*")]
+    with HostDirectory(hosts.data(4)).pausing([outdated]):
+        wait_until(lambda: outdated not in hosts.server_pids(4), "the member has stopped")
+        hosts.kv("put", "a", "1")
+        time.sleep(REPORT_SECONDS + 3)  # the controllers learn of the write
+        hosts.kill(1, 2)
+    hosts.run("recover", "--data", hosts.data(4), "--yes", status=1)
+    hosts.admin = 4
+    assert "lacks entries" in hosts.kv("recover", status=1)
+
+    assert "Recovered." in hosts.run("recover", "--data", hosts.data(3), "--yes")
+    assert hosts.kv("get", "a") == "1"
+    assert "safe to switch off" in hosts.kv("host", "remove", hosts.address(1), hosts.address(2))
+    hosts.kv("host", "set", "--replicas", 2)
+    assert outdated not in hosts.settle(3, 4)[4] and hosts.kv("get", "a") == "1"
 
 
 @pytest.mark.long

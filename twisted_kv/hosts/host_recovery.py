@@ -101,15 +101,25 @@ class HostRecovery:
     async def _find_lost(self, servers: Sequence[ServerRow]) -> Sequence[ServerRow]:
         deadline = self._clock.seconds() + self._seconds
         while True:
-            servers = [server for server in servers if not await self._has_majority(server.gid)]
+            servers = [server for server in servers if not await self._has_majority(server)]
             if not servers or self._clock.seconds() >= deadline:
                 return servers
             await deferLater(self._clock, POLL_SECONDS)
 
-    async def _has_majority(self, gid: int) -> bool:
-        """Return whether most voters run, by the record of any of them."""
+    async def _has_majority(self, local: ServerRow) -> bool:
+        """Return whether most voters run, by the record of any of them.
+
+        A group that was recovered on another host counts only once the controllers have accepted it. If they rejected
+        it as outdated, the local replica may have the missing writes.
+        """
+        gid = local.gid
         known = await self._clerk.probe(filter(None, self._assignment.peers.get(gid, {}).values()))
         members = [server for server in known.values() if server is not None and server.gid == gid and server.identity]
+        if gid != CONTROLLERS and any(member.former_identities for member in members):
+            owner = await self._clerk.owner(gid, timeout=self._seconds)
+            members = [
+                each for each in members if each.node == local.node or owner.identity not in each.former_identities
+            ]
         return any(
             is_quorum(
                 {each.node for each in members if each.identity == member.identity}, frozenset(dict(member.voters))
