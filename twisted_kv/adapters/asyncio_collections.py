@@ -145,7 +145,7 @@ class JobQueue(AsyncIterator[Job]):
     @overload
     async def next(self, *, wait: Seconds | None) -> Job | None: ...
     async def next(self, *, wait: Seconds | None = None) -> Job | None:
-        """Wait for the next job, even during an outage. Canceling the call neither loses a job nor uses an attempt.
+        """Wait for the next job, even during an outage. Canceling neither loses a job nor counts as an attempt.
 
         After ``wait`` seconds, returns None if the servers confirm that no job is waiting, and raises Unavailable
         otherwise.

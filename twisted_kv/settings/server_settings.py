@@ -358,7 +358,7 @@ _OPTIONS: Final = (
     Option(
         "contact",
         read_contact,
-        "ADDRESS[:PORT] of a host that runs a controller. Needed only if all host addresses have changed.",
+        "ADDRESS[:PORT] of a host with a controller. Needed only if all addresses change, or when migrating to hosts.",
         _HOST,
         None,
     ),

@@ -39,7 +39,7 @@ _OF_SERVERS: Final = (
         "twisted_kv_reactor_stall_seconds",
         "gauge",
         "Longest time the server was unresponsive in the last minute.",
-        act_when="above 0.25 (a stall of 0.4 s triggers an election)",
+        act_when="above 0.25 (a 0.4 s stall can trigger an election)",
     ),
     Metric("twisted_kv_reactor_stall_longest_seconds", "gauge", "Longest reactor stall since startup."),
     Metric(
@@ -192,7 +192,7 @@ _OF_MEMBERS: Final = (
         "twisted_kv_spares_ready",
         "gauge",
         "Spares that have caught up with this leader.",
-        act_when="fewer than you run",
+        act_when="below your number of spares",
     ),
     Metric(
         "twisted_kv_has_leader",
@@ -212,7 +212,7 @@ _OF_MEMBERS: Final = (
         "twisted_kv_elections_total",
         "counter",
         "Elections started by this member.",
-        act_when="it grows without a new leader: the network fails in one direction",
+        act_when="it grows without a new leader: an asymmetric network partition",
     ),
     Metric(
         "twisted_kv_entries_committed_total",
@@ -321,7 +321,7 @@ _OF_MEMBERS: Final = (
         "gauge",
         "1 if the peer responded to the last probe (sent every 5 s).",
         ("peer",),
-        act_when="0 on one side only: the link fails in one direction",
+        act_when="0 on one side only: an asymmetric network partition",
     ),
     Metric(
         "twisted_kv_peer_round_trip_seconds",
@@ -462,7 +462,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_two_phase_commits_total",
         "counter",
-        "Cross-group transactions coordinated by this group.",
+        "Cross-group or very large transactions coordinated by this group.",
         act_when="a large share of writes: give keys that change together the same tag",
     ),
     Metric(

@@ -83,7 +83,7 @@ async def bundle_command(options: ConnectionOptions, clients: CommandClients, fi
 @SUPPORT.command()
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 def completion(shell: str) -> int:
-    """Print a completion script for SHELL.
+    """Print a shell completion script.
 
     \b
     twisted-kv completion bash > ~/.local/share/bash-completion/completions/twisted-kv

@@ -91,7 +91,7 @@ def demo(keep: bool, consensus: str, replicas: int) -> int:
 )
 @click.option("--report", is_flag=True, help="Show the runs recorded in the campaign.")
 def simulate_command(**options: Any) -> int:
-    """Run simulated clusters with random faults, one per seed.
+    """Run one simulated cluster per seed, with random faults.
 
     Prints each violation with its seed and the command to replay it. Exits with 1 if there is a violation or the runs
     are inconclusive.
@@ -129,7 +129,7 @@ def explore_command(
     walk_depth: int,
     seed: int,
 ) -> int:
-    """Model-check every state of Raft or Paxos on three simulated members.
+    """Model-check Raft or Paxos on three simulated members.
 
     The network may drop, duplicate and delay messages. On a violation, prints the steps that lead to it and exits with
     1.

@@ -318,7 +318,7 @@ class JobQueue:
     @overload
     def next(self, *, wait: Seconds | None) -> Deferred[Job | None]: ...
     def next(self, *, wait: Seconds | None = None) -> Deferred[Any]:
-        """Wait for the next job, even during an outage. Canceling the call neither loses a job nor uses an attempt.
+        """Wait for the next job, even during an outage. Canceling neither loses a job nor counts as an attempt.
 
         Args:
             wait: the number of seconds to wait. The call then fires with None if the servers confirm that no job is

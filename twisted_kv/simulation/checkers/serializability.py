@@ -49,7 +49,7 @@ class RecordedTransaction:
         self._appends.append((key, item))
 
     def read(self, key: str, items: Iterable[Hashable]) -> None:
-        """In a list-append test, record a key's items before this transaction's appends. A missing key has none."""
+        """In a list-append test, record a key's items (empty if missing), excluding this transaction's appends."""
         self._reads[key] = tuple(items)
 
     def adds(self, prefix: str, key: str) -> None:
