@@ -17,7 +17,7 @@ from twisted_kv.admin import group_changes
 from twisted_kv.admin.recover import Report
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.consensus.quorum import is_quorum
-from twisted_kv.errors import CommandRefused, Unavailable, UnusableDirectory
+from twisted_kv.errors import BadRequest, CommandRefused, Unavailable, UnusableDirectory
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.processes import STOP_SECONDS
 from twisted_kv.state_machine.hosts import ServerRow
@@ -109,17 +109,18 @@ class HostRecovery:
     async def _has_majority(self, local: ServerRow) -> bool:
         """Return whether most voters run, by the record of any of them.
 
-        A group that was recovered on another host counts only once the controllers have accepted it. If they rejected
-        it as outdated, the local replica may have the missing writes.
+        A single server that was recovered on another host counts only once the controllers have accepted it. If they
+        rejected it as outdated, the local replica may have the missing writes. A recovered group with more voters has
+        served, even if the controllers have since lost their record of that.
         """
         gid = local.gid
         known = await self._clerk.probe(filter(None, self._assignment.peers.get(gid, {}).values()))
         members = [server for server in known.values() if server is not None and server.gid == gid and server.identity]
-        if gid != CONTROLLERS and any(member.former_identities for member in members):
+        others = [each for each in members if each.node != local.node]
+        rivals = [each for each in others if each.former_identities and len(each.voters) == 1]
+        if rivals and gid != CONTROLLERS:
             owner = await self._clerk.owner(gid, timeout=self._seconds)
-            members = [
-                each for each in members if each.node == local.node or owner.identity not in each.former_identities
-            ]
+            members = [each for each in members if each not in rivals or owner.identity not in each.former_identities]
         return any(
             is_quorum(
                 {each.node for each in members if each.identity == member.identity}, frozenset(dict(member.voters))
@@ -135,15 +136,26 @@ class HostRecovery:
             raise CommandRefused(f"the controllers do not answer ({error.text}): {advice}") from None
 
     async def _claim(self, servers: Sequence[ServerRow], reports: Sequence[Report], newer_servers_lost: bool) -> None:
-        """Let the recovered groups serve, also those of an earlier attempt that was refused or interrupted."""
+        """Let the recovered groups serve, also those of an earlier attempt that was refused or interrupted.
+
+        If groups are rejected, the others are still submitted. The first error is raised, and the rest are reported.
+        """
         recovered = {report["group"] for report in reports}
+        errors: list[Exception] = []
         for server in servers:
             endpoints = [self._assignment.row.address.endpoint(server.slot)]
             owner = await self._clerk.owner(server.gid, timeout=self._seconds)
             running = await group_changes.find_recovered(self._clerk, endpoints)
             if owner.identity and (server.gid in recovered or (running and running.identity != owner.identity)):
                 reached = self._clerk, self._clock, server.gid, endpoints, START_SECONDS
-                await group_changes.readdress(
-                    *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
-                )
-                self._report(f"group {server.gid} serves again")
+                try:
+                    await group_changes.readdress(
+                        *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
+                    )
+                except (BadRequest, CommandRefused) as error:
+                    self._report(f"group {server.gid} was rejected" + (f": {error}" if errors else ""))
+                    errors.append(error)
+                else:
+                    self._report(f"group {server.gid} serves again")
+        if errors:
+            raise errors[0]

@@ -1,0 +1,91 @@
+"""Which groups ``recover --data`` recovers on host 3, and which of them it submits to the controllers."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from twisted.internet.defer import ensureDeferred, succeed
+from twisted.internet.task import Clock
+
+from twisted_kv.admin import group_changes
+from twisted_kv.client.controller_clerk import Owner
+from twisted_kv.errors import BadRequest
+from twisted_kv.hosts.host_recovery import HostRecovery
+from twisted_kv.state_machine.hosts import ServerRow
+from twisted_kv.transport.protocol import Iam
+
+LOCAL = 3
+
+
+def original(node, gid=1):
+    return Iam(gid, node, "original", voters=tuple((each, "") for each in (1, 2, 3, 4)))
+
+
+def recovered(node, *others):
+    return Iam(1, node, "recovered", "", ("original",), voters=tuple((each, "") for each in (node, *others)))
+
+
+@pytest.fixture
+def recover(tmp_path, monkeypatch):
+    """Return a function that runs a recovery while these servers are running, and returns what happened."""
+
+    def run(running, owner, rejected=()):
+        events, clock = [], Clock()
+        at = {f"{server.gid}/{server.node}": server for server in running}
+        gids = sorted({server.gid for server in running})
+        row = SimpleNamespace(
+            needed_servers=[ServerRow(gid, LOCAL, slot=gid) for gid in gids],
+            address=SimpleNamespace(endpoint=lambda slot: f"{slot}/{LOCAL}"),
+        )
+        peers = {gid: {node: f"{gid}/{node}" for node in range(1, 6)} for gid in gids}
+        record = SimpleNamespace(assignment=SimpleNamespace(row=row, peers=peers))
+        directory = SimpleNamespace(path=tmp_path, is_in_use=True, load=lambda: record, pausing=nullcontext)
+        clerk = SimpleNamespace(
+            probe=lambda endpoints, timeout=None: succeed({each: at.get(each) for each in endpoints}),
+            query=lambda timeout: succeed(None),
+            owner=lambda gid, timeout: succeed(Owner("cluster", owner)),
+        )
+
+        async def recover_directory(path):
+            events.append(f"{path.name} is recovered")
+            return {"recovered": True, "group": int(path.name.split("-")[1])}
+
+        async def readdress(clerk, clock, gid, *arguments, **options):
+            if gid in rejected:
+                raise BadRequest(f"outdated {gid}")
+
+        monkeypatch.setattr(group_changes, "readdress", readdress)
+        done = ensureDeferred(HostRecovery(directory, clerk, clock, 1, events.append).recover(recover_directory, False))
+        done.addCallbacks(lambda _: events.append("done"), lambda failure: events.append(f"error: {failure.value}"))
+        clock.pump([1] * 5)
+        return events
+
+    return run
+
+
+def test_a_recovery_that_the_controllers_rejected_is_no_majority(recover):
+    events = recover([original(LOCAL), recovered(4)], owner="original")
+    assert events == ["group-1-3 is recovered", "group 1 serves again", "done"]
+
+
+def test_a_group_whose_recovery_was_accepted_elsewhere_is_left_alone(recover):
+    assert recover([original(LOCAL), recovered(4)], owner="recovered") == ["done"]
+
+
+def test_a_local_recovery_is_only_submitted_again(recover):
+    assert recover([recovered(LOCAL), original(4)], owner="original") == ["group 1 serves again", "done"]
+
+
+def test_a_serving_group_is_not_recovered_even_if_the_controllers_have_lost_its_claim(recover):
+    running = [recovered(LOCAL, 4, 5), recovered(4, LOCAL, 5), recovered(5, LOCAL, 4)]
+    assert recover(running, owner="original") == ["group 1 serves again", "done"]
+
+
+def test_rejected_groups_do_not_keep_the_others_offline(recover):
+    events = recover([original(LOCAL, gid) for gid in (1, 2, 3)], owner="original", rejected=(1, 2))
+    assert events[3:] == [
+        "group 1 was rejected",
+        "group 2 was rejected: outdated 2",
+        "group 3 serves again",
+        "error: outdated 1",
+    ]
