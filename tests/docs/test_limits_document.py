@@ -26,7 +26,9 @@ SOURCES = {
     "Value size in a [plain Perspective Broker script](../other-clients/perspective-broker.md#large-values)": (
         "transport.jelly.STRING_BYTES_MAX",
     ),
-    "Steps or conditions per transaction (counted separately)": ("state_machine.transactions.STEPS_MAX",),
+    "Conditions per transaction, or steps per branch (`then` or `otherwise`)": (
+        "state_machine.transactions.STEPS_MAX",
+    ),
     "Size of a transaction (including about 15 bytes per step) or of its results": ("constants.VALUE_BYTES_CEILING",),
     "Duration of a transaction's turn on a [contended key](../programming/keys.md#contended-keys)": (
         "state_machine.commit_commands.TURN_SECONDS_MAX",
@@ -85,7 +87,7 @@ IN_SENTENCES = [
     ("limits", "or after {} s on `--etcd`", "etcd.http_server.IDLE_SECONDS", 1),
     ("etcd", "larger than {} MiB", "admin.import_formats.LINE_BYTES_MAX", constants.MIB),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
-    ("console", "after {} minutes without use", "web.console_auth.SESSION_SECONDS", 60),
+    ("console", "after {} minutes of inactivity", "web.console_auth.SESSION_SECONDS", 60),
 ]
 """Page, words around a figure, its constant, and the unit of the figure."""
 WITHOUT_CONSTANT = {

@@ -45,7 +45,7 @@ _OF_SERVERS: Final = (
     Metric(
         "twisted_kv_connections",
         "gauge",
-        "Open connections to this server.",
+        "Open connections to this server's main port.",
         act_when="near `--connections-max`: at the limit, unauthenticated or idle connections are closed",
     ),
     Metric(
@@ -89,7 +89,7 @@ _OF_SERVERS: Final = (
         "twisted_kv_transfer_bytes",
         "gauge",
         "Size of large requests and responses in transit.",
-        act_when="it stays high: new large requests fail with `Overloaded`",
+        act_when="it stays high: new large requests wait, and can fail with `Overloaded`",
     ),
     Metric(
         "twisted_kv_redis_connections",
@@ -185,7 +185,7 @@ _OF_MEMBERS: Final = (
         "twisted_kv_voter",
         "gauge",
         "1 for a voter; 0 for a learner or spare.",
-        act_when="0, unless it is a spare: it is waiting to be added, or catching up",
+        act_when="0 on a server that is not a spare: it is waiting to be added, or catching up",
     ),
     Metric("twisted_kv_spare", "gauge", "1 if the member is a spare.", act_when="it changes: a server was replaced"),
     Metric(
@@ -265,7 +265,7 @@ _OF_MEMBERS: Final = (
         "twisted_kv_apply_seconds",
         "histogram",
         "Time to apply one batch of committed entries.",
-        act_when="above 0.1: heartbeats are delayed that long",
+        act_when="above 0.1: reads and writes can be delayed that long",
     ),
     Metric(
         "twisted_kv_log_entries",
