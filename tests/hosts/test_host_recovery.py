@@ -10,26 +10,28 @@ from twisted.internet.task import Clock
 from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest
-from twisted_kv.hosts.host_recovery import HostRecovery
+from twisted_kv.hosts.host_recovery import UNACCEPTED, HostRecovery
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.transport.protocol import Iam
 
 LOCAL = 3
+NEWEST = 7  # the controllers' configuration
 
 
 def original(node, gid=1):
     return Iam(gid, node, "original", voters=tuple((each, "") for each in (1, 2, 3, 4)))
 
 
-def recovered(node, *others):
-    return Iam(1, node, "recovered", "", ("original",), voters=tuple((each, "") for each in (node, *others)))
+def recovered(node, voters=(), configuration=NEWEST):
+    voters = tuple((each, "") for each in voters or [node])
+    return Iam(1, node, "recovered", former_identities=("original",), configuration=configuration, voters=voters)
 
 
 @pytest.fixture
 def recover(tmp_path, monkeypatch):
     """Return a function that runs a recovery while these servers are running, and returns what happened."""
 
-    def run(running, owner, rejected=()):
+    def run(running, owner, rejected=(), again=True):
         events, clock = [], Clock()
         at = {f"{server.gid}/{server.node}": server for server in running}
         gids = sorted({server.gid for server in running})
@@ -42,7 +44,7 @@ def recover(tmp_path, monkeypatch):
         directory = SimpleNamespace(path=tmp_path, is_in_use=True, load=lambda: record, pausing=nullcontext)
         clerk = SimpleNamespace(
             probe=lambda endpoints, timeout=None: succeed({each: at.get(each) for each in endpoints}),
-            query=lambda timeout: succeed(None),
+            query=lambda timeout: succeed(SimpleNamespace(num=NEWEST)),
             owner=lambda gid, timeout: succeed(Owner("cluster", owner)),
         )
 
@@ -55,7 +57,8 @@ def recover(tmp_path, monkeypatch):
                 raise BadRequest(f"outdated {gid}")
 
         monkeypatch.setattr(group_changes, "readdress", readdress)
-        done = ensureDeferred(HostRecovery(directory, clerk, clock, 1, events.append).recover(recover_directory, False))
+        host = HostRecovery(directory, clerk, clock, 1, events.append)
+        done = ensureDeferred(host.recover(recover_directory, False, again))
         done.addCallbacks(lambda _: events.append("done"), lambda failure: events.append(f"error: {failure.value}"))
         clock.pump([1] * 5)
         return events
@@ -63,9 +66,10 @@ def recover(tmp_path, monkeypatch):
     return run
 
 
-def test_a_recovery_that_the_controllers_rejected_is_no_majority(recover):
-    events = recover([original(LOCAL), recovered(4)], owner="original")
-    assert events == ["group-1-3 is recovered", "group 1 serves again", "done"]
+def test_a_recovery_that_the_controllers_have_not_accepted_is_replaced_only_on_request(recover):
+    running = [original(LOCAL), recovered(4)]
+    assert recover(running, owner="original", again=False) == [f"group 1 {UNACCEPTED}", "done"]
+    assert recover(running, owner="original") == ["group-1-3 is recovered", "group 1 serves again", "done"]
 
 
 def test_a_group_whose_recovery_was_accepted_elsewhere_is_left_alone(recover):
@@ -76,9 +80,17 @@ def test_a_local_recovery_is_only_submitted_again(recover):
     assert recover([recovered(LOCAL), original(4)], owner="original") == ["group 1 serves again", "done"]
 
 
-def test_a_serving_group_is_not_recovered_even_if_the_controllers_have_lost_its_claim(recover):
-    running = [recovered(LOCAL, 4, 5), recovered(4, LOCAL, 5), recovered(5, LOCAL, 4)]
-    assert recover(running, owner="original") == ["group 1 serves again", "done"]
+@pytest.mark.parametrize(
+    "running",
+    [
+        pytest.param([original(LOCAL), recovered(4, (4, 5)), recovered(5, (4, 5))], id="it has grown"),
+        pytest.param([recovered(LOCAL, (4,)), recovered(4)], id="the local server is its learner"),
+        pytest.param([original(LOCAL), recovered(4, configuration=NEWEST + 1)], id="it is ahead of the controllers"),
+    ],
+)
+def test_a_serving_group_is_not_recovered_even_if_the_controllers_have_lost_its_claim(recover, running):
+    events = recover(running, owner="original")
+    assert "group-1-3 is recovered" not in events and events[-1] == "done"
 
 
 def test_rejected_groups_do_not_keep_the_others_offline(recover):

@@ -186,7 +186,8 @@ def test_a_newer_replica_is_recovered_after_an_outdated_one_was_rejected(hosts):
     hosts.admin = 4
     assert "lacks entries" in hosts.kv("recover", status=1)
 
-    assert "Recovered." in hosts.run("recover", "--data", hosts.data(3), "--yes")
+    assert "none had to be recovered" in hosts.run("recover", "--data", hosts.data(3), "--yes")
+    assert "Recovered." in hosts.run("recover", "--data", hosts.data(3), "--yes", "--again")
     assert hosts.kv("get", "a") == "1"
     assert "safe to switch off" in hosts.kv("host", "remove", hosts.address(1), hosts.address(2))
     hosts.kv("host", "set", "--replicas", 2)

@@ -23,12 +23,17 @@ from twisted_kv.hosts.processes import STOP_SECONDS
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.read_only import process_with_lock
+from twisted_kv.transport.protocol import Iam
 
 POLL_SECONDS: Final = 0.2
 START_SECONDS: Final = 60.0
 """A recovered server must start, and the controllers then check for some seconds that the lost ones are silent."""
 NO_COPY_HERE: Final = (
     "repeat the command on a host that has a sound copy. If none has, restore a backup into a new cluster"
+)
+UNACCEPTED: Final = (
+    "was recovered on another host, but the controllers have not accepted that recovery. Rerun the command there, or, "
+    "if it was rejected and this host's replica is newer, rerun it here with --again"
 )
 
 
@@ -59,7 +64,7 @@ class HostRecovery:
         self._report = report
 
     async def recover(
-        self, recover_directory: Callable[[Path], Awaitable[Report]], newer_servers_lost: bool
+        self, recover_directory: Callable[[Path], Awaitable[Report]], newer_servers_lost: bool, again: bool = False
     ) -> list[Report]:
         """Recover the servers, and return a report for each. End at the first one that the user does not confirm.
 
@@ -68,12 +73,13 @@ class HostRecovery:
         Args:
             recover_directory: recovers a stopped server; the field ``recovered`` of its result says whether it has.
             newer_servers_lost: as for ``readdress``.
+            again: replace recoveries on other hosts that the controllers have not accepted.
         """
         servers, reports = sorted(self._assignment.row.needed_servers, key=lambda server: server.id), []
         unusable: list[str] = []
         for are_controllers in (True, False):
             some = [server for server in servers if (server.gid == CONTROLLERS) == are_controllers]
-            for server in await self._find_lost(some):
+            for server in await self._find_lost(some, again):
                 with self._directory.pausing([server.name]):
                     await self._wait_until_stopped(server)
                     try:
@@ -98,35 +104,43 @@ class HostRecovery:
                 raise CommandRefused(f"{server.name} was not recovered: the host has not stopped its process {pid}")
             await deferLater(self._clock, POLL_SECONDS)
 
-    async def _find_lost(self, servers: Sequence[ServerRow]) -> Sequence[ServerRow]:
+    async def _find_lost(self, servers: Sequence[ServerRow], again: bool) -> Sequence[ServerRow]:
         deadline = self._clock.seconds() + self._seconds
         while True:
-            servers = [server for server in servers if not await self._has_majority(server)]
+            servers = [server for server in servers if await self._is_lost(server, again)]
             if not servers or self._clock.seconds() >= deadline:
                 return servers
             await deferLater(self._clock, POLL_SECONDS)
 
-    async def _has_majority(self, local: ServerRow) -> bool:
-        """Return whether most voters run, by the record of any of them.
+    async def _is_lost(self, local: ServerRow, again: bool) -> bool:
+        """Return whether no majority of the voters runs, by the record of any of them.
 
-        A single server that was recovered on another host counts only once the controllers have accepted it. If they
-        rejected it as outdated, the local replica may have the missing writes. A recovered group with more voters has
-        served, even if the controllers have since lost their record of that.
+        A server that was recovered on another host is a majority. Only the user can know whether its replica is older
+        than the local one, so it is replaced only with ``again``, and only if the controllers have not accepted it.
         """
         gid = local.gid
         known = await self._clerk.probe(filter(None, self._assignment.peers.get(gid, {}).values()))
         members = [server for server in known.values() if server is not None and server.gid == gid and server.identity]
-        others = [each for each in members if each.node != local.node]
-        rivals = [each for each in others if each.former_identities and len(each.voters) == 1]
-        if rivals and gid != CONTROLLERS:
-            owner = await self._clerk.owner(gid, timeout=self._seconds)
-            members = [each for each in members if each not in rivals or owner.identity not in each.former_identities]
-        return any(
-            is_quorum(
-                {each.node for each in members if each.identity == member.identity}, frozenset(dict(member.voters))
-            )
-            for member in members
-        )
+        nodes = {
+            member.identity: {each.node for each in members if each.identity == member.identity} for member in members
+        }
+        majorities = [each for each in members if is_quorum(nodes[each.identity], frozenset(dict(each.voters)))]
+        for member in majorities:
+            if local.node in nodes[member.identity] or not await self._is_unaccepted(member):
+                return False
+        if majorities and not again:
+            self._report(f"group {gid} {UNACCEPTED}")
+            return False
+        return True
+
+    async def _is_unaccepted(self, server: Iam) -> bool:
+        """Return whether this is the only voter of a recovered group that has not received the claim of its gid."""
+        if server.gid == CONTROLLERS or not server.former_identities or len(server.voters) != 1:
+            return False
+        owner = await self._clerk.owner(server.gid, timeout=self._seconds)
+        newest = await self._clerk.query(timeout=self._seconds)
+        # Controllers that are behind the group may have lost the claim, while the group still serves.
+        return owner.identity in server.former_identities and server.configuration <= newest.num
 
     async def _wait_for_controllers(self, are_recovered: bool) -> None:
         try:

@@ -107,7 +107,7 @@ def recover_command(
     async def of_host(clients: CommandClients) -> int:
         directory = HostDirectory(Path(expand_home(options.data or "")))
         host = HostRecovery(directory, clients.admin, clients.reactor, options.timeout_seconds, write_error)
-        reports = await host.recover(lambda path: recover_group(options, [path], again, yes), newer_servers_lost)
+        reports = await host.recover(lambda path: recover_group(options, [path], again, yes), newer_servers_lost, again)
         if options.as_json:
             render.write_json({"groups": reports})
         elif not reports:
