@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
-from twisted_kv.errors import BadRequest
+from twisted_kv.errors import BadRequest, CommandRefused
 from twisted_kv.hosts.host_recovery import UNACCEPTED, HostRecovery
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.transport.protocol import Iam
@@ -31,7 +31,7 @@ def recovered(node, voters=(), configuration=NEWEST):
 def recover(tmp_path, monkeypatch):
     """Return a function that runs a recovery while these servers are running, and returns what happened."""
 
-    def run(running, owner, rejected=(), again=True):
+    def run(running, owner, errors=(), again=True):
         events, clock = [], Clock()
         at = {f"{server.gid}/{server.node}": server for server in running}
         gids = sorted({server.gid for server in running})
@@ -53,8 +53,8 @@ def recover(tmp_path, monkeypatch):
             return {"recovered": True, "group": int(path.name.split("-")[1])}
 
         async def readdress(clerk, clock, gid, *arguments, **options):
-            if gid in rejected:
-                raise BadRequest(f"outdated {gid}")
+            if gid in errors:
+                raise errors[gid]
 
         monkeypatch.setattr(group_changes, "readdress", readdress)
         host = HostRecovery(directory, clerk, clock, 1, events.append)
@@ -94,10 +94,17 @@ def test_a_serving_group_is_not_recovered_even_if_the_controllers_have_lost_its_
 
 
 def test_rejected_groups_do_not_keep_the_others_offline(recover):
-    events = recover([original(LOCAL, gid) for gid in (1, 2, 3)], owner="original", rejected=(1, 2))
+    errors = {gid: BadRequest(f"outdated {gid}") for gid in (1, 2)}
+    events = recover([original(LOCAL, gid) for gid in (1, 2, 3)], owner="original", errors=errors)
     assert events[3:] == [
         "group 1 was rejected",
         "group 2 was rejected: outdated 2",
         "group 3 serves again",
         "error: outdated 1",
     ]
+
+
+def test_no_group_is_submitted_after_one_was_found_to_be_ahead_of_the_controllers(recover):
+    errors = {1: CommandRefused("the controllers have lost a configuration")}
+    events = recover([original(LOCAL, gid) for gid in (1, 2)], owner="original", errors=errors)
+    assert events[2:] == ["error: the controllers have lost a configuration"]

@@ -139,7 +139,7 @@ class HostRecovery:
             return False
         owner = await self._clerk.owner(server.gid, timeout=self._seconds)
         newest = await self._clerk.query(timeout=self._seconds)
-        # Controllers that are behind the group may have lost the claim, while the group still serves.
+        # Controllers that are behind the group may have lost the claim. This shows only until they have caught up.
         return owner.identity in server.former_identities and server.configuration <= newest.num
 
     async def _wait_for_controllers(self, are_recovered: bool) -> None:
@@ -152,10 +152,11 @@ class HostRecovery:
     async def _claim(self, servers: Sequence[ServerRow], reports: Sequence[Report], newer_servers_lost: bool) -> None:
         """Let the recovered groups serve, also those of an earlier attempt that was refused or interrupted.
 
-        If groups are rejected, the others are still submitted. The first error is raised, and the rest are reported.
+        If the controllers reject groups, the others are still submitted; the first error is raised, and the rest are
+        reported. Any other error ends the command, because it can mean that the controllers must not be changed.
         """
         recovered = {report["group"] for report in reports}
-        errors: list[Exception] = []
+        errors: list[BadRequest] = []
         for server in servers:
             endpoints = [self._assignment.row.address.endpoint(server.slot)]
             owner = await self._clerk.owner(server.gid, timeout=self._seconds)
@@ -166,7 +167,7 @@ class HostRecovery:
                     await group_changes.readdress(
                         *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
                     )
-                except (BadRequest, CommandRefused) as error:
+                except BadRequest as error:
                     self._report(f"group {server.gid} was rejected" + (f": {error}" if errors else ""))
                     errors.append(error)
                 else:
