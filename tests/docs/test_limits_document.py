@@ -38,7 +38,7 @@ SOURCES = {
     "History age by default (`--history-seconds`)": ("constants.HISTORY_SECONDS_DEFAULT",),
     "History size across all shards, by default (`--history-bytes`)": ("constants.HISTORY_BYTES_DEFAULT",),
     "History retention after a shard's last watch ends": ("replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",),
-    "Time that a session is kept without a write": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
+    "Session idle timeout (no writes)": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
     "Sessions per shard": ("constants.SESSIONS_PER_SHARD_MAX",),
     "Users": ("state_machine.users.USERS_MAX",),
     "Read or write prefixes per user (counted separately)": ("state_machine.users.PREFIXES_MAX",),
@@ -49,17 +49,15 @@ SOURCES = {
     "Idle unauthenticated connections, with no TLS handshake or login in progress": (
         "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
     ),
-    "Idle timeout for such a connection, and timeout per handshake step": (
-        "transport.listener.CONNECTION_LIMITS.authentication_seconds",
-        "transport.listener.CONNECTION_LIMITS.handshake_seconds",
-    ),
+    "Idle time before authentication": ("transport.listener.CONNECTION_LIMITS.authentication_seconds",),
+    "Time per handshake step": ("transport.listener.CONNECTION_LIMITS.handshake_seconds",),
     "Total size of in-flight requests per server": ("etcd.http_server.BODIES_BYTES_MAX",),
     "Watches per stream": ("etcd.watch.WATCHES_MAX",),
     "Arguments per request, including the command name": ("redis.requests.LIMITS.words_max",),
     "Size of a request or a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
     "Reply size": ("redis.replies.REPLY_BYTES_MAX",),
     "Keys read by a command, `MULTI` or script": ("redis.execution.view.KEYS_MAX",),
-    "Number and total size of the keys and collection pages that a command, `MULTI` or script changes": (
+    "Keys and collection pages changed by a command, `MULTI` or script (count, total size)": (
         "state_machine.transactions.STEPS_MAX",
         "constants.VALUE_BYTES_CEILING",
     ),
@@ -79,7 +77,7 @@ IN_SENTENCES = [
     ("limits", "has {} shards by default", "constants.SHARDS_DEFAULT", 1),
     ("limits", "and at most {}. Choose", "constants.SHARDS_MAX", 1),
     ("limits", "at most {} replica slots", "constants.PLACES_MAX", 1),
-    ("limits", "at most {} hosts", "hosts.messages.REPLICAS_MAX", 1),
+    ("limits", "replication factor is at most {}", "hosts.messages.REPLICAS_MAX", 1),
     ("limits", "must be below {}", "consensus.paxos.ballots.NODES_MAX", 1),
     ("limits", "at least {} connections", "transport.listener.CONNECTION_LIMITS.connections_max", 1),
     ("limits", "no more than {}, unless", "constants.CONNECTIONS_DEFAULT_MAX", 1),

@@ -358,7 +358,8 @@ _OPTIONS: Final = (
     Option(
         "contact",
         read_contact,
-        "ADDRESS[:PORT] of a host with a controller. Needed only if all addresses change, or when migrating to hosts.",
+        "ADDRESS[:PORT] of a host with a controller. Needed only if every host's address changes, or to convert "
+        "a manually managed cluster.",
         _HOST,
         None,
     ),
@@ -473,8 +474,9 @@ _OPTIONS: Final = (
     Option(
         "history-bytes",
         number(0),
-        "Maximum bytes of history to keep for watches and reads at a revision, plus up to 8 MiB of recent changes "
-        f"(default {HISTORY_BYTES_DEFAULT // MIB} MiB, or 1/16 of the memory limit if less).",
+        "Maximum bytes of history for watches and reads at a revision "
+        f"(default {HISTORY_BYTES_DEFAULT // MIB} MiB, or 1/16 of the memory limit if less). "
+        "Up to 8 MiB of recent changes are kept in addition.",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
     ),

@@ -151,7 +151,7 @@ _OF_HOSTS: Final = (
     Metric(
         "twisted_kv_placement_steps",
         "gauge",
-        "Placement steps in progress or pending.",
+        "Placement changes in progress or pending, such as adding a member.",
         act_when="it does not return to 0",
     ),
     Metric(
@@ -286,7 +286,7 @@ _OF_MEMBERS: Final = (
     Metric(
         "twisted_kv_checkpoint_seconds",
         "histogram",
-        "Duration of a background checkpoint.",
+        "Duration of a background checkpoint (a local snapshot).",
         act_when="it takes minutes: the log keeps growing",
     ),
     Metric("twisted_kv_checkpoint_rows_total", "counter", "Rows written by checkpoints."),
@@ -380,7 +380,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_memory_capacity_bytes",
         "gauge",
-        "Estimated amount of data that the server can hold.",
+        "Estimated memory available for data.",
         act_when="it falls: other programs are using the memory",
     ),
     Metric(
@@ -402,7 +402,9 @@ _OF_GROUPS: Final = (
         "Shards that this leader has too little memory to receive.",
         act_when="above 0",
     ),
-    Metric("twisted_kv_shards", "gauge", "Shards served by this group, or kept after all groups have left."),
+    Metric(
+        "twisted_kv_shards", "gauge", "Shards that this group serves, or still holds because it was the last to leave."
+    ),
     Metric("twisted_kv_shard_keys", "gauge", "Keys in the shard.", ("shard",)),
     Metric(
         "twisted_kv_shard_bytes",
@@ -429,7 +431,7 @@ _OF_GROUPS: Final = (
         "twisted_kv_queue_jobs",
         "gauge",
         "Jobs in a queue that this leader serves: `waiting`, `running`, `delayed` or `failed`. A queue is reported "
-        "only while it has jobs, workers or job IDs kept for deduplication.",
+        "only while it has jobs, workers or deduplication IDs.",
         ("queue", "state"),
         act_when="`waiting` keeps growing: add workers. `failed` is above 0: `twisted-kv queue jobs` shows the errors",
     ),
@@ -449,21 +451,21 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_watches",
         "gauge",
-        "Watch requests waiting at this leader: about one per combination of client and key tag.",
+        "Watch requests waiting at this leader: about one per client and hash tag.",
         act_when="near 50,000: additional requests return at once, so clients poll constantly",
     ),
     Metric(
         "twisted_kv_watch_history_bytes",
         "gauge",
         "Size of the history kept for watches.",
-        act_when="it uses too much memory: lower `--history-bytes`, or watch only prefixes with a tag",
+        act_when="it uses too much memory: lower `--history-bytes`, or watch only prefixes with a hash tag",
     ),
     Metric("twisted_kv_transactions_total", "counter", "Transactions applied."),
     Metric(
         "twisted_kv_two_phase_commits_total",
         "counter",
         "Cross-group or very large transactions coordinated by this group.",
-        act_when="a large share of writes: give keys that change together the same tag",
+        act_when="a large share of writes: give keys that change together the same hash tag",
     ),
     Metric(
         "twisted_kv_aborts_total",
@@ -480,7 +482,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_oldest_lock_seconds",
         "gauge",
-        "Age of a leader's oldest cross-group transaction lock. The `home` label is the coordinator's gid. "
+        "Age of a leader's oldest cross-group transaction lock. The `home` label is the coordinating group's gid. "
         "`waits_for` has the literal value `home` if that group is unresponsive, and `decision` otherwise.",
         ("home", "waits_for"),
         act_when="above 10: repair the coordinator's group",
@@ -535,7 +537,7 @@ def _with_member(metric: Metric) -> Metric:
 SECTIONS: Final = {
     "Servers": _OF_SERVERS,
     "Hosts": _OF_HOSTS,
-    "Members": tuple(map(_with_member, _OF_MEMBERS)),
-    "Members of groups": tuple(map(_with_member, _OF_GROUPS)),
+    "Controllers and group members": tuple(map(_with_member, _OF_MEMBERS)),
+    "Group members only": tuple(map(_with_member, _OF_GROUPS)),
 }
 METRICS: Final = {metric.name: metric for section in SECTIONS.values() for metric in section}
