@@ -11,6 +11,7 @@ from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest, CommandRefused
 from twisted_kv.hosts.host_recovery import UNACCEPTED, HostRecovery
+from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.transport.protocol import Iam
 
@@ -18,8 +19,8 @@ LOCAL = 3
 NEWEST = 7  # the controllers' configuration
 
 
-def original(node, gid=1):
-    return Iam(gid, node, "original", voters=tuple((each, "") for each in (1, 2, 3, 4)))
+def original(node, gid=1, configuration=NEWEST):
+    return Iam(gid, node, "original", configuration=configuration, voters=tuple((each, "") for each in (1, 2, 3, 4)))
 
 
 def recovered(node, voters=(), configuration=NEWEST):
@@ -31,7 +32,7 @@ def recovered(node, voters=(), configuration=NEWEST):
 def recover(tmp_path, monkeypatch):
     """Return a function that runs a recovery while these servers are running, and returns what happened."""
 
-    def run(running, owner, errors=(), again=True):
+    def run(running, owner, errors=(), again=True, newer_servers_lost=False, starting=()):
         events, clock = [], Clock()
         at = {f"{server.gid}/{server.node}": server for server in running}
         gids = sorted({server.gid for server in running})
@@ -44,13 +45,16 @@ def recover(tmp_path, monkeypatch):
         directory = SimpleNamespace(path=tmp_path, is_in_use=True, load=lambda: record, pausing=nullcontext)
         clerk = SimpleNamespace(
             probe=lambda endpoints, timeout=None: succeed({each: at.get(each) for each in endpoints}),
-            query=lambda timeout: succeed(SimpleNamespace(num=NEWEST)),
+            query=lambda num=-1, timeout=None: succeed(SimpleNamespace(num=NEWEST)),
             owner=lambda gid, timeout: succeed(Owner("cluster", owner)),
         )
 
         async def recover_directory(path):
             events.append(f"{path.name} is recovered")
-            return {"recovered": True, "group": int(path.name.split("-")[1])}
+            gid = int(path.name.split("-")[1])
+            if gid in starting:
+                clock.callLater(2, at.update, {f"{gid}/{LOCAL}": at.pop(f"{gid}/{LOCAL}")})
+            return {"recovered": True, "group": gid}
 
         async def readdress(clerk, clock, gid, *arguments, **options):
             if gid in errors:
@@ -58,7 +62,7 @@ def recover(tmp_path, monkeypatch):
 
         monkeypatch.setattr(group_changes, "readdress", readdress)
         host = HostRecovery(directory, clerk, clock, 1, events.append)
-        done = ensureDeferred(host.recover(recover_directory, False, again))
+        done = ensureDeferred(host.recover(recover_directory, newer_servers_lost, again))
         done.addCallbacks(lambda _: events.append("done"), lambda failure: events.append(f"error: {failure.value}"))
         clock.pump([1] * 5)
         return events
@@ -97,14 +101,30 @@ def test_rejected_groups_do_not_keep_the_others_offline(recover):
     errors = {gid: BadRequest(f"outdated {gid}") for gid in (1, 2)}
     events = recover([original(LOCAL, gid) for gid in (1, 2, 3)], owner="original", errors=errors)
     assert events[3:] == [
-        "group 1 was rejected",
+        "group 1 was rejected: outdated 1",
         "group 2 was rejected: outdated 2",
         "group 3 serves again",
         "error: outdated 1",
     ]
 
 
-def test_no_group_is_submitted_after_one_was_found_to_be_ahead_of_the_controllers(recover):
-    errors = {1: CommandRefused("the controllers have lost a configuration")}
+def test_no_group_is_submitted_after_a_failed_check(recover):
+    errors = {1: CommandRefused("a check has failed")}
     events = recover([original(LOCAL, gid) for gid in (1, 2)], owner="original", errors=errors)
-    assert events[2:] == ["error: the controllers have lost a configuration"]
+    assert events[2:] == ["error: a check has failed"]
+
+
+@pytest.mark.parametrize("starting", [(), (1, 2, 3)], ids=["running", "starting"])
+@pytest.mark.parametrize("ahead", [1, 2, 3])
+def test_no_group_is_submitted_if_any_is_ahead_of_the_controllers(recover, ahead, starting):
+    running = [original(LOCAL, gid, NEWEST + (gid == ahead)) for gid in (1, 2, 3)]
+    events = recover(running, owner="original", starting=starting)
+    assert events[3:] == [f"error: {lost_configurations_text(ahead, NEWEST + 1)}; nothing was changed"]
+
+
+def test_a_healthy_group_that_is_ahead_blocks_claims_unless_the_loss_is_accepted(recover):
+    healthy = [original(node, 2, NEWEST + 1) for node in (2, LOCAL, 4)]
+    assert recover(healthy, owner="original") == ["done"]
+    running = [original(LOCAL), *healthy]
+    assert recover(running, owner="original")[1].startswith("error: group 2 has configuration 8")
+    assert recover(running, owner="original", newer_servers_lost=True)[1:] == ["group 1 serves again", "done"]

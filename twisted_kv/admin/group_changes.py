@@ -253,10 +253,8 @@ async def verify_readdress(
             )
         silent = await verify_endpoints(admin, gid, endpoints, owner, newer_servers_lost)
         return CheckedServers([{}], silent, missing)
-    if not newer_servers_lost and recovered.configuration:
-        newest = await admin.query(-1, timeout=timeout)
-        if recovered.configuration > newest.num:
-            raise CommandRefused(f"{lost_configurations_text(gid, recovered.configuration)}; nothing was changed")
+    if not newer_servers_lost:
+        await check_not_ahead(admin, recovered, timeout)
     owner = await admin.owner(gid, claimed_by=(recovered.identity, *recovered.former_identities), timeout=timeout)
     # If the group has left and joined again, a former one can have the claim of an earlier membership. The owner comes
     # first: if that is refused, nothing was changed.
@@ -276,6 +274,12 @@ async def verify_readdress(
                 "ones must stay off; nothing was changed"
             )
     return CheckedServers(claims, await verify_endpoints(admin, gid, endpoints, owner), missing)
+
+
+async def check_not_ahead(admin: ControllerClerk, server: Iam, timeout: float) -> None:
+    """Raise CommandRefused if a server has a configuration that the controllers have lost."""
+    if server.configuration and server.configuration > (await admin.query(-1, timeout=timeout)).num:
+        raise CommandRefused(f"{lost_configurations_text(server.gid, server.configuration)}; nothing was changed")
 
 
 async def _check_majority_lost(admin: ControllerClerk, gid: int, owner: Owner) -> None:

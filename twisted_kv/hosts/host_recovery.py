@@ -6,7 +6,7 @@ a majority. A recovered group also needs the controllers to give it the claim of
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -152,25 +152,37 @@ class HostRecovery:
     async def _claim(self, servers: Sequence[ServerRow], reports: Sequence[Report], newer_servers_lost: bool) -> None:
         """Let the recovered groups serve, also those of an earlier attempt that was refused or interrupted.
 
-        If the controllers reject groups, the others are still submitted; the first error is raised, and the rest are
-        reported. Any other error ends the command, because it can mean that the controllers must not be changed.
+        If the controllers reject groups, the others are still submitted, and the first error is raised at the end.
         """
         recovered = {report["group"] for report in reports}
+        local = {server.gid: [self._assignment.row.address.endpoint(server.slot)] for server in servers}
+        pending = [gid for gid, endpoints in local.items() if await self._needs_claim(gid, endpoints, gid in recovered)]
+        if pending and not newer_servers_lost:
+            await self._check_none_is_ahead(local, pending)
         errors: list[BadRequest] = []
-        for server in servers:
-            endpoints = [self._assignment.row.address.endpoint(server.slot)]
-            owner = await self._clerk.owner(server.gid, timeout=self._seconds)
-            running = await group_changes.find_recovered(self._clerk, endpoints)
-            if owner.identity and (server.gid in recovered or (running and running.identity != owner.identity)):
-                reached = self._clerk, self._clock, server.gid, endpoints, START_SECONDS
-                try:
-                    await group_changes.readdress(
-                        *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
-                    )
-                except BadRequest as error:
-                    self._report(f"group {server.gid} was rejected" + (f": {error}" if errors else ""))
-                    errors.append(error)
-                else:
-                    self._report(f"group {server.gid} serves again")
+        for gid in pending:
+            reached = self._clerk, self._clock, gid, local[gid], START_SECONDS
+            try:
+                await group_changes.readdress(
+                    *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
+                )
+            except BadRequest as error:
+                self._report(f"group {gid} was rejected: {error}")
+                errors.append(error)
+            else:
+                self._report(f"group {gid} serves again")
         if errors:
             raise errors[0]
+
+    async def _needs_claim(self, gid: int, endpoints: Sequence[str], is_just_recovered: bool) -> bool:
+        owner = await self._clerk.owner(gid, timeout=self._seconds)
+        running = await group_changes.find_recovered(self._clerk, endpoints)
+        return bool(owner.identity and (is_just_recovered or (running and running.identity != owner.identity)))
+
+    async def _check_none_is_ahead(self, local: Mapping[int, Sequence[str]], pending: Sequence[int]) -> None:
+        """Check all local servers before the first claim, which would reuse the number of a lost configuration."""
+        for gid, endpoints in local.items():
+            if gid in pending:  # its server may still be starting
+                await group_changes.wait_for_servers(self._clerk, self._clock, gid, endpoints, (), START_SECONDS)
+            for server in filter(None, (await self._clerk.probe(endpoints)).values()):
+                await group_changes.check_not_ahead(self._clerk, server, self._seconds)
