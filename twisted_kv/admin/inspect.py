@@ -94,7 +94,7 @@ def find_replicas(directory: Path) -> list[Path]:
     if not found:
         raise CommandRefused(
             f"{directory} is not a replica directory: it contains neither {LOG.file} nor {DATA.file}; name the "
-            "directory that a server has as --data"
+            "server's --data directory or, on a host, a subdirectory such as group-1-2"
         )
     return found
 
