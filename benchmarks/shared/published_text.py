@@ -121,9 +121,9 @@ def _readme(description: Sequence[str], etcd: str, rates: str, killed: Turn, sil
         return [line[times.head.index("median")] for line in times.lines]
 
     lines = [("the leader is killed", *medians(killed)), ("its machine stops responding", *medians(silent))]
-    version = etcd.partition(",")[0].split()[-1]
+    cores, version = description[1].partition(" of ")[0], etcd.partition(",")[0].split()[-1]
     return (
-        f"The machine had {description[1].partition(',')[0]}. twisted-kv and etcd {version} each had three replicas,\n"
+        f"The machine had {cores}. twisted-kv and etcd {version} each had three replicas,\n"
         "with TLS and authentication.\n\n"
         f"{rates}\n{Table(('median time until puts succeed again, ms', 'twisted-kv', 'etcd'), lines).markdown()}"
     )

@@ -105,7 +105,7 @@ IN_OTHER_TESTS = (
     "Recover the controllers",
     "Remove a group that belongs to another cluster",  # processes/test_processes_two_clusters.py
     "A damaged directory",  # hosts/test_failing_servers.py
-    "Most hosts are lost",  # hosts/test_kv_host.py
+    "Quorum loss",  # hosts/test_kv_host.py
     "Scheduled backups",  # hosts/run_s3_backups.py
     "Restore a backup",  # admin/test_restore_replace.py
 )

@@ -313,7 +313,7 @@ _OPTIONS: Final = (
     Option(
         "address",
         read_address,
-        "IP address or DNS name at which other hosts and clients reach this machine (default: the previous value, or "
+        "IP address or DNS name at which other hosts and clients reach this machine (default: the stored value, or "
         "127.0.0.1).",
         _HOST,
         None,
@@ -321,7 +321,7 @@ _OPTIONS: Final = (
     Option(
         "port",
         number(1, 65000),
-        f"The host's port; its servers use the ports after it (default: the previous value, or {HOST_PORT_DEFAULT}).",
+        f"The host's port; its servers use the ports after it (default: the stored value, or {HOST_PORT_DEFAULT}).",
         _HOST,
         None,
     ),
@@ -343,15 +343,15 @@ _OPTIONS: Final = (
     Option(
         "zone",
         read_space,
-        "Failure domain, such as a rack or data center (default: the previous value, or none).",
+        "Failure domain, such as a rack or data center (default: the stored value, or none).",
         _HOST,
         None,
     ),
     Option(
         "servers",
         number(0, PLACES_MAX),
-        "Number of replica slots, each for one group member; with 0, the host runs at most a controller (default: "
-        "the previous value, or the number of cores minus one, at least 1).",
+        "Number of replica slots, one per group member; 0 allows only a controller (default: the stored value, or "
+        "max(1, cores - 1)).",
         _HOST,
         None,
     ),
@@ -467,16 +467,16 @@ _OPTIONS: Final = (
     Option(
         "history-seconds",
         number(0),
-        f"Seconds of history to keep for watches and reads at a revision (default {HISTORY_SECONDS_DEFAULT}).",
+        f"Seconds of history to keep for watches and historical reads (default {HISTORY_SECONDS_DEFAULT}).",
         _WITH_GROUP,
         HISTORY_SECONDS_DEFAULT,
     ),
     Option(
         "history-bytes",
         number(0),
-        "Maximum bytes of history for watches and reads at a revision "
+        "Maximum bytes of history for watches and historical reads "
         f"(default {HISTORY_BYTES_DEFAULT // MIB} MiB, or 1/16 of the memory limit if less). "
-        "Up to 8 MiB of recent changes are kept in addition.",
+        "Excludes up to 8 MiB of recent changes.",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
     ),

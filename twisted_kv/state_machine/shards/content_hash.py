@@ -5,7 +5,7 @@ They are computed only on request and forgotten afterwards, since each update co
 replicated state.
 
 Replicas apply an entry at different times. So a comparison names a future log index, and each replica stores its hashes
-when it applies the first command after that entry (docs/internals/consensus.md, "Comparing replicas").
+when it applies the first command after that entry (docs/internals/consensus.md, "Consistency checks").
 """
 
 from __future__ import annotations
