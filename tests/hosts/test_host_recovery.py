@@ -32,12 +32,12 @@ def recovered(node, voters=(), configuration=NEWEST):
 def recover(tmp_path, monkeypatch):
     """Return a function that runs a recovery while these servers are running, and returns what happened."""
 
-    def run(running, owner, errors=(), again=True, newer_servers_lost=False, starting=()):
+    def run(running, owner, errors=(), again=True, newer_servers_lost=False, starting=(), adopted=()):
         events, clock = [], Clock()
         at = {f"{server.gid}/{server.node}": server for server in running}
         gids = sorted({server.gid for server in running})
         row = SimpleNamespace(
-            needed_servers=[ServerRow(gid, LOCAL, slot=gid) for gid in gids],
+            needed_servers=[*[ServerRow(gid, LOCAL, slot=gid) for gid in gids], *adopted],
             address=SimpleNamespace(endpoint=lambda slot: f"{slot}/{LOCAL}"),
         )
         peers = {gid: {node: f"{gid}/{node}" for node in range(1, 6)} for gid in gids}
@@ -128,3 +128,13 @@ def test_a_healthy_group_that_is_ahead_blocks_claims_unless_the_loss_is_accepted
     running = [original(LOCAL), *healthy]
     assert recover(running, owner="original")[1].startswith("error: group 2 has configuration 8")
     assert recover(running, owner="original", newer_servers_lost=True)[1:] == ["group 1 serves again", "done"]
+
+
+def test_a_member_on_another_host_that_is_ahead_blocks_claims(recover):
+    events = recover([recovered(LOCAL), original(4, configuration=NEWEST + 1)], owner="original")
+    assert events == [f"error: {lost_configurations_text(1, NEWEST + 1)}; nothing was changed"]
+
+
+def test_a_second_local_server_of_the_group_does_not_hide_the_recovered_one(recover):
+    events = recover([recovered(LOCAL)], owner="original", adopted=[ServerRow(1, 5, slot=9)], again=False)
+    assert events[-2:] == ["group 1 serves again", "done"]

@@ -6,7 +6,7 @@ a majority. A recovered group also needs the controllers to give it the claim of
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -119,7 +119,7 @@ class HostRecovery:
         than the local one, so it is replaced only with ``again``, and only if the controllers have not accepted it.
         """
         gid = local.gid
-        known = await self._clerk.probe(filter(None, self._assignment.peers.get(gid, {}).values()))
+        known = await self._clerk.probe(self._peers(gid))
         members = [server for server in known.values() if server is not None and server.gid == gid and server.identity]
         nodes = {
             member.identity: {each.node for each in members if each.identity == member.identity} for member in members
@@ -155,34 +155,44 @@ class HostRecovery:
         If the controllers reject groups, the others are still submitted, and the first error is raised at the end.
         """
         recovered = {report["group"] for report in reports}
-        local = {server.gid: [self._assignment.row.address.endpoint(server.slot)] for server in servers}
-        pending = [gid for gid, endpoints in local.items() if await self._needs_claim(gid, endpoints, gid in recovered)]
+        pending = [server for server in servers if await self._needs_claim(server, server.gid in recovered)]
         if pending and not newer_servers_lost:
-            await self._check_none_is_ahead(local, pending)
+            await self._check_none_is_ahead(servers, pending)
         errors: list[BadRequest] = []
-        for gid in pending:
-            reached = self._clerk, self._clock, gid, local[gid], START_SECONDS
+        for server in pending:
+            reached = self._clerk, self._clock, server.gid, [self._endpoint(server)], START_SECONDS
             try:
                 await group_changes.readdress(
                     *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
                 )
             except BadRequest as error:
-                self._report(f"group {gid} was rejected: {error}")
+                self._report(f"group {server.gid} was rejected: {error}")
                 errors.append(error)
             else:
-                self._report(f"group {gid} serves again")
+                self._report(f"group {server.gid} serves again")
         if errors:
             raise errors[0]
 
-    async def _needs_claim(self, gid: int, endpoints: Sequence[str], is_just_recovered: bool) -> bool:
-        owner = await self._clerk.owner(gid, timeout=self._seconds)
-        running = await group_changes.find_recovered(self._clerk, endpoints)
+    async def _needs_claim(self, server: ServerRow, is_just_recovered: bool) -> bool:
+        owner = await self._clerk.owner(server.gid, timeout=self._seconds)
+        running = await group_changes.find_recovered(self._clerk, [self._endpoint(server)])
         return bool(owner.identity and (is_just_recovered or (running and running.identity != owner.identity)))
 
-    async def _check_none_is_ahead(self, local: Mapping[int, Sequence[str]], pending: Sequence[int]) -> None:
-        """Check all local servers before the first claim, which would reuse the number of a lost configuration."""
-        for gid, endpoints in local.items():
-            if gid in pending:  # its server may still be starting
-                await group_changes.wait_for_servers(self._clerk, self._clock, gid, endpoints, (), START_SECONDS)
-            for server in filter(None, (await self._clerk.probe(endpoints)).values()):
-                await group_changes.check_not_ahead(self._clerk, server, self._seconds)
+    async def _check_none_is_ahead(self, servers: Sequence[ServerRow], pending: Sequence[ServerRow]) -> None:
+        """Check the members of this host's groups before the first claim, which would reuse a lost number.
+
+        This cannot detect a configuration that is known only to servers that are silent or still replaying their logs.
+        """
+        for server in pending:
+            reached = self._clerk, self._clock, server.gid, [self._endpoint(server)]
+            await group_changes.wait_for_servers(*reached, (), START_SECONDS)
+        peers = [endpoint for server in servers for endpoint in self._peers(server.gid)]
+        known = await self._clerk.probe(dict.fromkeys([*map(self._endpoint, servers), *peers]))
+        for member in filter(None, known.values()):
+            await group_changes.check_not_ahead(self._clerk, member, self._seconds)
+
+    def _endpoint(self, local: ServerRow) -> str:
+        return self._assignment.row.address.endpoint(local.slot)
+
+    def _peers(self, gid: int) -> list[str]:
+        return [*filter(None, self._assignment.peers.get(gid, {}).values())]
