@@ -41,7 +41,7 @@ def recover(tmp_path, monkeypatch):
             address=SimpleNamespace(endpoint=lambda slot: f"{slot}/{LOCAL}"),
         )
         peers = {gid: {node: f"{gid}/{node}" for node in range(1, 6)} for gid in gids}
-        record = SimpleNamespace(assignment=SimpleNamespace(row=row, peers=peers))
+        record = SimpleNamespace(assignment=SimpleNamespace(cluster="cluster", row=row, peers=peers))
         directory = SimpleNamespace(path=tmp_path, is_in_use=True, load=lambda: record, pausing=nullcontext)
         clerk = SimpleNamespace(
             probe=lambda endpoints, timeout=None: succeed({each: at.get(each) for each in endpoints}),
@@ -138,3 +138,8 @@ def test_a_member_on_another_host_that_is_ahead_blocks_claims(recover):
 def test_a_second_local_server_of_the_group_does_not_hide_the_recovered_one(recover):
     events = recover([recovered(LOCAL)], owner="original", adopted=[ServerRow(1, 5, slot=9)], again=False)
     assert events[-2:] == ["group 1 serves again", "done"]
+
+
+def test_a_server_of_another_cluster_at_a_lost_address_does_not_block_claims(recover):
+    foreign = Iam(1, 4, "foreign", "another cluster", configuration=NEWEST + 1, voters=original(4).voters)
+    assert recover([recovered(LOCAL), foreign], owner="original") == ["group 1 serves again", "done"]

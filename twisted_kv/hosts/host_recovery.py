@@ -20,6 +20,7 @@ from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.errors import BadRequest, CommandRefused, Unavailable, UnusableDirectory
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.processes import STOP_SECONDS
+from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.read_only import process_with_lock
@@ -189,7 +190,8 @@ class HostRecovery:
         peers = [endpoint for server in servers for endpoint in self._peers(server.gid)]
         known = await self._clerk.probe(dict.fromkeys([*map(self._endpoint, servers), *peers]))
         for member in filter(None, known.values()):
-            await group_changes.check_not_ahead(self._clerk, member, self._seconds)
+            if not is_other_cluster(self._assignment.cluster, member.cluster):  # a lost host's address can be reused
+                await group_changes.check_not_ahead(self._clerk, member, self._seconds)
 
     def _endpoint(self, local: ServerRow) -> str:
         return self._assignment.row.address.endpoint(local.slot)
