@@ -223,7 +223,7 @@ class ControllerClerk:
         return self.leader_client.endpoints
 
     def owner(self, gid: int, *, claimed_by: Collection[str] = (), timeout: float | None = None) -> Deferred[Owner]:
-        """Fire with the Owner of ``gid``: the group that has this gid now, or else the last group that had it.
+        """Fire with the Owner of ``gid``: the current or most recent group to use this gid.
 
         Args:
             claimed_by: group identities to prefer. A group with one of these identities is returned even if another
@@ -270,7 +270,7 @@ class ControllerClerk:
         return ensureDeferred(self._users(timeout))
 
     def audit(self, first: int = -100, count: int = 100, *, timeout: float | None = None) -> Deferred[Audited]:
-        """Read the audit log, which records administrators' requests. Fires with an Audited.
+        """Read the audit log, which records administrators' requests. Fires with an Audited object.
 
         Args:
             first: the number of the first record to return, from 1. A negative number counts back from the end.

@@ -283,7 +283,7 @@ class KeyCalls(ABC):
         return succeed(0) if request is None else ensureDeferred(self._count(request, timeout))
 
     def lease(self, ttl: Seconds) -> NewLease:
-        """Return a lease for use with ``put(lease=)``. Its keys are deleted when this client stops renewing it.
+        """Return a lease for use with ``put(lease=)``. Its keys expire once the Clerk stops renewing it.
 
         ``ttl`` is the number of seconds for which the keys remain after the last renewal.
         """

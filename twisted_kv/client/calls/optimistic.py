@@ -117,7 +117,7 @@ class TransactionWrites:
         self._add(Enqueue(queue, value, delay, id))
 
     def finish(self, job: Held) -> None:
-        """Remove a job from its queue on commit, so that the transaction's writes take effect exactly once.
+        """Remove a job from its queue atomically with the transaction's writes, so they apply exactly once.
 
         If the job has been redelivered, canceled or cleared, the transaction fails with LeaseLost and changes nothing.
         """
