@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -13,6 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from twisted_kv.admin.certs import HOSTS, Authority, parse_identities
 from twisted_kv.credentials import Credentials
+
+Names = Sequence[x509.GeneralName]
+LOOPBACK: Names = (x509.DNSName("localhost"), x509.IPAddress(ip_address("127.0.0.1")))
 
 
 class Certificates:
@@ -63,8 +67,10 @@ class Chain:
         self._intermediate = _signed("intermediate", self._root, intermediate_days, authority=True)
         (directory / "root.pem").write_bytes(_pem(self._root[0]))
 
-    def of(self, name: str, days: float = 9, usage: x509.ObjectIdentifier | None = None) -> Credentials:
-        certificate, key = _signed(name, self._intermediate, days, authority=False, usage=usage)
+    def of(
+        self, name: str, days: float = 9, usage: x509.ObjectIdentifier | None = None, hosts: Names = LOOPBACK
+    ) -> Credentials:
+        certificate, key = _signed(name, self._intermediate, days, authority=False, usage=usage, hosts=hosts)
         path = self.directory / name.replace("/", "-")
         private = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -79,15 +85,16 @@ Signed = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
 
 def _signed(
-    name: str, issuer: Signed | None, days: float, authority: bool, usage: x509.ObjectIdentifier | None = None
+    name: str,
+    issuer: Signed | None,
+    days: float,
+    authority: bool,
+    usage: x509.ObjectIdentifier | None = None,
+    hosts: Names = (),
 ) -> Signed:
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-    names = [
-        x509.UniformResourceIdentifier(f"twisted-kv://prod/{name}"),
-        x509.DNSName("localhost"),
-        x509.IPAddress(ip_address("127.0.0.1")),
-    ]
+    names = [x509.UniformResourceIdentifier(f"twisted-kv://prod/{name}"), *hosts]
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -24,6 +24,7 @@ from twisted_kv.admin.atomic_file import replacing, sync_file
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.transport.tls import HOST_ATTRIBUTE, HOST_PREFIX, Identity, identity_of, is_issued_by
+from twisted_kv.transport.tls_host_names import is_checkable
 
 AUTHORITY: Final = "ca"
 AUTHORITY_DAYS: Final = 3652
@@ -343,7 +344,8 @@ def _hosts_of(certificate: x509.Certificate | None) -> list[x509.GeneralName]:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return []
-    return [name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+    hosts = [name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+    return [host for host in hosts if isinstance(host, x509.IPAddress) or is_checkable(host.value)]
 
 
 def _file_name(identity: Identity) -> str:
@@ -384,6 +386,8 @@ def _parse_host(text: str) -> x509.GeneralName:
     # A name that ends in a number is a mistyped address; one with a port or a scheme would never match a server.
     if _HOST_PATTERN.fullmatch(text) is None or text.rpartition(".")[2].isdecimal():
         raise CommandRefused(f"{text!r} is not a host: use a DNS name or an IP address")
+    if not is_checkable(text):
+        raise CommandRefused(f"{text!r} is not a host: a wildcard needs two labels after it, as in *.example.org")
     return x509.DNSName(text)
 
 

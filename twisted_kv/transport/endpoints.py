@@ -158,7 +158,11 @@ def client_endpoint(
     if resolver is not None and kind in ("tcp", "ssl"):
         name = named["host"] if "host" in named else positional[0]
         if "\\" not in name and not isIPAddress(name):
-            return NameEndpoint(resolver, name, partial(_with_address, reactor, text, name))
+            endpoint = NameEndpoint(resolver, name, partial(_with_address, reactor, text, name))
+    if certified := {"tls": words.get("host"), "ssl": named.get("hostname")}.get(kind):
+        from twisted_kv.transport.tls_host_names import HostCheckingEndpoint
+
+        return HostCheckingEndpoint(endpoint, certified.replace("\\:", ":"))
     return endpoint
 
 

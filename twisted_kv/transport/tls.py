@@ -38,6 +38,7 @@ from zope.interface.declarations import Provides
 
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.transport import tls_errors
+from twisted_kv.transport.tls_host_names import HostCheckingEndpoint
 
 SCHEME: Final = "twisted-kv"
 SERVERS: Final = frozenset({"controller", "group", "node"})
@@ -328,8 +329,8 @@ class _Outgoing:
             options = self._options_for(files, self._host)
         except ValueError as error:
             return fail(error)
-        dialled: Deferred[Any] = wrapClientTLS(options, self._endpoint, clock=self._clock).connect(factory)
-        return dialled.addCallback(self._explaining, files)
+        endpoint = HostCheckingEndpoint(wrapClientTLS(options, self._endpoint, clock=self._clock), self._host)
+        return endpoint.connect(factory).addCallback(self._explaining, files)
 
     def _explaining(self, protocol: Any, files: Files) -> Any:
         def explained(reason: Failure) -> Failure:

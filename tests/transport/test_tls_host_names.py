@@ -1,0 +1,74 @@
+"""A name that cannot be parsed neither matches a host nor disables the check, whichever endpoint is used."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from tests.support.certificates import LOOPBACK, Chain
+from tests.transport.pb_testing import reactor_test
+from tests.transport.tls_server import TLSServer
+from twisted_kv.admin.certs import Authority, names_exactly
+from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.interfaces import NotSent
+from twisted_kv.transport import tls_host_names
+from twisted_kv.transport.network import PBNetwork
+from twisted_kv.transport.tls import Identity
+
+UNPARSABLE = {
+    "short wildcard": x509.DNSName("*.lan"),
+    "inner wildcard": x509.DNSName("kv.*.example.org"),
+    "address as a name": x509.DNSName("10.0.0.1"),
+    "uuid": x509.UniformResourceIdentifier("urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6"),
+    "url with a port": x509.UniformResourceIdentifier("https://example.org:8443"),
+}
+ENDPOINTS = {
+    "address with credentials": "tls:127.0.0.1:{port}",
+    "name with credentials": "tls:localhost:{port}",
+    "trustRoots": "tls:localhost:{port}:trustRoots={roots}",
+    "trustRoots with credentials": "tls:127.0.0.1:{port}:trustRoots={roots}",
+    "ssl": "ssl:127.0.0.1:{port}:hostname=localhost:caCertsDir={roots}",
+    "ssl with a name": "ssl:localhost:{port}:hostname=localhost:caCertsDir={roots}",
+}
+
+
+async def call(chain: Chain, hosts: list[x509.GeneralName], kind: str) -> bytes:
+    roots = chain.directory / "roots"
+    roots.mkdir(exist_ok=True)
+    shutil.copy(chain.directory / "root.pem", roots)
+    async with TLSServer(chain.of("node/1", hosts=hosts)) as server:
+        credentials = Credentials(roots / "root.pem") if "credentials" in kind else None
+        network = PBNetwork(server.served.reactor, security=load_security(credentials))
+        try:
+            return await network.call(ENDPOINTS[kind].format(port=server.served.port, roots=roots), "echo", b"x", 60)
+        finally:
+            await network.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ENDPOINTS)
+@pytest.mark.parametrize("name", UNPARSABLE)
+@reactor_test()
+async def test_only_the_other_names_of_the_certificate_count(tmp_path: Path, name: str, kind: str) -> None:
+    chain = Chain(tmp_path / "chain")
+    with pytest.raises(NotSent, match="not for this host"):
+        await call(chain, [UNPARSABLE[name]], kind)
+    assert await call(chain, [UNPARSABLE[name], *LOOPBACK], kind) == b"x"
+
+
+@reactor_test()
+async def test_an_unexpected_error_rejects_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls_host_names, "verify_service_identity", lambda *_: 1 / 0)
+    with pytest.raises(NotSent, match="not for this host"):
+        await call(Chain(tmp_path / "chain"), [*LOOPBACK], "name with credentials")
+
+
+def test_renewal_drops_a_name_that_cannot_be_checked(tmp_path: Path) -> None:
+    old = Chain(tmp_path / "chain").of("node/1", hosts=[x509.DNSName("*.lan"), x509.DNSName("kv1.lan")])
+    shutil.copy(old.certificate, tmp_path)
+    Authority(tmp_path, "prod", 1).issue(Identity("prod", "node", "1"), [], renew=True)
+    renewed = x509.load_pem_x509_certificate((tmp_path / "node-1.pem").read_bytes())
+    assert names_exactly(renewed, ["kv1.lan"]) and b"*.lan" not in renewed.tbs_certificate_bytes

@@ -1,0 +1,81 @@
+"""Checks that a server's certificate names the host that the client connects to.
+
+This replaces Twisted's check, which accepts a certificate for any host if service-identity cannot parse one of its
+names, such as ``*.lan`` or a ``urn:uuid:`` URI. Here, such a name matches no host, and any error rejects the server.
+
+Needs the extra ``tls``.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from cryptography import x509
+from OpenSSL.crypto import X509
+from OpenSSL.SSL import VERIFY_FAIL_IF_NO_PEER_CERT, VERIFY_PEER, Connection
+from service_identity.exceptions import CertificateError, VerificationError
+from service_identity.hazmat import DNS_ID, DNSPattern, IPAddress_ID, IPAddressPattern, verify_service_identity
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+
+def is_checkable(name: str) -> bool:
+    """Return whether a DNS name in a certificate can match a host.
+
+    >>> is_checkable("lan"), is_checkable("*.kv.lan"), is_checkable("*.lan"), is_checkable("10.0.0.1")
+    (True, True, False, False)
+    """
+    try:
+        DNSPattern.from_bytes(name.encode())
+    except CertificateError:
+        return False
+    return True
+
+
+@implementer(IStreamClientEndpoint)
+class HostCheckingEndpoint:
+    """Wraps a TLS client endpoint, and fails the handshake unless the certificate is valid for ``host``."""
+
+    def __init__(self, endpoint: IStreamClientEndpoint, host: str) -> None:
+        self._endpoint = endpoint
+        self._host = host
+
+    def connect(self, factory: IProtocolFactory) -> Deferred[Any]:
+        connecting: Deferred[Any] = self._endpoint.connect(factory)
+        return connecting.addCallback(self._replace_check)
+
+    def _replace_check(self, protocol: Any) -> Any:
+        # The TLS layer of an ``ssl:`` endpoint is the protocol of its transport.
+        tls = protocol.transport if hasattr(protocol.transport, "failVerification") else protocol.transport.protocol
+        connection: Connection = tls.getHandle()
+        assert connection.get_peer_cert_chain() is None, "nothing is received before an endpoint has connected"
+        connection.set_verify(VERIFY_PEER | VERIFY_FAIL_IF_NO_PEER_CERT, partial(self._verify, [tls]))
+        return protocol
+
+    def _verify(self, pending: list[Any], _: Connection, certificate: X509, code: int, depth: int, ok: int) -> bool:
+        """OpenSSL calls this for each certificate of the chain, and last for the server's own."""
+        if depth:
+            return bool(ok)
+        tls = pending.pop() if pending else None  # a reference cycle would delay freeing the connection
+        with suppress(Exception):
+            _verify_host(certificate.to_cryptography(), self._host)
+            return bool(ok)
+        if tls is not None:
+            tls.failVerification(Failure(VerificationError(errors=[])))
+        return False
+
+
+def _verify_host(certificate: x509.Certificate, host: str) -> None:
+    """Raise an exception unless one of the certificate's names matches the host."""
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    if isIPAddress(host) or isIPv6Address(host):
+        addresses: list[Any] = names.get_values_for_type(x509.IPAddress)
+        verify_service_identity([*map(IPAddressPattern, addresses)], [IPAddress_ID(host)], [])
+    else:
+        checkable = filter(is_checkable, names.get_values_for_type(x509.DNSName))
+        verify_service_identity([DNSPattern.from_bytes(name.encode()) for name in checkable], [DNS_ID(host)], [])
