@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import partial, wraps
 from math import inf
 from secrets import SystemRandom
 from typing import Any, Final
@@ -19,10 +19,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from twisted_kv.access import refusals
 from twisted_kv.access.control import AccessControl, Login
-from twisted_kv.access.roles import SERVERS, CallerRole, RolePermissions, is_admin_call, role_of
+from twisted_kv.access.revocations import InvalidLogin
+from twisted_kv.access.roles import SERVERS, WAITING_CALLS, CallerRole, RolePermissions, is_admin_call, role_of
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.credentials import LOGIN, PROVE
@@ -155,7 +157,7 @@ class ConnectionPermissions:
             return None
         if name == RELAY:
             return self._authenticator.limit(permissions, partial(self._relay, permissions, handler))
-        handler = self._with_logged_refusals(handler)
+        handler = self._guarded(name, self._with_logged_refusals(handler))
         if permissions.role in SERVERS:
             self._handlers_for_server[name] = handler
         return self._authenticator.limit(permissions, handler)
@@ -169,15 +171,40 @@ class ConnectionPermissions:
         plain: Callable[..., Any] | None = self._find_permitted(
             self._permissions, self._permissions.plain_function, name
         )
-        if plain is not None and self._permissions.caller is not None:
-            self._access.admit(self._permissions.caller)
-        return plain
+        if plain is None or self._permissions.caller is None:
+            return plain
+        self._access.admit(self._permissions.caller)
+        return self._guarded(name, plain)
+
+    def _guarded(self, name: str, call: Callable[..., Deferred[Any]]) -> Callable[..., Deferred[Any]]:
+        """Make a waiting call close the connection when the password becomes invalid.
+
+        Other calls complete, so that a user who changes their own password gets the response.
+        """
+        if name not in WAITING_CALLS or (login := self._accepted_login) is None:
+            return call
+
+        def on_failed(failure: Failure) -> Failure:
+            if isinstance(failure.value, InvalidLogin):
+                raise self._end_login(login)
+            return failure
+
+        @wraps(call)
+        def guarded(*args: Any, **kwargs: Any) -> Deferred[Any]:
+            return self._access.revocations.guard(login, call(*args, **kwargs)).addErrback(on_failed)
+
+        return guarded
+
+    def _end_login(self, login: Login) -> KVError:
+        """Close the connection, so that a client with the new password reconnects. Returns the error for the call."""
+        self._connection.cut(f"user {login.name} was removed or has a new password")
+        return NotAuthorized(LOGIN_FAILED)
 
     def _relay(self, permissions: RolePermissions, relay: Handler, body: bytes) -> Deferred[bytes]:
         """Handle RELAY: refuse and log the request inside like a direct one, and name its sender."""
         request = _decode_relay(body)
         self._find_permitted(permissions, permissions.handler, request.verb)
-        return relay(RELAYS.encode(replace(request, sender=permissions.sender)))
+        return self._guarded(request.verb, relay)(RELAYS.encode(replace(request, sender=permissions.sender)))
 
     def _accept_certificate(self) -> None:
         if (identity := self._access.identity_of(self._connection.transport)) is None:
@@ -272,9 +299,7 @@ class ConnectionPermissions:
 
     def _find_permitted(self, permissions: RolePermissions, find: Callable[[str], Any], name: str) -> Any:
         if (login := self._accepted_login) is not None and self._must_reconnect(login):
-            # A client that knows the new secret connects again.
-            self._connection.cut(f"user {login.name} was removed or has a new password")
-            raise NotAuthorized(LOGIN_FAILED)
+            raise self._end_login(login)
         try:
             found = find(name)
         except NotAuthorized as error:

@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.access import refusals
 from twisted_kv.access.login_throttle import LoginThrottle
+from twisted_kv.access.revocations import Revocations
 from twisted_kv.errors import NotAuthorized, Overloaded
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.users import (
@@ -84,6 +85,7 @@ class AccessControl:
     Attributes:
         users: returns the current table of users. The server sets it.
         wall_time: returns the Unix time, for grace periods.
+        revocations: ends waiting calls when their clients lose access. The server checks it regularly.
     """
 
     def __init__(
@@ -95,6 +97,7 @@ class AccessControl:
         self.refusal_counters = refusals.RefusalCounters(security)
         self.throttle = LoginThrottle(reactor)
         self.logger = RateLimitedLogger(reactor)
+        self.revocations = Revocations(self)
         self._security = security
         rate = None if security is None else requests_per_second
         self._request_limits = None if rate is None else TokenBuckets(reactor, rate, rate)

@@ -126,6 +126,9 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
 }
 """Verb or plain name → roles that may call it. A user who is an administrator also has the role ADMIN."""
 
+WAITING_CALLS: Final = frozenset({protocol.KV_WATCH, "watch"})
+"""The long polls for data, on which Clerks build all waiting. The group ends them when a permission is removed."""
+
 _COMMANDS_WITH_CALLER: Final[Mapping[str, Codec[Any]]] = {
     protocol.KV_WRITE: WRITES,
     protocol.KV_READ: READS,

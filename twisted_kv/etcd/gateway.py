@@ -8,12 +8,14 @@ import zlib
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import cache, partial
 from math import ceil
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
+from twisted_kv.access.control import Login
 from twisted_kv.access.etcd_tokens import EtcdTokens
+from twisted_kv.access.revocations import InvalidLogin
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded, Reason, Unavailable, WrongType, reason_of
@@ -22,6 +24,7 @@ from twisted_kv.etcd.errors import (
     COMPACTED,
     FUTURE_REVISION,
     INVALID,
+    INVALID_TOKEN,
     LEASE_EXISTS,
     LOGIN_FAILED,
     NO_AUTHENTICATION,
@@ -37,7 +40,7 @@ from twisted_kv.etcd.errors import (
     unsupported,
 )
 from twisted_kv.etcd.leader_probe import PROBE_SECONDS
-from twisted_kv.etcd.lock_calls import LockCalls
+from twisted_kv.etcd.lock_calls import WAITING_CALLS, LockCalls
 from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, many, message, to_json
 from twisted_kv.etcd.operations import NOTHING_KEPT, EtcdOperation, Present, RangeRequest, if_unchanged
 from twisted_kv.etcd.ranges import read_pages, read_request
@@ -57,6 +60,9 @@ from twisted_kv.state_machine.transactions import (
     Step,
     TransactionResult,
 )
+from twisted_kv.state_machine.users import ANONYMOUS, Users
+
+T = TypeVar("T")
 
 VERSION: Final = "3.5.13"
 """The version of etcd whose calls these are. Clients choose paths and features by it: Kubernetes uses requests for
@@ -71,6 +77,8 @@ WATCH_HEALTH: Final = "/v3/maintenance/health/watch"
 """A stream that needs no authentication."""
 HASHED_KEYS: Final = 100
 """So many keys are in memory at a time for a checksum."""
+NO_LOGIN: Final = Login(ANONYMOUS)
+"""The login of a call that needs no authentication."""
 
 
 class Asked(NamedTuple):
@@ -78,20 +86,25 @@ class Asked(NamedTuple):
 
     Attributes:
         fields: of its message.
-        caller: the user (state_machine/users).
+        login: the authenticated client.
         url: of this server, as the client has reached it.
         place: the address of the client, for limits.
     """
 
     fields: Fields
-    caller: str = ""
+    login: Login = NO_LOGIN
     url: str = ""
     place: str = ""
+
+    @property
+    def caller(self) -> str:
+        """The user (state_machine/users)."""
+        return self.login.caller
 
 
 Call = Callable[[Asked], Coroutine[Any, Any, dict[str, Any]]]
 Stream = Callable[[Asked, Send], Coroutine[Any, Any, None]]
-TwoWayStream = Callable[[str, Receive, Send], Coroutine[Any, Any, None]]
+TwoWayStream = Callable[[Asked, Receive, Send], Coroutine[Any, Any, None]]
 
 
 class Gateway:
@@ -136,18 +149,18 @@ class Gateway:
             "/v3/maintenance/defragment": self._defragment,
             **dict.fromkeys(("/v3/maintenance/hash", "/v3/maintenance/hashkv"), self._hash),
         }
-        locks = LockCalls(store, self._header)
-        for path, call in locks.calls.items():
-            self.calls[path] = partial(_call_as, call)
+        self._locks = LockCalls(store, self._header)
+        for path, call in self._locks.calls.items():
+            self.calls[path] = partial(self._wait_in_queue if path in WAITING_CALLS else _call_as, call)
         for path, user_call in UserCalls(store.space, self._access, admin_of).calls.items():
             self.calls[path] = partial(self._call_with_header, user_call)
         self.two_way_streams: Mapping[str, TwoWayStream] = {
-            "/v3/watch": lambda caller, receive, send: WatchStream(store, caller, self._header, send).serve(receive),
+            "/v3/watch": self._watch_many,
             KEEP_ALIVE: self._keep_all_alive,
         }
         self.streams: Mapping[str, Stream] = {
-            "/v3/watch": lambda asked, send: serve_watch(store, asked.caller, asked.fields, self._header, send),
-            "/v3/election/observe": lambda asked, send: locks.observe(asked.caller, asked.fields, send),
+            "/v3/watch": self._watch_one,
+            "/v3/election/observe": self._observe,
             WATCH_HEALTH: self._watch_health,
         }
         self.public_calls: Mapping[str, Call] = {
@@ -175,6 +188,48 @@ class Gateway:
         """
         space = f"{self._store.cluster}/{self._store.space.prefix}"
         return message(cluster_id=_number_of(space), member_id=_number_of(f"{space}/{self._member}"), revision=revision)
+
+    # ── calls that wait ────────────────────────────────────────────────────────────────────────────
+
+    async def _guard(
+        self, asked: Asked, call: Coroutine[Any, Any, T], is_permitted: Callable[[Users], bool] = lambda users: True
+    ) -> T:
+        """Run a call until it completes or its client loses access. Read permissions are checked by the group."""
+        try:
+            return await self._access.revocations.guard(asked.login, Deferred.fromCoroutine(call), is_permitted)
+        except InvalidLogin:
+            raise EtcdError(*INVALID_TOKEN) from None
+
+    def _guard_messages(self, asked: Asked, send: Send) -> Send:
+        """Return a function that sends messages only while the login is valid."""
+
+        async def guarded(answer: dict[str, Any]) -> None:
+            if not self._access.is_valid(asked.login):
+                raise EtcdError(*INVALID_TOKEN)
+            await send(answer)
+
+        return guarded
+
+    async def _watch_one(self, asked: Asked, send: Send) -> None:
+        send = self._guard_messages(asked, send)
+        await self._guard(asked, serve_watch(self._store, asked.caller, asked.fields, self._header, send))
+
+    async def _watch_many(self, asked: Asked, receive: Receive, send: Send) -> None:
+        stream = WatchStream(self._store, asked.caller, self._header, self._guard_messages(asked, send))
+        await self._guard(asked, stream.serve(receive))
+
+    async def _observe(self, asked: Asked, send: Send) -> None:
+        await self._guard(asked, self._locks.observe(asked.caller, asked.fields, self._guard_messages(asked, send)))
+
+    async def _wait_in_queue(
+        self, call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked
+    ) -> dict[str, Any]:
+        may_wait = partial(self._locks.may_wait, caller=asked.caller, asked=asked.fields)
+        return await self._guard(asked, _call_as(call, asked), may_wait)
+
+    async def _keep_all_alive(self, asked: Asked, receive: Receive, send: Send) -> None:
+        renewing = self._renew_all(asked, receive, self._guard_messages(asked, send))
+        await self._guard(asked, renewing, partial(self._store.may_change_leases, caller=asked.caller))
 
     # ── keys ───────────────────────────────────────────────────────────────────────────────────────
 
@@ -247,10 +302,10 @@ class Gateway:
         ttl_ms = await self._store.change_lease(asked.caller, LeaseChange("renew", lease)) if lease > 0 else None
         return {"header": await self._known_header()} | message(ID=lease, TTL=ceil((ttl_ms or 0) / 1000))
 
-    async def _keep_all_alive(self, caller: str, receive: Receive, send: Send) -> None:
+    async def _renew_all(self, asked: Asked, receive: Receive, send: Send) -> None:
         """Renew the leases of a client. Those that wait are renewed together: each needs an entry in the log."""
         while requests := await receive():
-            renewals = [Deferred.fromCoroutine(self._keep_alive(Asked(fields, caller))) for fields in requests]
+            renewals = [Deferred.fromCoroutine(self._keep_alive(Asked(fields, asked.login))) for fields in requests]
             for answer in await gather(renewals):
                 await send(answer)
 

@@ -37,6 +37,7 @@ from twisted_kv.etcd.errors import (
     DEADLINE_EXCEEDED,
     EXHAUSTED,
     INTERNAL,
+    INVALID_TOKEN,
     OK,
     STOPPED,
     TOO_LARGE,
@@ -46,7 +47,7 @@ from twisted_kv.etcd.errors import (
     translated,
     unsupported,
 )
-from twisted_kv.etcd.gateway import RANGE, WATCH_HEALTH, Asked, Gateway
+from twisted_kv.etcd.gateway import NO_LOGIN, RANGE, WATCH_HEALTH, Asked, Gateway
 from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.etcd.messages import Fields
@@ -359,11 +360,12 @@ class GrpcCall:
         if needs_leader:
             gateway.leader.check()
         if path in gateway.two_way_streams:
-            stream = gateway.two_way_streams[path](
-                asked.caller, partial(self._receive_in_turn, asked.caller), self.send
-            )
+            stream = gateway.two_way_streams[path](asked, partial(self._receive_in_turn, asked.caller), self.send)
         else:
             asked = asked._replace(fields=await self._receive_only_request())
+            # A client can send the request long after the headers.
+            if not self._connection.listener.access.is_valid(asked.login):
+                raise EtcdError(*INVALID_TOKEN)
             if path not in gateway.streams:
                 call = gateway.calls.get(path) or gateway.public_calls[path]
                 # A write goes on, since it may take effect.
@@ -409,13 +411,13 @@ class GrpcCall:
         if gateway is None:
             raise EtcdError(*STOPPED)  # after "no leader", clients would end their watches
         token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
-        caller, is_public = "", self._method.path in (*gateway.public_calls, WATCH_HEALTH)
+        login, is_public = NO_LOGIN, self._method.path in (*gateway.public_calls, WATCH_HEALTH)
         with suppress(EtcdError) if is_public else nullcontext():
-            identify = connection.listener.caller_of if is_public else connection.listener.admit
-            caller, self._is_known = identify(token, connection.transport), True
+            identify = connection.listener.login_of if is_public else connection.listener.admit
+            login, self._is_known = identify(token, connection.transport), True
         self._admit(CALL_BYTES + sum(len(name) + len(value) for name, value in headers.items()))
         url = connection.url_for(headers.get(b":authority", b"").decode("latin-1"))
-        return gateway, Asked(Fields({}), caller, url, connection.place)
+        return gateway, Asked(Fields({}), NO_LOGIN if is_public else login, url, connection.place)
 
     async def _handle(self, handler: Awaitable[Any]) -> Any:
         self._connection.count_handlers(1)

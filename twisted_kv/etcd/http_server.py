@@ -22,7 +22,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 from zope.interface import implementer
 
-from twisted_kv.access.control import AccessControl
+from twisted_kv.access.control import AccessControl, Login
 from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import (
@@ -36,7 +36,7 @@ from twisted_kv.etcd.errors import (
     translated,
     unsupported,
 )
-from twisted_kv.etcd.gateway import KEEP_ALIVE, RANGE, VERSION, Asked, Gateway, Stream
+from twisted_kv.etcd.gateway import KEEP_ALIVE, NO_LOGIN, RANGE, VERSION, Asked, Gateway, Stream
 from twisted_kv.etcd.leader_probe import LeaderProbe
 from twisted_kv.etcd.messages import append_json, parse
 from twisted_kv.memory.request_memory import request_memory
@@ -84,11 +84,11 @@ class IListener(Protocol):
     def gateway(self) -> Gateway | None:
         """The handlers of the calls; None unless the server runs."""
 
-    def caller_of(self, token: str, transport: Any) -> str:
-        """Return the user who makes a call (state_machine/users); raises EtcdError."""
+    def login_of(self, token: str, transport: Any) -> Login:
+        """Return the login of a call; raises EtcdError."""
 
-    def admit(self, token: str, transport: Any) -> str:
-        """As ``caller_of``, for a call that counts towards the limit of its user."""
+    def admit(self, token: str, transport: Any) -> Login:
+        """As ``login_of``, for a call that counts towards the limit of its user."""
 
     def count_call(self, api: str, code: int) -> None:
         """Count a call that has ended, with its code of gRPC."""
@@ -136,7 +136,7 @@ class EtcdRequest(PlainRequest):
 
     def _is_known(self) -> bool:
         try:
-            self._listener.caller_of(*_credentials_of(self))
+            self._listener.login_of(*_credentials_of(self))
         except EtcdError:
             return False
         return True
@@ -265,7 +265,7 @@ class Calls(Resource):
         return await self._find_call(request, path, gateway)
 
     async def _find_call(self, request: Request, path: str, gateway: Gateway) -> HttpAnswer | None:
-        asked = Asked(parse(_body_of(request)), "", _url_of(request), client_network(request.getClientAddress()))
+        asked = Asked(parse(_body_of(request)), NO_LOGIN, _url_of(request), client_network(request.getClientAddress()))
         needs_leader = header_text(request, "grpc-metadata-hasleader") == "true"
         if needs_leader:
             gateway.leader.check()
@@ -276,7 +276,7 @@ class Calls(Resource):
             if path.startswith(OTHER_SERVICES):
                 raise unsupported(path)
             return NOT_FOUND
-        asked = asked._replace(caller=self.listener.admit(*_credentials_of(request)))
+        asked = asked._replace(login=self.listener.admit(*_credentials_of(request)))
         if call is not None:
             answer = await (
                 gateway.leader.run_with_leader(call(asked)) if needs_leader and path == RANGE else call(asked)

@@ -44,9 +44,12 @@ from twisted_kv.state_machine.transactions import (
     Transaction,
     TransactionResult,
 )
+from twisted_kv.state_machine.users import Users
 
 LEASE_SECONDS: Final = 60
 """Of who brings no lease. It is not renewed."""
+
+WAITING_CALLS: Final = ("/v3/lock/lock", "/v3/election/campaign")
 
 Header = Callable[[int], dict[str, int]]
 
@@ -95,6 +98,11 @@ class LockCalls:
     async def observe(self, caller: str, asked: Fields, send: Send) -> None:
         """Send each value of each leader, from the present one on."""
         await _with_errors(partial(self._observe, send=send), caller, asked)
+
+    def may_wait(self, users: Users, caller: str, asked: Fields) -> bool:
+        """Return whether the caller may read the queue of a request, and write its own key in it."""
+        prefix, lease = self._bounds(asked)[0], asked.number("lease")
+        return users.may_read(caller, prefix) and users.may_write(caller, f"{prefix}{lease:x}" if lease else prefix)
 
     # ── locks ──────────────────────────────────────────────────────────────────────────────────────
 

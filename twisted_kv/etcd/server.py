@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IProtocol
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from twisted_kv.access.control import AccessControl
+from twisted_kv.access.control import AccessControl, Login
 from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
@@ -106,15 +106,15 @@ class EtcdServer:
         """The number of open connections."""
         return len(self._factory.protocols)
 
-    def caller_of(self, token: str, transport: Any) -> str:
-        """Return the user who makes a call with this token, which may be empty or follow "Bearer".
+    def login_of(self, token: str, transport: Any) -> Login:
+        """Return the login of a call with this token, which may be empty or follow "Bearer".
 
         Raises:
             EtcdError: the client must authenticate first.
         """
         try:
             if token and self.access.is_enabled:
-                return self._tokens.find(token.rpartition(" ")[2], transport).caller
+                return self._tokens.find(token.rpartition(" ")[2], transport)
             login = self.access.certified(transport)
         except Overloaded:
             raise EtcdError(*TOO_MANY_REQUESTS) from None
@@ -122,18 +122,18 @@ class EtcdServer:
             raise EtcdError(*(INVALID_TOKEN if isinstance(error, NotAuthorized) else NO_LEADER)) from None
         if login is None:
             raise EtcdError(*NO_USER)
-        return login.caller
+        return login
 
-    def admit(self, token: str, transport: Any) -> str:
-        """As ``caller_of``, but count the call, and refuse it if its user has made too many."""
+    def admit(self, token: str, transport: Any) -> Login:
+        """As ``login_of``, but count the call, and refuse it if its user has made too many."""
         try:
-            caller = self.caller_of(token, transport)
+            login = self.login_of(token, transport)
         except EtcdError:
             self.access.count_unknown()
             raise
-        if self.access.retry_after(caller):
+        if self.access.retry_after(login.caller):
             raise EtcdError(*TOO_MANY_REQUESTS)
-        return caller
+        return login
 
     def count_call(self, api: str, code: int) -> None:
         """Count a call that has ended."""

@@ -161,10 +161,15 @@ class EtcdStore:
         The key that is sent with it selects the shard, and the caller must have the right to write it.
         """
         await self._start()
-        user = self._users().find_user(caller)
-        writes = () if user is None else user.writes
-        key = next((prefix for prefix in writes if prefix.startswith(self.space.prefix)), self.space.prefix)
-        return await self._clerk_of(caller).router.change_lease(key, change)
+        return await self._clerk_of(caller).router.change_lease(self._lease_key(self._users(), caller), change)
+
+    def may_change_leases(self, users: Users, caller: str) -> bool:
+        """Return whether the caller may write any key of the space."""
+        return users.may_write(caller, self._lease_key(users, caller))
+
+    def _lease_key(self, users: Users, caller: str) -> str:
+        writes = users.prefixes_to_write(caller)
+        return next((prefix for prefix in writes if prefix.startswith(self.space.prefix)), self.space.prefix)
 
     async def next_changes(
         self, caller: str, bounds: KeyRange, revision: int, key: str = "", waits: bool = True

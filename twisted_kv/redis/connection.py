@@ -25,6 +25,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from twisted_kv.access.control import Login
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.memory.request_memory import request_memory
@@ -35,6 +36,7 @@ from twisted_kv.redis.replies import RedisError, Reply, Shaped, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import RedisClient, RedisListener
 from twisted_kv.scheduling.twisted_internals import early_writer
+from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.tcp_options import set_tcp_options
@@ -64,6 +66,8 @@ DRAIN_POLL_SECONDS: Final = 0.02
 class RedisConnection(Protocol):
     """Reads the requests of one client, has them executed, and writes the replies.
 
+    It is an IHolder (access/revocations): a client that loses its access is disconnected, so that it logs in again.
+
     Attributes:
         size: the bytes of its requests that are not executed yet.
     """
@@ -89,6 +93,15 @@ class RedisConnection(Protocol):
     def is_receiving(self) -> bool:
         """Whether it waits for the rest of a request."""
         return not self.is_serving and self._parser.size > 0
+
+    @property
+    def login(self) -> Login | None:
+        """The client's current login."""
+        return self.client.login
+
+    def is_permitted(self, users: Users) -> bool:
+        """Return whether this user table permits what the client is waiting for."""
+        return self.client.may_keep_waiting(users)
 
     def connectionMade(self) -> None:
         listener, transport = self._listener, self.transport
@@ -171,7 +184,7 @@ class RedisConnection(Protocol):
         self.transport.abortConnection()
         self._count_size()
 
-    def finish(self) -> None:
+    def end(self) -> None:
         """Begin no further command, and close after the replies. Repeat this: only an unserved wait can be ended."""
         client = self.client
         client.is_leaving = True
@@ -345,12 +358,14 @@ class RedisFactory(Factory):
             oldest.cut()
         self._connections[connection.client.id] = connection
         self.listener.clients[connection.client.id] = connection.client
+        self.listener.access.revocations.add(connection)
         return True
 
     def remove(self, connection: RedisConnection) -> None:
         """Remove a connection, if it was added."""
         self._connections.pop(connection.client.id, None)
         self.listener.clients.pop(connection.client.id, None)
+        self.listener.access.revocations.discard(connection)
 
     def cut_largest(self) -> None:
         """Cut the connection with the most requests that wait, but let requests of ordinary size finish.
@@ -408,7 +423,7 @@ class RedisFactory(Factory):
             left := {id_: each for id_, each in left.items() if id_ in self._connections}
         ) and clock.seconds() < deadline:
             for connection in left.values():
-                connection.finish()
+                connection.end()
             await deferLater(clock, DRAIN_POLL_SECONDS)
 
     def cut_all(self) -> None:

@@ -98,11 +98,13 @@ async def _execute_blocking(client: RedisClient, store: RedisStore, job: QueuedC
         (reply,) = replies = await store.execute([QueuedCommand(_try_before_waiting, (job,), job.keys)])
         if type(reply) is not Blocked:
             return replies
-        client.waiter = waiter = client.listener.shared.waiters.add(store, reply)
+        client.waiter = waiter = client.listener.shared.waiters.add(store, reply, client.has_valid_login)
+        # The keys of the job include the destination of a move. A job that finds its own keys lists only the prefix.
+        client.written_keys = () if reply.only_reads else {*reply.keys, *job.keys} - {client.prefix}
         client.on_waiting()
         return await waiter.done
     finally:
-        client.is_blocked, client.waiter = False, None
+        client.is_blocked, client.waiter, client.written_keys = False, None, ()
 
 
 def _try_before_waiting(view: View, job: QueuedCommand) -> Reply:

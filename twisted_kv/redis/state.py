@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from twisted.internet.defer import Deferred
@@ -11,6 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.access.control import AccessControl, Login
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
 from twisted_kv.redis.cursors import Cursors
+from twisted_kv.redis.execution.channels import SWITCH_CHANNEL
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.listeners import ListenerAddress, Listeners
 from twisted_kv.redis.execution.shared import SharedParts
@@ -20,6 +21,7 @@ from twisted_kv.redis.lua.processes import LoadedScripts, LuaProcesses
 from twisted_kv.redis.replies import RedisError, Reply
 from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis_values.stored_keys import PREFIXES
+from twisted_kv.state_machine.users import Users
 
 
 @dataclass
@@ -91,6 +93,7 @@ class RedisClient:
         named_master: the name by which it has last asked for the master, and the address that it knows.
         is_blocked: whether a blocking command is under way.
         waiter: of that command, if it has found nothing.
+        written_keys: the keys that the waiting command needs permission to write.
         replies_to_skip: as CLIENT REPLY has asked; can be infinite.
         is_cut_last: whether others are cut first if too many requests wait.
         has_ended: whether it has closed its connection, or at least its sending half.
@@ -115,6 +118,7 @@ class RedisClient:
     named_master: tuple[bytes, ListenerAddress] | None = None
     is_blocked: bool = False
     waiter: Waiter | None = None
+    written_keys: Collection[str] = ()
     replies_to_skip: float = 0
     is_cut_last: bool = False
     has_ended: bool = False
@@ -137,8 +141,19 @@ class RedisClient:
 
     def may_read(self, key: str) -> bool:
         """Return whether its user may read a stored key, as far as this server knows."""
-        access = self.listener.access
-        return self.login is not None and access.is_valid(self.login) and access.users().may_read(self.caller, key)
+        return self.has_valid_login() and self.listener.access.users().may_read(self.caller, key)
+
+    def has_valid_login(self) -> bool:
+        """Return whether it has authenticated, with a password or certificate that is still valid."""
+        return self.login is not None and self.listener.access.is_valid(self.login)
+
+    def may_keep_waiting(self, users: Users) -> bool:
+        """Return whether this user table permits its subscriptions and its blocking command."""
+        read = [] if self.waiter is None else [*self.waiter.blocked.keys]
+        for kind, names in self.subscriptions.items():
+            read += [self.listener.shared.channels.key_of(kind, name) for name in names if name != SWITCH_CHANNEL]
+        may_read = all(users.may_read(self.caller, key) for key in read)
+        return may_read and all(users.may_write(self.caller, key) for key in self.written_keys)
 
     def refuse_unknown(self) -> RedisError:
         """Return the error for a command before it has authenticated."""

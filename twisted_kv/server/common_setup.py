@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from twisted_kv.access import revocations
 from twisted_kv.access.control import AccessControl
 from twisted_kv.adapters.steady_clock import with_steady_timers
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.member import Member
+from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
 from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
@@ -77,6 +79,7 @@ class CommonSetup:
         self.network = network = make_network(settings, reactor)
         security: Any = network.security
         self.access = AccessControl(reactor, security, settings.requests_per_second)
+        self._access_checks = Periodic(reactor, revocations.CHECK_SECONDS, self.access.revocations.check)
         self.web: WebSetup | None = None
         if settings.web is not None or monitor is not None:
             from twisted_kv.server import web_setup
@@ -111,6 +114,8 @@ class CommonSetup:
 
     def listen(self, port: Any) -> Deferred[None]:
         """Start the optional listeners, one after the other."""
+        if self.access.is_enabled:
+            self._access_checks.start()
 
         async def listen() -> None:
             if self.web is not None:
@@ -135,4 +140,5 @@ class CommonSetup:
 
     def close(self) -> Deferred[None]:
         """Stop the optional listeners."""
+        self._access_checks.stop()
         return close_in_order(*[each.close for each in (self.web, *self.front_ends) if each is not None])

@@ -8,8 +8,8 @@ from typing import Final
 
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.redis.commands.discovery_commands import SWITCH_CHANNEL, follow_master
-from twisted_kv.redis.execution.channels import PATTERN, PLAIN, SHARDED, key_of_channel
+from twisted_kv.redis.commands.discovery_commands import follow_master
+from twisted_kv.redis.execution.channels import PATTERN, PLAIN, SHARDED, SWITCH_CHANNEL, key_of_channel
 from twisted_kv.redis.execution.jobs import Command
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.patterns import Pattern

@@ -61,6 +61,8 @@ async def auth(client: RedisClient, *words: bytes) -> Reply:
         if access.is_enabled:
             texts = name.decode(errors="replace"), secret.decode(errors="surrogateescape")
             client.login = await access.log_in("redis", client_network(client.peer), *texts)
+            # RESP3 lets a subscriber change its user. It must not stay subscribed without receiving messages.
+            client.is_leaving |= not client.may_keep_waiting(access.users())
         elif name != DEFAULT_USER:
             raise RedisError(WRONG_SECRET)
     except NotAuthorized:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from twisted_kv.errors import Unavailable
 from twisted_kv.redis.commands.client_commands import host_and_port
-from twisted_kv.redis.execution.channels import PLAIN
+from twisted_kv.redis.execution.channels import PLAIN, SWITCH_CHANNEL
 from twisted_kv.redis.execution.listeners import ListenerAddress
 from twisted_kv.redis.replies import NO_ARRAY, Reply, Shaped, Text
 from twisted_kv.redis.state import RedisClient, RedisListener
@@ -24,7 +24,6 @@ SLOTS: Final = 16_384
 MASTER_NAME: Final = b"mymaster"
 """The name in the list of masters. A command that takes a name accepts any."""
 NAME_BYTES_MAX: Final = 1024
-SWITCH_CHANNEL: Final = b"+switch-master"
 FOLLOW_SECONDS: Final = 0.5
 
 

@@ -147,7 +147,7 @@ def xread(client: RedisClient, view: View, *words: bytes) -> Reply:
         found = ((key, *Stream(view, key).after(id_, count)) for key, id_ in after if only in (None, key))
         return read_reply(entries for entries in found if entries[1])
 
-    return read(view) or (NO_ARRAY if seconds is None else Blocked(keys, STREAM, read, seconds))
+    return read(view) or (NO_ARRAY if seconds is None else Blocked(keys, STREAM, read, seconds, only_reads=True))
 
 
 def xsetid(view: View, key: str, last: bytes, *words: bytes) -> Reply:

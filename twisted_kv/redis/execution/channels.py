@@ -36,6 +36,8 @@ PLAIN: Final = ""
 PATTERN: Final = "p"
 SHARDED: Final = "s"
 """The kinds of subscriptions. Each is the letter with which its commands and replies begin."""
+SWITCH_CHANNEL: Final = b"+switch-master"
+"""The channel of Sentinel's announcements, which needs no permission."""
 
 _ROWS: Final = msgspec.msgpack.Decoder(tuple[bytes, list[tuple[int, str, bytes]]])
 """The listener that has published, and for each message its number in the transaction, its kind and its content."""
@@ -107,6 +109,10 @@ class Channels:
             del by_name[name]
             if kind == PATTERN:
                 del self._patterns[name]
+
+    def key_of(self, kind: str, name: bytes) -> str:
+        """Return the stored key that a subscriber must be permitted to read, for a subscription that was added."""
+        return key_of_channel(self._patterns[name].prefix if kind == PATTERN else name)
 
     def receivers(self, kind: str, channel: bytes) -> list[tuple[ISubscriber, list[Reply]]]:
         """Return the subscribers of a channel that may read it."""

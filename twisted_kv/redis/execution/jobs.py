@@ -71,6 +71,7 @@ class Blocked(NamedTuple):
         seconds: its timeout; 0: none.
         in_multi: its reply within a MULTI, where no command waits.
         needs_keys: whether ``take`` is also called for a key that is gone or has another type.
+        only_reads: whether the command needs no write permission.
     """
 
     keys: Sequence[str]
@@ -79,6 +80,7 @@ class Blocked(NamedTuple):
     seconds: float
     in_multi: Reply = NO_ARRAY
     needs_keys: bool = False
+    only_reads: bool = False
 
 
 class QueuedCommand:

@@ -67,6 +67,7 @@ class Waiter:
     Attributes:
         reply: what it gets if the transaction that is under way succeeds; None: no transaction serves it.
         stalled_at: when its command has made a batch wait, so that no shared batch serves it again; 0: never.
+        has_access: returns whether its login is still valid. If not, it is skipped until its connection is closed.
         is_overdue: whether its timeout has passed.
         is_gone: whether it waits no longer.
         done: fires with a list of its reply, as ``RedisStore.execute``; it can be cancelled.
@@ -80,6 +81,7 @@ class Waiter:
         self.arrival = arrival
         self.reply: Reply = None
         self.stalled_at = 0
+        self.has_access: Callable[[], bool] = lambda: True
         self.is_overdue = self.is_gone = False
         self.timeout: IDelayedCall | None = None
         self.done: Deferred[list[Reply]] = Deferred(lambda _: on_cancelled(self))
@@ -107,11 +109,12 @@ class Waiters:
         self.by_key: dict[str, dict[Waiter, None]] = {}
         self.count = 0
 
-    def add(self, store: IUserStore, blocked: Blocked) -> Waiter:
+    def add(self, store: IUserStore, blocked: Blocked, has_access: Callable[[], bool]) -> Waiter:
         """Return the waiter for a command that has found nothing."""
         if len(self.by_key) + len({*blocked.keys} - self.by_key.keys()) > KEYS_MAX:
             raise RedisError(f"ERR the clients of a server can wait for at most {KEYS_MAX} keys")
         waiter = Waiter(store, blocked, self._background.now(), self._on_cancelled)
+        waiter.has_access = has_access
         if blocked.seconds:
             waiter.timeout = self._background.clock.callLater(blocked.seconds, self._on_timeout, waiter)
         self.count += 1
@@ -167,6 +170,8 @@ class Waiters:
                 return
             is_absent = item is None or item.kind != kind
             if waiter.is_gone or (is_absent and not waiter.blocked.needs_keys) or waiter in view.served:
+                continue
+            if not waiter.has_access():
                 continue
             is_first = kind == "stream" or item.roots[0].size > ahead + self._count_elsewhere(key, waiter)
             is_free = waiter.store is store and waiter.reply is None and not (waiter.stalled_at and view.is_shared)
