@@ -124,15 +124,22 @@ FULL_TEXT: Final = (
     "(--memory-max)"
 )
 """It is stored in sessions, so it must never change."""
+DISK_LIMIT_BYTES: Final = 1
+"""Logged in place of the memory limit when the disks make a group full. No server has such a memory limit."""
+DISK_FULL_TEXT: Final = (
+    "group {gid} is full: its servers' disks are almost out of space. Delete keys, free up disk space, or add a group "
+    "or a host"
+)
+"""Clients show this instead of a FULL_TEXT with that limit."""
 USAGE_ADVICE: Final = "; twisted-kv usage shows the largest prefixes"
 """Clients append this to FULL_TEXT."""
 _FULL: Final = re.compile(r"group (\d+) is full: ")
 
 
 class GroupFull(Unavailable):
-    """The write was not executed because the key's group does not have enough memory left.
+    """The write was not executed because the key's group does not have enough memory or disk space left.
 
-    Reads and deletions still work. The same call will succeed once the group has enough free memory.
+    Reads and deletions still work. The same call will succeed once the group has room again.
     """
 
     @property
@@ -237,7 +244,9 @@ def by_name(name: str, text: str) -> KVError:
     >>> by_name("KeyTooLong", "5000 bytes")
     KeyTooLong('5000 bytes')
     """
-    if name == "Unavailable" and _FULL.match(text):  # servers send the name that older clients know
+    if name == "Unavailable" and (full := _FULL.match(text)):  # servers send the name that older clients know
+        if text.startswith(FULL_TEXT.format(gid=full[1], mib=DISK_LIMIT_BYTES >> 20)):
+            text = DISK_FULL_TEXT.format(gid=full[1])
         return GroupFull(text if USAGE_ADVICE in text else text + USAGE_ADVICE)
     return _BY_NAME.get(name, KVError)(text)
 

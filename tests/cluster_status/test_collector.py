@@ -9,9 +9,10 @@ from twisted.python.failure import Failure
 
 from twisted_kv.cluster_status.availability import outage_text
 from twisted_kv.cluster_status.collector import RATE_SECONDS, StatusCollector, cluster_status
+from twisted_kv.cluster_status.problems import Severity, warning_lines, worst_severity
 from twisted_kv.cluster_status.query import RETRY_SECONDS
 from twisted_kv.cluster_status.report import ClusterReport, Outage, from_plain, to_plain
-from twisted_kv.errors import CommandRefused
+from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.interfaces import NotSent
 
 PEERS = {1: "c1", 2: "c2", 3: "c3"}
@@ -82,6 +83,31 @@ def test_full_disks_are_reported() -> None:
     status: dict[str, Any] = servers.statuses["a"]
     status["disk_full"] = True
     assert servers.status("c1")["without_room"] == [{"group": 100, "node": 2}]
+
+
+@pytest.mark.parametrize("problem", ["disk_full", "disk_stalled"])
+def test_voters_that_cannot_write_to_their_disks_are_no_majority(problem: str) -> None:
+    """A stalled member ignores messages, so it still names its last leader."""
+    members = {name: {"node": node, "role": "follower", "leader": 3} for node, name in enumerate("abc", 1)}
+    members["c"]["role"] = "leader"
+    servers = FakeServers(c1=controller(1, g100=[*members]), c2=controller(2, g100=[*members]), **members)
+    members["a"][problem] = True
+    assert worst_severity(servers.report("c1")) < Severity.BLOCKED
+    members["b"][problem] = True
+    report = servers.report("c1")
+    assert worst_severity(report) is Severity.OUTAGE
+    assert "group 100 cannot serve: the disks of nodes 1, 2 are full or stalled" in warning_lines(report)
+
+
+def test_a_failed_read_is_an_outage_although_every_server_looks_healthy() -> None:
+    controllers = {name: controller(node, g100=["a"]) for node, name in PEERS.items()}
+    servers = FakeServers(**controllers, a={"node": 1, "role": "leader"})
+    assert worst_severity(servers.report("c1")) < Severity.BLOCKED
+    reports: list[Any] = []
+    collector = StatusCollector(servers, ["c1"], lambda key: fail(Unavailable("no response")))
+    ensureDeferred(collector.collect()).addBoth(reports.append)
+    assert worst_severity(reports[0]) is Severity.OUTAGE
+    assert "shard 0 cannot be read: no response" in warning_lines(reports[0])
 
 
 def test_shards_that_nobody_has_are_reported() -> None:

@@ -49,6 +49,7 @@ def test_every_problem_has_a_message() -> None:
         "moved": [{"group": 7, "node": 3, "endpoint": "tcp:j:1"}],
         "ownerless": 128,
         "gone": {7: [3]},
+        "failed_reads": [{"shards": [1, 2], "error": "no response"}],
         "stalled_moves": [{"waits_for": 8, "data_at": 7, "is_served": True, "can_cancel": True, "shards": [4]}],
         "joining": [
             {"group": 7, "node": 4, "endpoint": "tcp:e:1", "answers": True, "behind": None},
@@ -98,6 +99,7 @@ def test_every_problem_has_a_message() -> None:
         "taken the data over, the recovered group goes on after a minute",
         "shard 4 cannot move to group 8: group 7 continues to serve it. Repair group 8, or cancel the move with "
         "twisted-kv move or twisted-kv leave 8",
+        "shards 1-2 cannot be read: no response",
         "WARNING: group 6 is full, and refuses further data (node 1 has 621 MiB, and can hold 620 MiB within its limit "
         "of 1,024 MiB): delete keys, add a group or a host, or give the servers more memory (--memory-max); "
         "twisted-kv usage shows the largest prefixes",
@@ -116,4 +118,11 @@ def test_every_problem_has_a_message() -> None:
     assert set(found) == set(ClusterReport.__struct_fields__)
     assert {problem.kind for problem in problems(report)} == set(ProblemKind)
     outages = {problem.kind for problem in problems(report) if problem.severity is Severity.OUTAGE}
-    assert outages == {ProblemKind.UNSERVED, ProblemKind.OWNERLESS, ProblemKind.AHEAD, ProblemKind.MEMORY}
+    assert outages == {
+        ProblemKind.UNSERVED,
+        ProblemKind.OWNERLESS,
+        ProblemKind.AHEAD,
+        ProblemKind.MEMORY,
+        ProblemKind.GONE,
+        ProblemKind.FAILED_READS,
+    }

@@ -362,7 +362,7 @@ def test_a_checkpoint_can_be_requested(env, log_bytes_max):
 def test_a_request_during_a_checkpoint_starts_another_one(env):
     env.apply(1, a="1")
     assert env.checkpoints.busy
-    env.checkpoints._log_bytes_max = 1 << 30
+    env.checkpoints._configured_bytes_max = 1 << 30
     env.apply(2, a="2")
     ended = write_up_to(env, 2)
     env.turns()

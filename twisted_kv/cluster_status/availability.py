@@ -1,7 +1,8 @@
 """Finds the groups that cannot serve, full disks, missing addresses, and shards that no group has any more.
 
-A group, or the group of the controllers, can serve if a majority of its voters answer and one of them knows a leader.
-During an election it therefore has no leader for a moment. Groups that left are checked while they are needed.
+A group, or the group of the controllers, can serve if a majority of its voters answer and can write to their disks,
+and one of them knows a leader. During an election it therefore has no leader for a moment. Groups that left are
+checked while they are needed.
 """
 
 from __future__ import annotations
@@ -102,6 +103,9 @@ def _find_outage(name: GroupName, servers: int, members: Members) -> Outage | No
     outage = Outage(name, servers, len(voters), known, needed if needed <= servers // 2 else 0, is_pair)
     if name == "controller" and (rivals := _find_rivals(members)):
         return replace(outage, rivals=rivals)
+    stalled = voters & {member.node for member in members if member.disk_full or member.disk_stalled}
+    if stalled and len(voters - stalled) < needed:
+        return replace(outage, disks=sorted(stalled))
     if voters and not known and (missing := _count_missing(members)):
         return replace(outage, missing=missing)
     waiting = sum(member.unchecked for member in members)
@@ -187,6 +191,10 @@ def outage_text(outage: Outage) -> str:
             "or an earlier recovery of the directory: change nothing, compare the output of twisted-kv -c ENDPOINT "
             "audit for each, and stop the controllers that lack the last changes"
         )
+    if outage.disks:
+        nodes = ", ".join(map(str, outage.disks))
+        disks = f"disks of nodes {nodes} are" if outage.disks[1:] else f"disk of node {nodes} is"
+        return f"{title} cannot serve: the {disks} full or stalled"
     if outage.unchecked:
         return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"
     if outage.missing:

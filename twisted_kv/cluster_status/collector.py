@@ -19,6 +19,7 @@ from twisted_kv.cluster_status.availability import (
 )
 from twisted_kv.cluster_status.hosts import find_hosts
 from twisted_kv.cluster_status.migration_progress import with_rates
+from twisted_kv.cluster_status.problems import Severity, worst_severity
 from twisted_kv.cluster_status.query import (
     RETRY_SECONDS,
     IPlainNetwork,
@@ -31,6 +32,7 @@ from twisted_kv.cluster_status.query import (
     unqueried_members,
     without_former_controllers,
 )
+from twisted_kv.cluster_status.read_check import ReadKey, find_failed_reads
 from twisted_kv.cluster_status.redundancy import find_survived
 from twisted_kv.cluster_status.removed_groups import FREE, NEEDED, removed_group_states
 from twisted_kv.cluster_status.report import (
@@ -59,15 +61,16 @@ _ABOUT_OTHERS: Final = ("config", "earlier", "former", "keepers", "peers", "plac
 
 
 async def cluster_status(
-    network: IPlainNetwork, clock: Any, controllers: Sequence[str], timeout: float
+    network: IPlainNetwork, clock: Any, controllers: Sequence[str], timeout: float, read: ReadKey | None = None
 ) -> ClusterReport:
     """Return the report of a cluster. While shards are moving, this takes a second longer, to measure rates.
 
     Args:
         timeout: seconds during which the controllers are asked again if none of them answers.
+        read: as for StatusCollector.
     """
     deadline = clock.seconds() + timeout
-    collector = StatusCollector(network, controllers)
+    collector = StatusCollector(network, controllers, read)
     report = await collector.collect()
     while not report.controller and clock.seconds() < deadline:
         await deferLater(clock, RETRY_SECONDS)
@@ -82,12 +85,16 @@ class StatusCollector:
     controller answers, the previous configuration is used. A group that left is reported while another group needs its
     data or it answers, or if it does not answer and may be needed.
 
+    Args:
+        read: reads a key. If given, every shard is read unless the status of the servers already shows an outage.
+
     Attributes:
         controllers: the first servers to query; they can be changed.
     """
 
-    def __init__(self, network: IPlainNetwork, controllers: Sequence[str]) -> None:
+    def __init__(self, network: IPlainNetwork, controllers: Sequence[str], read: ReadKey | None = None) -> None:
         self._network = network
+        self._read = read
         self.controllers = controllers
         self._config = ConfigurationStatus()
         self._newest_controller = NO_MEMBER
@@ -170,6 +177,8 @@ class StatusCollector:
             unreachable=unreachable,
         )
         report.hosts, report.survives_hosts = find_hosts(report, groups)
+        if self._read is not None and members and worst_severity(report) < Severity.OUTAGE:
+            report.failed_reads = await find_failed_reads(self._read, len(config.shards))
         return report
 
     async def _through_forwarded_port(self, controller: str, statuses: Statuses, cluster: str) -> Statuses:

@@ -1,4 +1,4 @@
-"""Describes how full the memory of a group is, from the status of its members (docs/operate/memory.md)."""
+"""Describes how full a group's memory and disks are, from the status of its members (docs/operate/memory.md)."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from twisted_kv.errors import USAGE_ADVICE
 from twisted_kv.memory.process_memory import FILLING_SHARE
 
 _MORE_MEMORY = "give the servers more memory (--memory-max)"
+_DISK_ADVICE = f"delete keys, free up disk space, or add a group or a host{USAGE_ADVICE}"
 
 
 def fill_of(member: MemberStatus) -> float | None:
@@ -33,15 +34,22 @@ def fill_warning(gid: int, members: Members) -> str:
     if not members:
         return ""
     fullest, advice = fullest_member(members), f"delete keys, add a group or a host, or {_MORE_MEMORY}{USAGE_ADVICE}"
+    if representative_member(members).full_by_disk:
+        return f"group {gid} is full, and refuses further data (its disks are almost out of space): {_DISK_ADVICE}"
     if is_full(members):
         return f"group {gid} is full, and refuses further data ({_figures(fullest)}): {advice}"
     if (fill := fill_of(fullest) or 0.0) >= FILLING_SHARE and not fullest.memory_demanded:
         return f"group {gid} has used {fill:.0%} of its memory for data ({_figures(fullest)}): {advice}"
+    for member in members:
+        spare = member.disk_spare
+        if spare is not None and not member.disk_full and member.bytes >= FILLING_SHARE * (member.bytes + spare):
+            left = f"{max(0, spare) // MIB:,} MiB of disk space left for new data"
+            return f"node {member.node} of group {gid} has {left}: {_DISK_ADVICE}"
     return ""
 
 
 def shortages(gid: int, members: Members) -> Iterator[str]:
-    """Yield a message for each member or move of a group that waits for more memory."""
+    """Yield a message for each member or move of a group that waits for more memory or disk space."""
     for member in members:
         if member.memory_demanded:
             yield (
@@ -49,11 +57,16 @@ def shortages(gid: int, members: Members) -> Iterator[str]:
                 f"need {member.memory_demanded // MIB:,} MiB, and its limit of {member.memory_limit // MIB:,} MiB can "
                 f"hold {member.memory_capacity // MIB:,} MiB. Give it more memory (--memory-max), or delete keys"
             )
-    if shards := leader_of(members).waiting_for_memory:
-        yield (
-            f"group {gid} lacks the memory to receive shard{'s' * (len(shards) > 1)} {format_ranges(shards)}, so the "
-            f"move and all later changes of the group wait: delete keys, or {_MORE_MEMORY}"
-        )
+    leader = leader_of(members)
+    for shards, resource, advice in (
+        (leader.waiting_for_memory, "memory", _MORE_MEMORY),
+        (leader.waiting_for_disk, "disk space", "free up disk space"),
+    ):
+        if shards:
+            yield (
+                f"group {gid} lacks the {resource} to receive shard{'s' * (len(shards) > 1)} {format_ranges(shards)}, "
+                f"so the move and all later changes of the group wait: delete keys, or {advice}"
+            )
 
 
 def _figures(member: MemberStatus) -> str:

@@ -71,8 +71,9 @@ class ProblemKind(Enum):
     OWNERLESS = auto()
     GONE = auto()
     STALLED_MOVE = auto()
+    FAILED_READS = auto()
     OLD_LOCK = auto()  # a transaction over several groups keeps keys locked
-    MEMORY = auto()  # a group or a member lacks memory, or soon will
+    MEMORY = auto()  # a group or a member lacks memory or disk space, or soon will
     LEARNER = auto()
     LAGGING = auto()
     ALONE = auto()
@@ -178,10 +179,13 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         text = "1 shard belongs to no group" if count == 1 else f"{count} shards belong to no group"
         yield Problem(ProblemKind.OWNERLESS, Severity.OUTAGE, text)
     for gid, shards in report.gone.items():
-        yield Problem(ProblemKind.GONE, Severity.DEGRADED, _gone_shards_text(gid, shards), gid)
+        yield Problem(ProblemKind.GONE, Severity.OUTAGE, _gone_shards_text(gid, shards), gid)
     for move in report.stalled_moves:
         severity = Severity.DEGRADED if move.is_served else Severity.OUTAGE
         yield Problem(ProblemKind.STALLED_MOVE, severity, stalled_move_text(move), move.waits_for)
+    for failed in report.failed_reads:
+        text = f"shard{'s' * (len(failed.shards) > 1)} {format_ranges(failed.shards)} cannot be read: {failed.error}"
+        yield Problem(ProblemKind.FAILED_READS, Severity.OUTAGE, text)
     for gid, members in report.groups.items():
         if text := fill_warning(gid, members):
             yield Problem(ProblemKind.MEMORY, Severity.OUTAGE if is_full(members) else Severity.DANGER, text, gid)
@@ -270,6 +274,8 @@ def _member_state(member: MemberStatus, group: Members) -> str | None:
         return "waits for its peers"
     if member.role == "stopped":
         return "has stopped"
+    if member.disk_stalled:
+        return "waits for its disk"
     if not member.voter and not member.spare:
         return "is a learner and does not vote"
     if (lag := lag_of(member, group) or 0) > LAG_MAX:

@@ -47,7 +47,8 @@ def working_voters(members: Members) -> set[int]:
     following = [member for member in members if member.voter and member.leader == leader.node]
     # A server that has lost its vote may not know that yet.
     learners = {each.node for each in leader.learners}
-    return {member.node for member in following if not member.disk_full} - learners - {*leader.lagging}
+    storing = {member.node for member in following if not (member.disk_full or member.disk_stalled)}
+    return storing - learners - {*leader.lagging}
 
 
 def find_survived(groups: Mapping[GroupName, Members], unserved: Container[GroupName]) -> list[Redundancy]:

@@ -172,6 +172,7 @@ class MemberStatus(ServerFields):
     learners: list[LearnerStatus] = []  # only from a leader; with the spares
     alone: bool = False  # it leads a group of two without the other server
     disk_full: bool = False
+    disk_stalled: bool = False  # a write to its disk does not finish
     unchecked: bool = False  # it has started, and waits for the controllers
     checkpoints: int = 0  # since its start; the next two describe the last one
     checkpoint_rows: int = 0
@@ -215,7 +216,10 @@ class MemberStatus(ServerFields):
     memory_need: int = 0  # that of its data
     memory_demanded: int = 0  # that of the leader's data, if it stays out of its group because they do not fit
     full: bool = False  # the group refuses further data
+    full_by_disk: bool = False  # the cause is disk space, not memory
+    disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (storage/disk_space)
     waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
+    waiting_for_disk: list[int] = []  # the same, if only disk space is missing
     writes: int | None = None  # this and the next five count from its start
     reads: int = 0
     transactions: int = 0
@@ -277,6 +281,7 @@ class Outage(Struct):
     needed: int = 0  # the majority of its voters, if that is less than the majority of its servers
     pair: bool = False  # it is a group of two
     rivals: list[str] = []  # endpoints of controllers that lead side by side
+    disks: list[int] = []  # voters whose disks are full or stalled, if the others are no majority
     missing: int = 0  # committed entries that no server which answers has
     unchecked: bool = False  # its servers have started, and wait for the controllers
     other_group_joined: bool = False  # its servers are not those that joined, as after the loss of their disks
@@ -309,6 +314,13 @@ class StalledMove(Struct):
     is_served: bool
     can_cancel: bool
     shards: list[int]
+
+
+class FailedReads(Struct):
+    """Shards that ``status --check`` could not read, and the error of the first one."""
+
+    shards: list[int]
+    error: str
 
 
 class Redundancy(Struct):
@@ -358,6 +370,7 @@ class ClusterReport(Struct, kw_only=True):
     ownerless: int = 0  # the number of shards without a group
     gone: dict[int, list[int]] = {}  # gid → shards that it should receive, and their old owners no longer have
     stalled_moves: list[StalledMove] = []
+    failed_reads: list[FailedReads] = []  # only with --check
     not_joined: dict[int, list[str]] = {}  # gid → endpoints of running servers whose group is in no configuration
     ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
     joining: list[LearnerStatus] = []  # learners that are no spares

@@ -32,7 +32,7 @@ def find_relief(rooms: Mapping[int, GroupRoom], pinned: Set[int]) -> Relief | No
     """
     fullest_first = sorted(rooms, key=lambda gid: (-rooms[gid].fill(), gid))
     reasons = {
-        gid: f"group {gid} has used {rooms[gid].fill():.0%} of its memory for data"
+        gid: f"group {gid} has used {rooms[gid].fill():.0%} of its capacity"
         for gid in fullest_first
         if rooms[gid].fill() >= FILLING_SHARE
     }

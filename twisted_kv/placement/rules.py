@@ -485,7 +485,7 @@ class _Improvement:
             if added > 0 and (
                 room.fill(int(added)) > RECEIVING_SHARE or room.fill(int(layout.loads[shard].size_bytes)) > 1
             ):
-                return PlacementStep(Action.NOTE, f"group {gid} lacks the memory to {found.text}")
+                return PlacementStep(Action.NOTE, f"group {gid} lacks the memory or disk space to {found.text}")
             for placed in occupancy.needed(gid).values():
                 if not occupancy.has_room(placed.host, int(layout.loads[shard].size_bytes)):
                     return PlacementStep(Action.NOTE, f"{placed.host.name} lacks the room to {found.text}")

@@ -3,6 +3,8 @@
 The *capacity* of a member is the estimated size of the data that it can hold. The capacity of the group is the largest
 one that a majority of the voters has, so one small member does not make the group full. Such a member *stays out*: it
 drops the leader's messages while the data do not fit, as if they were lost, and catches up when they do.
+
+Disk space follows the same majority rule, but is kept apart from the capacity, which also sizes buffers and sessions.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ class GroupMemory:
         reading: the last one.
         own: the capacity of this member.
         group: that of the group, while this member leads.
+        disk_spare_bytes: the disk space for new data that a majority of the voters has, while this member leads.
         demanded_bytes: what this member demands of the others; 0 unless it leads.
         refused_bytes: the demand of the leader, while this member stays out; else 0.
     """
@@ -42,9 +45,10 @@ class GroupMemory:
     def __init__(self, read: Callable[[], MemoryReading] | None = None, now: Callable[[], float] = lambda: 0.0) -> None:
         self._read = read
         self._now = now
-        self._peers: dict[NodeID, tuple[float, int, int]] = {}
+        self._peers: dict[NodeID, tuple[float, int, int, int | None]] = {}
         self.reading = MemoryReading(UNLIMITED, UNLIMITED, UNLIMITED)
         self.own = self.group = Capacity()
+        self.disk_spare_bytes = UNLIMITED
         self.demanded_bytes = self.refused_bytes = 0
 
     @property
@@ -55,6 +59,13 @@ class GroupMemory:
     def group_bytes(self) -> int:
         """Return the size of the data that the group can hold, while this member leads; 0: it has no limit."""
         return max(1, (self.own if self.group == Capacity() else self.group).data_bytes) if self.is_limited else 0
+
+    def storable_bytes(self, need_bytes: int) -> int:
+        """Return the size of the data that fits in both the memory and the disks of the group, given its current size.
+
+        The result is at least 1, or 0 if the group has no limit. It is valid while this member leads.
+        """
+        return max(1, min(self.group.data_bytes, need_bytes + max(0, self.disk_spare_bytes))) if self.is_limited else 0
 
     def measure(self, need_bytes: int) -> None:
         """Read the memory of this server, whose data have this estimated size."""
@@ -69,19 +80,25 @@ class GroupMemory:
     def accepts(self, step: PeerStep) -> bool:
         """Note the figures in the message of a peer; return False if the message must be dropped."""
         if step.limit_bytes:
-            self._peers[step.sender] = (self._now(), step.capacity_bytes, step.limit_bytes)
+            self._peers[step.sender] = (self._now(), step.capacity_bytes, step.limit_bytes, step.disk_spare_bytes)
         if not step.demanded_bytes:
             return True
         self.refused_bytes = 0 if self.can_hold(step.demanded_bytes) else step.demanded_bytes
         return not self.refused_bytes
 
-    def of_group(self, others: Collection[NodeID], seconds: float) -> Capacity | None:
-        """Return the capacity of a group of this member and other voters; None unless a majority has reported.
+    def update_group(self, others: Collection[NodeID], seconds: float, disk_spare_bytes: int | None) -> bool:
+        """Update ``group`` and ``disk_spare_bytes``. Return False, and change nothing, unless a majority has reported.
 
-        Reports older than ``seconds`` do not count: if a large member is down, the group depends on a small one.
+        Args:
+            others: the other voters.
+            seconds: older reports do not count: if a large member is down, the group depends on a small one.
+            disk_spare_bytes: this member's disk space for new data; None if it is unlimited.
         """
-        since = self._now() - seconds
-        reports = [self._peers[node] for node in others if node in self._peers]
-        largest_first = sorted([self.own, *[Capacity(*each[1:]) for each in reports if each[0] >= since]], reverse=True)
-        place = (len(others) + 1) // 2
-        return largest_first[place] if place < len(largest_first) else None
+        since, index = self._now() - seconds, (len(others) + 1) // 2
+        reports = [self._peers[node] for node in others if node in self._peers and self._peers[node][0] >= since]
+        if len(reports) < index:
+            return False
+        self.group = sorted([self.own, *[Capacity(each[1], each[2]) for each in reports]], reverse=True)[index]
+        spares = [disk_spare_bytes, *[each[3] for each in reports]]
+        self.disk_spare_bytes = sorted([UNLIMITED if each is None else each for each in spares], reverse=True)[index]
+        return True

@@ -18,6 +18,7 @@ from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.recent_commits import RecentCommits
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.storage.disk_space import DiskSpace
 
 Kind = Literal["controller", "group"]
 MakeCore = Callable[[NodeID, frozenset[NodeID], Restored, int], IConsensus]
@@ -68,6 +69,7 @@ class MemberParts:
         is_spare: whether a new directory is to be added as a spare.
         replace_seconds: as leader, it gives the place of a server that is silent for so long to a spare; -1: never.
         memory: the limit of a member of a group; by default it has none.
+        disk_space: the free space on the directory's disk; by default it is unlimited.
         commits: by which it judges who has caught up. Filled by membership/member_changes.
     """
 
@@ -96,6 +98,7 @@ class MemberParts:
     is_spare: bool = False
     replace_seconds: float = REPLACE_SECONDS_DEFAULT
     memory: GroupMemory = field(default_factory=GroupMemory)
+    disk_space: DiskSpace = field(default_factory=DiskSpace)
     commits: RecentCommits = field(default_factory=RecentCommits)
 
     @property

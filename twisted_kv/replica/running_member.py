@@ -167,6 +167,8 @@ class RunningMember:
             facts |= {"last": core.last, **({"missing": reported - core.last} if reported > core.last else {})}
         if self.replica.disk_full:
             facts["disk_full"] = True
+        elif self.replica.disk_stalled:
+            facts["disk_stalled"] = True
         if core.commit < self._parts.commits.needed(core.known_commit):
             facts["late"] = True
         members = self._record.members

@@ -19,6 +19,7 @@ from twisted_kv.cli.options import ConnectionOptions, NumberRange, pass_connecti
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.cluster_status import activity, collector, poll, top
 from twisted_kv.cluster_status.problems import Severity, worst_severity
+from twisted_kv.cluster_status.read_check import ReadKey
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import Overloaded, Unavailable
 
@@ -48,9 +49,10 @@ INTERVAL = NumberRange(0.1, SECONDS_MAX)
 def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     """Show the status of every server, even without a quorum.
 
-    Exits with 4 if no controller responds. With --check, also exits with 4 if a group or the controllers have no leader
-    or no responding majority of voters, shards are unassigned, a group is full, or the controllers have lost a
-    configuration. It exits with 1 if a repair is blocked. With --watch, the last update determines the exit status.
+    Exits with 4 if no controller responds. With --check, also reads a key from every shard, and exits with 4 if a read
+    fails, a group or the controllers have no leader or no working majority of voters, a group is full, or the
+    controllers have lost a configuration. It exits with 1 if a repair is blocked. With --watch, the last update
+    determines the exit status.
 
     \b
     twisted-kv status
@@ -65,9 +67,12 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
             return ExitStatus.UNAVAILABLE
         return ExitStatus.NO if severity is Severity.BLOCKED else ExitStatus.DONE
 
+    def reader(clients: CommandClients) -> ReadKey | None:
+        return (lambda key: clients.clerk.get(key, timeout=options.timeout_seconds)) if check else None
+
     async def work(clients: CommandClients) -> int:
         report = await collector.cluster_status(
-            clients.network, clients.reactor, clients.endpoints, options.timeout_seconds
+            clients.network, clients.reactor, clients.endpoints, options.timeout_seconds, reader(clients)
         )
         render.write_status(report, options.as_json)
         return outcome(report)
@@ -81,9 +86,8 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
             last = outcome(sample.report)
 
         try:
-            await poll.poll_status(
-                collector.StatusCollector(clients.network, clients.endpoints).collect, clients.reactor, every or 0, show
-            )
+            statuses = collector.StatusCollector(clients.network, clients.endpoints, reader(clients))
+            await poll.poll_status(statuses.collect, clients.reactor, every or 0, show)
         except CancelledError:
             if not check:
                 raise

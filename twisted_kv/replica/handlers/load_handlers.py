@@ -33,5 +33,5 @@ class LoadHandlers(Handlers):
         shards = tuple([(each.shard, each.keys, each.bytes, each.writes + each.reads) for each in machine.loads()])
         is_moving = machine.status()["migrations"] > 0
         needs = tuple([memory_need(copy.contents) for copy in machine.copies])
-        capacity = max(1, self._memory.group.data_bytes) if self._memory.is_limited else 0
+        capacity = self._memory.storable_bytes(sum(needs))
         return self._answer(GroupLoad(self._node, machine.configuration.num, is_moving, shards, needs, capacity))

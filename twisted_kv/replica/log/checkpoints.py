@@ -78,7 +78,8 @@ class Checkpoints:
         self._log_store, self._log_disk = parts.directory.log, parts.log_disk
         self._data_store, self._data_disk = parts.directory.data, parts.data_disk
         self._clock = parts.clock
-        self._log_bytes_max = parts.log_bytes_max
+        self._configured_bytes_max = parts.log_bytes_max
+        self._disk_space = parts.disk_space
         self._compact = compact
         self._failed = failed
         self._bytes = first_bytes
@@ -102,6 +103,10 @@ class Checkpoints:
     def busy(self) -> bool:
         """Whether a transaction is open."""
         return self._busy is not None
+
+    @property
+    def _log_bytes_max(self) -> int:
+        return self._disk_space.fit_log(self._configured_bytes_max)
 
     @property
     def fetched_bytes(self) -> int:
@@ -128,6 +133,7 @@ class Checkpoints:
             size += ENTRY_OVERHEAD_BYTES + sum(map(len, entry.commands))
         self._bytes += size
         self.catch_up.applied_bytes += size
+        self._disk_space.on_logged(size)
         if self._bytes > self._log_bytes_max:
             self._begin_checkpoint()
 

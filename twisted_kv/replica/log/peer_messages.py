@@ -57,6 +57,7 @@ class PeerMessenger:
         self._clock = parts.clock
         self._feature_level = parts.feature_level
         self._memory = parts.memory
+        self._disk_space = parts.disk_space
         self._commits = parts.commits
         self._epoch = epoch
         self._on_later_epoch = on_later_epoch
@@ -97,6 +98,7 @@ class PeerMessenger:
             memory.own.limit_bytes,
             memory.demanded_bytes,
             self._commits.applied,
+            self._disk_space.spare_bytes,
         )
         return self._network.send(endpoint, PEER_STEP, STEP.encode(step))
 

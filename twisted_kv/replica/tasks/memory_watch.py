@@ -5,6 +5,8 @@ docs/operate/memory.md.
 
 The leader uses the capacity that a majority of the members has, and an estimate from the counts of keys and bytes. The
 resident size would not do: Python keeps freed memory, so the group would stay full after a deletion.
+
+A group is also full while no majority has disk space to spare (storage/disk_space).
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import Entry, NotLeader
 from twisted_kv.constants import KIB, MIB, TICK_SECONDS
-from twisted_kv.errors import Overloaded
+from twisted_kv.errors import DISK_LIMIT_BYTES, Overloaded
+from twisted_kv.replica.group_memory import UNLIMITED
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
@@ -27,6 +30,7 @@ from twisted_kv.state_machine.feature_level import MEMORY_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Pulling
+from twisted_kv.storage.disk_space import MEASURE_BYTES
 
 _log: Final = Logger("twisted_kv.replica.memory_watch.MemoryWatch")
 CHECK_SECONDS: Final = 0.5
@@ -34,6 +38,8 @@ CHECKS_PER_CAPACITY: Final = 1024
 """A member also checks whenever it has applied commands of its capacity divided by this."""
 RESERVE_DIVISOR: Final = 16
 """In a full group, locks and queues can grow by the capacity divided by this."""
+DISK_RESERVE_BYTES: Final = 4 * MIB
+"""The reserve of a small group that is short of disk space. It is well within the margin that the disks keep free."""
 REPORTED_SHARDS_MAX: Final = 256
 LOG_SECONDS: Final = 60.0
 """A group at its limit can become full several times a second. That is logged once in so long."""
@@ -48,6 +54,7 @@ class MemoryWatch:
     def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
         self._parts = parts
         self._memory = parts.memory
+        self._disk = parts.disk_space
         self._replica = replica
         self._machine = machine
         self._checks = Periodic(parts.clock, CHECK_SECONDS, self._check)
@@ -55,9 +62,9 @@ class MemoryWatch:
         self._is_watching = self._is_logging = False
         self._logged_full_at = -LOG_SECONDS
         self._has_logged_full = self._has_logged_refusal = False
-        # What arriving copies will need when they are complete, and what those lack that wait for room.
+        # What arriving copies will need when they are complete, and whether the waiting ones lack disk space.
         self._expected: dict[Copy, int] = {}
-        self._waiting: dict[Copy, int] = {}
+        self._waiting: dict[Copy, bool] = {}
 
     def start(self) -> None:
         """Check now, and then regularly."""
@@ -76,7 +83,7 @@ class MemoryWatch:
             return
         for entry in entries:
             self._unchecked_bytes += sum(map(len, entry.commands))
-        if self._unchecked_bytes * CHECKS_PER_CAPACITY > self._memory.reading.capacity_bytes:
+        if self._unchecked_bytes > min(self._memory.reading.capacity_bytes // CHECKS_PER_CAPACITY, MEASURE_BYTES):
             self._check()
         elif self._machine.full is not None and self._replica.is_leader:
             self._decide()
@@ -84,6 +91,7 @@ class MemoryWatch:
     def on_role_change(self) -> None:
         """Forget what this member has planned or demanded under another leader, or as one."""
         self._memory.demanded_bytes, self._memory.group = 0, self._memory.own
+        self._memory.disk_spare_bytes = UNLIMITED
         if self._replica.standing.leader:
             self._memory.refused_bytes = 0
         self._expected, self._waiting = {}, {}
@@ -98,12 +106,16 @@ class MemoryWatch:
             "memory_capacity": own.data_bytes,
             "memory_need": need,
         }
+        if self._disk.spare_bytes is not None:
+            found["disk_spare"] = self._disk.spare_bytes
         if self._machine.full is not None:
             found["full"] = True
+            if self._machine.full.limit_bytes == DISK_LIMIT_BYTES:
+                found["full_by_disk"] = True
         if self._memory.refused_bytes:
             found["memory_demanded"] = self._memory.refused_bytes
-        if self._waiting:
-            found["waiting_for_memory"] = sorted([shard for shard, _ in self._waiting])
+        for (shard, _), lacks_disk in sorted(self._waiting.items()):
+            found.setdefault("waiting_for_disk" if lacks_disk else "waiting_for_memory", []).append(shard)
         return found
 
     def report(self) -> tuple[int, tuple[tuple[int, int], ...]]:
@@ -115,8 +127,9 @@ class MemoryWatch:
             return 0, ()
         needs = sorted([(memory_need(copy.contents), copy.shard) for copy in self._machine.copies], reverse=True)
         largest = [(need, shard) for need, shard in needs[:REPORTED_SHARDS_MAX] if need]
-        factor = sum([need for need, _ in needs]) / max(1, sum([need for need, _ in largest])) / KIB
-        return max(1, self._memory.group.data_bytes), tuple([(shard, ceil(factor * need)) for need, shard in largest])
+        total = sum([need for need, _ in needs])
+        factor = total / max(1, sum([need for need, _ in largest])) / KIB
+        return self._memory.storable_bytes(total), tuple([(shard, ceil(factor * need)) for need, shard in largest])
 
     def admits(self, copy: Copy, need_bytes: int, has_begun: bool) -> bool:
         """Return whether a shard that needs so much may be copied. If so, its room is kept free for it.
@@ -126,8 +139,10 @@ class MemoryWatch:
         self._expected.pop(copy, None)
         missing, capacity = need_bytes - self._arrived().get(copy, 0), self._memory.group.data_bytes
         allowed = capacity + (capacity // RESERVE_DIVISOR // 2 if has_begun else 0)
-        if missing > 0 and self._planned_bytes() + missing > allowed:
-            self._waiting[copy] = missing
+        planned = self._planned_bytes() + missing
+        lacks_disk = self._lacks_disk(planned - (DISK_RESERVE_BYTES if has_begun else 0))
+        if missing > 0 and (planned > allowed or lacks_disk):
+            self._waiting[copy] = planned <= allowed
             return False
         self._waiting.pop(copy, None)
         self._expected[copy] = need_bytes
@@ -144,12 +159,17 @@ class MemoryWatch:
         if self._expected or self._waiting:
             arrived = self._arrived()
             self._expected = {copy: need for copy, need in self._expected.items() if copy in arrived}
-            self._waiting = {copy: need for copy, need in self._waiting.items() if copy in arrived}
+            self._waiting = {copy: cause for copy, cause in self._waiting.items() if copy in arrived}
             planned += sum([max(0, need - arrived[copy]) for copy, need in self._expected.items()])
         return planned
 
+    def _lacks_disk(self, planned_bytes: int) -> bool:
+        """Return whether the disks are too full for the data to grow to this size."""
+        return planned_bytes - self._machine.memory_need() > self._memory.disk_spare_bytes
+
     def _check(self) -> None:
         self._unchecked_bytes = 0
+        self._disk.measure()
         self._log_refusal()
         self._memory.measure(self._machine.memory_need())
         if self._replica.is_leader:
@@ -157,11 +177,11 @@ class MemoryWatch:
 
     def _decide(self) -> None:
         others = self._replica.members.incarnations.keys() - {self._parts.node}
-        capacity = self._memory.of_group(others, 2 * self._parts.election_ticks * TICK_SECONDS)
-        if capacity is None or self._machine.level < MEMORY_LEVEL:
+        seconds = 2 * self._parts.election_ticks * TICK_SECONDS
+        if self._machine.level < MEMORY_LEVEL or not self._memory.update_group(others, seconds, self._disk.spare_bytes):
             return
-        self._memory.group, planned = capacity, self._planned_bytes()
-        self._memory.demanded_bytes = demanded = max(1, min(planned, capacity.data_bytes))
+        planned = self._planned_bytes()
+        self._memory.demanded_bytes = demanded = max(1, min(planned, self._memory.group.data_bytes))
         wanted = self._wanted_state(planned)
         if wanted != (self._machine.full or SetFull()) and not self._is_logging:
             self._submit(wanted, planned)
@@ -172,14 +192,18 @@ class MemoryWatch:
         """The reserve is counted from the size that the data had when they stopped growing, which may be far above the
         capacity: the limit may have been lowered, and writes were still on their way into the log."""
         capacity, present = self._memory.group, self._machine.full
-        if planned_bytes < capacity.data_bytes:
+        if planned_bytes >= capacity.data_bytes:
+            limit, reserve = capacity.limit_bytes, capacity.data_bytes // RESERVE_DIVISOR
+        elif self._lacks_disk(planned_bytes):
+            limit, reserve = DISK_LIMIT_BYTES, max(DISK_RESERVE_BYTES, planned_bytes // RESERVE_DIVISOR)
+        else:
             return SetFull()
         if present is None:
-            return SetFull(self._parts.gid, capacity.limit_bytes)
+            return SetFull(self._parts.gid, limit)
         # The first worker makes the index of a queue. If that used up the reserve, nobody could work off the queue.
         stored_bytes = planned_bytes - self._machine.index_need()
-        end = present.reserve_end_bytes or stored_bytes + capacity.data_bytes // RESERVE_DIVISOR
-        return SetFull(self._parts.gid, capacity.limit_bytes, stored_bytes <= end, end)
+        end = present.reserve_end_bytes or stored_bytes + reserve
+        return SetFull(self._parts.gid, limit, stored_bytes <= end, end)
 
     def _submit(self, state: SetFull, planned_bytes: int) -> None:
         try:
@@ -193,13 +217,18 @@ class MemoryWatch:
         self._is_logging, now = False, self._parts.clock.seconds()
         if state.limit_bytes and not self._has_logged_full and now >= self._logged_full_at + LOG_SECONDS:
             self._has_logged_full, self._logged_full_at = True, now
+            is_disk = state.limit_bytes == DISK_LIMIT_BYTES
+            reason = (
+                "they need {need_mib} MiB, and its servers can hold {capacity_mib} MiB within a limit of "
+                "{limit_mib} MiB"
+            )
             _log.warn(
-                "The group is full, and refuses further data: they need {need_mib} MiB, and its servers can hold "
-                "{capacity_mib} MiB within a limit of {limit_mib} MiB",
+                "The group is full, and refuses further data: " + ("its disks are almost full" if is_disk else reason),
                 event="group_full",
+                cause="disk" if is_disk else "memory",
                 need_mib=planned_bytes // MIB,
                 capacity_mib=min(planned_bytes, self._memory.group.data_bytes) // MIB,
-                limit_mib=state.limit_bytes // MIB,
+                limit_mib=self._memory.group.limit_bytes // MIB,
                 **self._parts.log_fields,
             )
         elif not state.limit_bytes and self._has_logged_full:

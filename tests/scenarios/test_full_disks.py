@@ -1,0 +1,111 @@
+"""Groups that run out of disk space, with whole clusters in virtual time (docs/operate/memory.md)."""
+
+from __future__ import annotations
+
+import os
+from itertools import islice
+
+import pytest
+
+from tests.support.limited_cluster import REPORT_SECONDS, limited_cluster
+from twisted_kv import BadRequest, GroupFull
+from twisted_kv.cluster_status.memory import fill_warning
+from twisted_kv.cluster_status.read_check import find_failed_reads
+from twisted_kv.cluster_status.report import MemberStatus, from_plain
+from twisted_kv.constants import MIB
+from twisted_kv.storage.disk_space import DiskReading
+
+pytestmark = pytest.mark.slow
+VALUE = b"x" * 200_000
+
+
+class Volume:
+    """A disk that holds the real files of one simulated server, and ``other_bytes`` of other programs."""
+
+    def __init__(self, cluster, name, size_bytes, other_bytes=0):
+        server = cluster._open_cluster.running(name)
+        self._file = os.path.join(server.directory._directory.path, "data.sqlite3")
+        self._size_bytes, self.other_bytes = size_bytes, other_bytes
+        self.lowest_free_bytes = size_bytes
+        server.member.parts.disk_space.read = self._read
+
+    def _read(self):
+        used = sum(entry.stat().st_size for entry in os.scandir(os.path.dirname(self._file)))
+        free = self._size_bytes - self.other_bytes - used
+        self.lowest_free_bytes = min(self.lowest_free_bytes, free)
+        return DiskReading(free, self._size_bytes, os.path.getsize(self._file))
+
+
+def fill(cluster):
+    clerk, written = cluster.clerk(), []
+    with pytest.raises(GroupFull, match=r"group 100 is full: its servers' disks .*usage") as rejected:
+        for key in islice(cluster.keys_in(100), 64 * MIB // len(VALUE)):
+            cluster.run(clerk.put(key, VALUE))
+            written.append(key)
+    assert "memory" not in rejected.value.text and rejected.value.gid == 100
+    cluster.pass_time(REPORT_SECONDS)
+    return written
+
+
+def test_a_group_rejects_new_data_before_its_disk_is_full_until_keys_are_deleted():
+    with limited_cluster(groups=1) as cluster:
+        [name], clerk = cluster.groups[100], cluster.clerk()
+        volume = Volume(cluster, name, 64 * MIB)
+        keys = fill(cluster)
+        assert len(keys) * len(VALUE) > 24 * MIB
+        assert "disks are almost out" in fill_warning(100, [from_plain(MemberStatus, cluster.status(name))])
+        assert cluster.run(clerk.get(keys[0])) == VALUE
+        cluster.run(clerk.delete_many(keys[: len(keys) // 7]))  # too few for the usual compaction
+        cluster.pass_time(REPORT_SECONDS)
+        cluster.run(clerk.put("new", "v"))
+        assert volume.lowest_free_bytes > 8 * MIB
+
+
+def test_overwrites_do_not_fill_the_disk_of_a_full_group():
+    with limited_cluster(groups=1) as cluster:
+        volume, clerk = Volume(cluster, cluster.groups[100][0], 64 * MIB), cluster.clerk()
+        for key in fill(cluster):
+            cluster.run(clerk.put(key, VALUE))
+            cluster.pass_time(0.1)
+        assert volume.lowest_free_bytes > 4 * MIB
+
+
+def test_a_majority_of_the_disks_decides_and_a_small_store_needs_little_space(consensus):
+    with limited_cluster(groups=1, members=3, consensus=consensus) as cluster:
+        size, clerk = 1 << 40, cluster.clerk()
+        volumes = [Volume(cluster, name, size, size - 50 * MIB) for name in cluster.groups[100]]
+
+        def set_free(volume, free_bytes):
+            volume.other_bytes = size - free_bytes
+            cluster.pass_time(REPORT_SECONDS)
+
+        set_free(volumes[0], 20 * MIB)
+        cluster.run(clerk.put("first", VALUE))
+        set_free(volumes[1], 20 * MIB)
+        with pytest.raises(GroupFull, match="disks"):
+            cluster.run(clerk.put("second", "v"))
+        cluster.run(clerk.lock("leader").acquire())
+        set_free(volumes[0], 50 * MIB)
+        cluster.run(clerk.put("second", "v"))
+
+
+def test_shards_do_not_move_to_a_group_without_disk_space():
+    with limited_cluster() as cluster:
+        Volume(cluster, cluster.groups[101][0], 1 << 40, (1 << 40) - 20 * MIB)
+        cluster.run(cluster.clerk().put(next(cluster.keys_in(100)), VALUE))
+        cluster.pass_time(REPORT_SECONDS)
+        with pytest.raises(BadRequest, match="group 101 would have"):
+            cluster.run(cluster.controller_clerk().leave([100]))
+
+
+def test_the_read_check_finds_the_shards_of_a_group_that_is_down():
+    with limited_cluster() as cluster:
+        clerk = cluster.clerk()
+
+        def check():
+            return cluster.run(find_failed_reads(lambda key: clerk.get(key, timeout=2), 4))
+
+        assert check() == []
+        shards = cluster.shards_of(101)
+        cluster.kill(cluster.groups[101][0])
+        assert [failed.shards for failed in check()] == [shards]
