@@ -10,7 +10,6 @@ import hmac
 import os
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +19,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.python.failure import Failure
 
 from twisted_kv.access import refusals
+from twisted_kv.access.login import Login as Login
 from twisted_kv.access.login_throttle import LoginThrottle
 from twisted_kv.access.revocations import Revocations
 from twisted_kv.errors import NotAuthorized, Overloaded
@@ -52,26 +52,6 @@ NOT_ADMINISTRATOR: Final = ", or the user is not an administrator"
 UNKNOWN_USER_COST: Final = scram.COST
 
 _PREFIXES: Final = {"admin": ADMIN_PREFIX, "client": USER_PREFIX}
-
-
-@dataclass(frozen=True)
-class Login:
-    """An authenticated client.
-
-    Attributes:
-        caller: as in state_machine/users.
-        verifier: of the secret that the client knows; None: it needed none.
-        hashed_secret: if the client has sent the secret itself (transport/scram).
-    """
-
-    caller: str
-    verifier: Verifier | None = None
-    hashed_secret: bytes = field(default=b"", repr=False, compare=False)
-
-    @property
-    def name(self) -> str:
-        """The name of the user or administrator; empty without TLS."""
-        return self.caller.partition(":")[2]
 
 
 class AccessControl:

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred
 
+from twisted_kv.access.login import Login
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.state_machine.users import Users, missing_right_text
-
-if TYPE_CHECKING:
-    from twisted_kv.access.control import AccessControl, Login
 
 T = TypeVar("T")
 
@@ -30,6 +28,15 @@ data while they wait for a later check."""
 
 class InvalidLogin(Exception):
     """The password of a waiting call was replaced or has expired, or its user was removed."""
+
+
+class IAccess(Protocol):
+    """The logins of a server (access/control)."""
+
+    users: Callable[[], Users]
+    wall_time: Callable[[], float]
+
+    def is_valid(self, login: Login) -> bool: ...
 
 
 class IHolder(Protocol):
@@ -49,7 +56,7 @@ class IHolder(Protocol):
 class Revocations:
     """The holders of all listeners of one server."""
 
-    def __init__(self, access: AccessControl) -> None:
+    def __init__(self, access: IAccess) -> None:
         self._access = access
         self._holders: dict[IHolder, None] = {}
         self._revoked: dict[IHolder, None] = {}
