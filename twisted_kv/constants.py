@@ -50,6 +50,10 @@ WIRE_PART_BYTES: Final = 256 * KIB
 WIRE_BODY_BYTES_MAX: Final = COMMAND_BYTES_MAX + 2 * MIB
 OUTBOX_BYTES_MAX: Final = 32 * MIB
 
+# A connection in use is pinged after this much silence, and closed if it stays silent for PING_SECONDS more.
+PING_AFTER_SECONDS: Final = 3.0
+PING_SECONDS: Final = 4.5
+
 # Connections to one port. Between these numbers, the default follows the limit of open files.
 CONNECTIONS_DEFAULT_MIN: Final = 800
 CONNECTIONS_DEFAULT_MAX: Final = 10_000
@@ -79,6 +83,8 @@ CONFIGURATION_HELD_SECONDS: Final = 2.0
 
 # Long poll: a server that knows no leader holds a client's probe for at most this long.
 LEADER_HELD_SECONDS: Final = 5.0
+# Long poll: a follower holds a probe that names its current leader for at most this long.
+LEADER_CHANGE_HELD_SECONDS: Final = 45.0
 
 # The leader holds a request that waits for a lock, or for the decision of a transaction, at most so long. That is
 # longer than a transaction keeps its locks, so the request does not lose its place in the queue.

@@ -26,7 +26,7 @@ from twisted_kv.transport.password_login import PROVE as PROVE
 from twisted_kv.transport.password_login import Password, PasswordLogin
 
 if TYPE_CHECKING:
-    from twisted_kv.transport.connection import Login
+    from twisted_kv.transport.handshake import Login
     from twisted_kv.transport.tls import Files, TlsContext
 
 CHECK_SECONDS: Final = 1.0

@@ -390,6 +390,9 @@ class IConnections(Protocol):
     def handshake_due(self, endpoint: str) -> float:
         """Return the time until which the last handshake with this endpoint explains silence, or minus infinity."""
 
+    def ping_due(self, endpoint: str) -> float:
+        """Return the time by which a connection in use is pinged unless it receives data, or infinity."""
+
     def transferred_at(self, endpoint: str) -> float:
         """Return when a part of a large request or answer has last arrived, or minus infinity."""
 
@@ -400,6 +403,9 @@ class _NoConnections:
 
     def handshake_due(self, endpoint: str) -> float:
         return float("-inf")
+
+    def ping_due(self, endpoint: str) -> float:
+        return float("inf")
 
     def transferred_at(self, endpoint: str) -> float:
         return float("-inf")

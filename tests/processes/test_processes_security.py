@@ -170,7 +170,7 @@ async def test_plaintext_and_old_tls_versions_are_refused(harness):
     async with harness.other_clients_served():
         assert b"pb" not in await harness.in_thread(plaintext)
         assert "PROTOCOL_VERSION" in await harness.in_thread(old)
-        network = PBNetwork(harness.reactor, TIMEOUTS._replace(handshake=0.2))
+        network = PBNetwork(harness.reactor, TIMEOUTS._replace(handshake=0.2, handshake_max=0.2))
         plain = controller.endpoint.replace("tls:", "tcp:")
         assert "if it uses TLS, connect with tls:HOST:PORT" in await refusal(
             network.call(plain, protocol.CTL_QUERY, b"", 5), NotSent

@@ -14,6 +14,7 @@ from twisted_kv.scheduling.waiting import gather
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_reactor import HostReactor
 from twisted_kv.transport.connection import Connection
+from twisted_kv.transport.handshake import Handshake
 from twisted_kv.transport.listener import ServerFactory
 from twisted_kv.transport.protocol import ANSWERS, FIND_LEADER, FIND_LEADERS, RELAY, WHO, FindLeader
 
@@ -100,7 +101,7 @@ def test_a_clerk_in_use_needs_no_handshake_for_a_failover(tmp_path, monkeypatch)
     clerk_reactor = setup.clerk.router.network.connections._reactor
     connected = {each.peer_name for each in setup.hub.streams.sockets_of(setup.clerk.router.network._network._host)}
     assert connected >= {*setup.followers}
-    handshakes = count_calls(monkeypatch, Connection, "build_protocol", lambda connection: connection._clock)
+    handshakes = count_calls(monkeypatch, Handshake, "buildProtocol", lambda handshake: handshake._clock)
     setup.cluster.kill(setup.leader)
     setup.result(setup.clerk.put(setup.key, "w"), 1)
     assert handshakes[clerk_reactor] == 0

@@ -13,7 +13,7 @@ from twisted.spread import pb
 
 from tests.transport.pb_testing import MemoryTransport, echo
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.memory.request_memory import request_memory
@@ -228,9 +228,9 @@ def test_a_peer_without_a_greeting_times_out():
     env = Env()
     _, fired = env.call(timeout=30)
     env.accept(silent=True)
-    env.advance(TIMEOUTS.handshake - 0.5, pumping=False)
+    env.advance(TIMEOUTS.handshake_max - 0.5, pumping=False)
     assert fired == []
-    env.advance(1, pumping=False)
+    env.advance(4, pumping=False)
     assert env.client.aborted and type(fired[0].value) is NotSent
     assert env.clock.getDelayedCalls() == []
 
@@ -756,16 +756,60 @@ def test_each_step_of_a_login_has_the_whole_handshake_timeout():
     assert fired == [b"x"] and len(env.attempts) == 1
 
 
-def test_a_handshake_gets_more_time_after_one_that_has_stalled():
+@pytest.mark.parametrize("stuck_at", ["negotiation", "login"])
+def test_a_call_with_the_default_timeout_outlasts_three_stuck_handshakes(stuck_at):
+    """A balancer sends them to a frozen backend."""
+    env = Env(
+        plain={"login": lambda: Deferred() if len(env.attempts) < 4 else None},
+        login=lambda call, transport: call("login"),
+    )
+    _, fired = env.call(timeout=CALL_TIMEOUT_SECONDS)
+    stuck = []
+    for number in range(1, 4):
+        env.accept(silent=stuck_at == "negotiation")
+        stuck.append(env.client)
+        env.clock.pump([0.25] * 12)
+        assert len(env.attempts) == number + 1
+        assert sum(not each.aborted for each in stuck) == 1, "only one is kept"
+    env.accept()
+    assert fired == [b"x"] and all(each.aborted for each in stuck)
+
+
+def test_a_slow_handshake_is_not_discarded_for_later_ones():
+    """An overloaded server would otherwise never complete one."""
+    logins = []
+    env = Env(
+        plain={"login": lambda: logins.append(Deferred()) or logins[-1]}, login=lambda call, transport: call("login")
+    )
+    _, fired = env.call(timeout=100)
+    env.accept()
+    first = env.client, env.server
+    for _ in range(5):
+        env.clock.pump([0.25] * 12)
+        env.accept()
+    last, (env.client, env.server) = env.client, first
+    logins[0].callback(None)
+    env.pump()
+    assert fired == [b"x"] and last.aborted and env.lost == 0
+
+
+def test_a_stuck_handshake_that_no_call_waits_for_causes_no_further_connections():
     env = Env()
-    for seconds in (5, 10, 20, 20):
-        _, fired = env.call(timeout=100)
-        env.advance(1, pumping=False)
-        env.accept(silent=True)
-        env.advance(seconds - 0.5, pumping=False)
-        assert fired == []
-        env.advance(1.2, pumping=False)
-        assert env.client.aborted and type(fired[0].value) is NotSent
+    env.connection.keep_open()
+    env.accept(silent=True)
+    env.advance(2 * TIMEOUTS.handshake_max, pumping=False)
+    assert len(env.attempts) == 1 and env.client.aborted
+
+
+def test_close_ends_both_handshakes():
+    env = Env()
+    _, fired = env.call()
+    env.accept(silent=True)
+    env.clock.pump([0.25] * 12)
+    closed = env.connection.close()
+    assert env.cancelled == 1 and not closed.called
+    env.client.lose()
+    assert closed.called and type(fired[0].value) is NotSent and env.clock.getDelayedCalls() == []
 
 
 def test_a_process_that_was_not_running_does_not_abandon_its_connection_attempt():
@@ -783,7 +827,7 @@ def test_a_login_times_out():
     env.accept()
     env.advance(1)
     assert error_within(0.5, env) == "there cannot be reached: no answer to the login within 1.5 s"
-    env.advance(TIMEOUTS.handshake - 1)
+    env.advance(TIMEOUTS.handshake_max + 3)
     assert type(fired[0].value) is NotSent
     assert str(fired[0].value) == "there cannot be reached: the server did not answer the login", "TLS is not the cause"
 

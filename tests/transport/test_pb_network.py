@@ -139,7 +139,7 @@ async def test_peers_that_send_nothing_or_close_at_once_time_out(kind):
     factory = Factory.forProtocol(kind)
     factory.noisy = False
     port = reactor.listenTCP(0, factory, interface="127.0.0.1")
-    network = PBNetwork(reactor, TIMEOUTS._replace(handshake=0.1))
+    network = PBNetwork(reactor, TIMEOUTS._replace(handshake=0.1, handshake_max=0.1))
     error = await error_of(network.call(f"tcp:127.0.0.1:{port.getHost().port}", "echo", b"", 5))
     assert type(error) is NotSent
     await network.close()

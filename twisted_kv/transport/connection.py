@@ -2,9 +2,11 @@
 
 After a failure, the next attempt follows with backoff. A call waits for it within its timeout; a one-way message is
 dropped unless an attempt is in progress. A handshake continues when its calls time out, so that later ones can use it.
+If it stalls while calls wait, a second one starts beside it, and the first to finish wins. The client cannot tell a
+slow server, which needs more time, from a balancer's frozen backend, which needs another connection.
 
 A connection in use that receives nothing is tested with a ping, and closed without an answer: TCP alone would notice a
-broken path only after minutes.
+broken path only after minutes. The ping is sent early if a call times out without any data having arrived.
 
 Each step of the handshake and each part that arrives count as progress for all calls of the connection. For a large
 request, so does the answer to a ping, for TRANSFER_IDLE_SECONDS: the server may be busy with the requests of others,
@@ -19,16 +21,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
-from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedError
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.spread import pb
 
 from twisted_kv.constants import (
-    CONNECTION_REFUSED,
+    CALL_TIMEOUT_SECONDS,
+    LEADER_CHANGE_HELD_SECONDS,
     OUTBOX_BYTES_MAX,
     WAITING_SHARE,
     WIRE_BODY_BYTES_MAX,
@@ -39,57 +41,25 @@ from twisted_kv.scheduling.backoff import FAILED_SERVER
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, CancelledUnsent, Occurrence, Timer
 from twisted_kv.transport import chunks
-from twisted_kv.transport.broker import LIMITS, LimitedBroker
+from twisted_kv.transport.broker import LimitedBroker
 from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE
-from twisted_kv.transport.jelly import PlainOnly
-from twisted_kv.transport.protocol import SHARD_LOCK
+from twisted_kv.transport.handshake import ConnectionTarget, Handshake, Login, Timeouts
+from twisted_kv.transport.protocol import FIND_LEADER, SHARD_LOCK
 from twisted_kv.transport.transfers import Window, fetch_parts, upload_parts
 
 if TYPE_CHECKING:
-    from twisted.internet.interfaces import IAddress, IStreamClientEndpoint
+    from twisted.internet.interfaces import IStreamClientEndpoint
 
     from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
-
-class Timeouts(NamedTuple):
-    """Timeouts of a connection, in seconds.
-
-    Attributes:
-        connect: to establish the TCP connection.
-        handshake: from then on, for each step of TLS, of the negotiation of Perspective Broker, and of the login.
-        handshake_max: that time doubles up to this value after each handshake that has exceeded it.
-        stable: a connection that lasted this long is reconnected at once when it is lost.
-        idle: until an unused connection is closed.
-        ping_after: without data on a connection in use, until a ping is sent.
-        ping: after the ping without any data, until the connection is closed.
-        close: for the other side to close its end.
-    """
-
-    connect: float = 3.0
-    handshake: float = 5.0
-    handshake_max: float = 20.0
-    stable: float = 1.0
-    idle: float = 60.0
-    ping_after: float = 3.0
-    ping: float = 4.5
-    close: float = 1.0
-
-
 TIMEOUTS: Final = Timeouts()
-
+assert 3 * TIMEOUTS.handshake < CALL_TIMEOUT_SECONDS, "a call must outlast three stuck handshakes"
+assert TIMEOUTS.idle > LEADER_CHANGE_HELD_SECONDS, "a held probe does not keep its connection open"
 
 CHECK_SECONDS: Final = 0.5
 """The interval of pings during a large request. Other pings may be this early, which saves a wake-up."""
-CONNECT_TICKS: Final = 6
-"""The time limits of connecting are counted in ticks. Each step takes several reactor turns, and a process without CPU
-time could otherwise give up before it has even tried."""
 MISSING_SECONDS: Final = 10.0
 """Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
-NO_HANDSHAKE: Final = "the server sent no handshake"
-NO_LOGIN: Final = "the server did not answer the login"
-
-Login = Callable[[Callable[..., "Deferred[Any]"], Any], "Deferred[Any]"]
-"""Logs in, given a function that calls the server, and the transport; the Deferred fails if the login is refused."""
 
 
 class Connection:
@@ -100,8 +70,7 @@ class Connection:
         name: the endpoint as text, for messages.
         retired: called when the connection was closed because it was idle; it must not be used any more.
         lost: called when an established connection was lost.
-        login: logs in before the connection is used; None: no login.
-        problem_with: returns why the server at the other end of a transport must not be trusted; "": it may be.
+        login, problem_with: as in ``ConnectionTarget``.
         random: the source of jitter; None: no jitter.
     """
 
@@ -123,33 +92,34 @@ class Connection:
         self._random = random
         self._clock = reactor
         self._name = name
-        self._endpoint = endpoint
+        self._target = ConnectionTarget(name, endpoint, timeouts, login, problem_with)
         self._timeouts = timeouts
         self._logger = complaints
         self._retired = retired
         self._lost = lost
-        self._login = login
-        self._problem_with = problem_with
         # For requests and for answers; each established connection has its own.
         self._upload_window = self._fetch_window = Window(lambda: succeed(None), reactor)
         self._uploads = 0
         # The calls in progress, and those of them whose request is larger than a part.
         self._answers_due: Deadlines[CallOutcome] = Deadlines(reactor, self._on_overdue)
         self._large_calls: set[CallOutcome] = set()
+        # Leader probes that await their answer. They cause no pings, so that holding one costs nothing.
+        self._probes: set[CallOutcome] = set()
         # Calls that wait for the connection, and one-way messages to send when it is established.
         self._waiting: list[Deferred[pb.RemoteReference]] = []
         self._outbox: list[tuple[str, bytes]] = []
         self._held_bytes = 0
-        # At most one of these exists at a time: an attempt, the pause before the next one, an established connection.
-        self._attempt: Deferred[Any] | None = None
+        # At most one of these exists at a time: up to two attempts, the pause after them, an established connection.
+        self._attempts: list[Handshake] = []
         self._pause = Timer(self._clock)
         self._root: pb.RemoteReference | None = None
         self._broker: LimitedBroker | None = None
+        # Every handshake whose socket is not closed yet, including the established one and discarded ones.
+        self._open: list[Handshake] = []
         self._timer = Timer(self._clock)
         self._failures = 0
         self._not_before = 0.0
         self._attempted_at = 0.0
-        self._handshake_seconds = timeouts.handshake
         # Why the last attempt failed; "" after a successful one. If the server refused the login, both are equal.
         self._last_error = ""
         self._last_refusal = ""
@@ -159,7 +129,7 @@ class Connection:
         self._missing_seconds = MISSING_SECONDS
         self._used_at = self._kept_at = -inf
         self._is_dormant = False
-        self.handshake_due = -inf
+        self._last_handshake_due = -inf
         self._pinged_at: float | None = None
         self._is_closing = False
         self._closed = Occurrence()
@@ -172,10 +142,20 @@ class Connection:
         return self._held_bytes + (self._broker.queued_bytes if self._broker is not None else 0)
 
     @property
+    def handshake_due(self) -> float:
+        """The time until which the last handshake explains silence."""
+        return self._attempts[0].next_step_due if self._attempts else self._last_handshake_due
+
+    @property
+    def ping_due(self) -> float:
+        """The time by which a connection in use has sent a ping, unless it receives data first."""
+        return inf if self._broker is None else self._broker.received_at + self._timeouts.ping_after
+
+    @property
     def transferred_at(self) -> float:
         """When a part of a large request or answer has last arrived."""
         broker = self._broker
-        if broker is not None and self._root is not None and broker.has_partial_message:
+        if broker is not None and broker.has_partial_message:
             return broker.received_at
         return max(self._upload_window.progressed_at, self._fetch_window.progressed_at)
 
@@ -187,7 +167,7 @@ class Connection:
         if self._root is not None:
             return self._send_now(self._root, verb, body)
         self._connect()
-        if self._attempt is not None:
+        if self._attempts:
             self._held_bytes += len(body)
             self._outbox.append((verb, body))
         return None
@@ -215,6 +195,8 @@ class Connection:
         exchange.answer = answer
         if not answer.called:
             self._answers_due.add(exchange, now + (timeout if timeout < seconds_max else seconds_max))
+            if verb == FIND_LEADER:
+                self._probes.add(exchange)
         return answer.addBoth(self._on_result, exchange)
 
     def ask(self, name: str, arguments: tuple[Any, ...], timeout: float) -> Deferred[Any]:
@@ -247,11 +229,8 @@ class Connection:
         if not self._is_closing:
             self._is_closing = True
             self._timer.stop()
-            if self._broker is not None:
-                self._timer.start(self._timeouts.close, self._broker.abort)
-                self._broker.close()
-            elif self._attempt is not None:
-                self._attempt.cancel()
+            for handshake in [*self._open]:
+                handshake.close()
         self._finish_close()
         return gone
 
@@ -280,12 +259,14 @@ class Connection:
     def _on_overdue(self, exchange: CallOutcome) -> None:
         """Cancel a call, unless there was progress within its timeout."""
         progressed_at, broker = self.transferred_at, self._broker
-        if broker is not None and self._root is not None and exchange in self._large_calls:
+        if broker is not None and exchange in self._large_calls:
             progressed_at = min(broker.received_at, max(progressed_at, exchange.began_at) + TRANSFER_IDLE_SECONDS)
         due = min(max(progressed_at, exchange.progressed_at, self.handshake_due) + exchange.timeout, exchange.ends_at)
         if due > self._clock.seconds():
             self._answers_due.add(exchange, due)
         elif exchange.answer is not None:
+            if broker is not None and broker.received_at <= exchange.began_at and not self._is_closing:
+                self._ping()
             exchange.timed_out_after = due - exchange.began_at
             exchange.answer.cancel()
 
@@ -301,6 +282,7 @@ class Connection:
             return Deferred.fromCoroutine(self._fetch_answer(answer)).addBoth(self._on_result, exchange)
         self._answers_due.drop(exchange)
         self._large_calls.discard(exchange)
+        self._probes.discard(exchange)
         exchange.answer = None
         if not isinstance(answer, Failure):
             return answer
@@ -361,61 +343,63 @@ class Connection:
                 yield waiting
 
     def _connect(self) -> None:
-        if self._attempt is not None or self._pause.is_running:
+        if self._attempts or self._pause.is_running:
             return
         wait = self._not_before - self._clock.seconds()
         if wait > 0:
             # Limited, in case the clock was set back.
             self._pause.start(min(wait, FAILED_SERVER.longest), self._on_pause_over)
             return
-        self._limit_step(self._timeouts.connect)
         self._attempted_at = self._clock.seconds()
-        self._attempt = maybeDeferred(self._endpoint.connect, _ConnectionFactory(self))
-        self._on_handshake_step()
-        self._attempt.addErrback(self._on_connect_failed)
+        self._start_attempt()
+
+    def _start_attempt(self) -> None:
+        callbacks = self._on_stalled, self._on_login_failed, self._on_connected, self._on_ended
+        attempt = Handshake(self._clock, self._target, self._logger, *callbacks)
+        self._attempts.append(attempt)
+        self._open.append(attempt)
+        attempt.start()
 
     def _on_pause_over(self) -> None:
         self._not_before = 0.0
         self._connect()
 
-    def _limit_step(self, seconds: float, ticks: int = CONNECT_TICKS) -> None:
-        """End the attempt unless it makes progress within this time."""
-        if ticks:
-            self._timer.start(seconds / CONNECT_TICKS, self._limit_step, seconds, ticks - 1)
-        elif self._broker is not None:
-            self._handshake_seconds = min(2 * self._handshake_seconds, self._timeouts.handshake_max)
-            self._broker.end_reason = NO_LOGIN if self._broker.is_negotiated else self._no_handshake_text()
-            self._broker.abort()
-        elif self._attempt is not None:
-            self._attempt.cancel()
+    def _on_stalled(self) -> None:
+        """Keep the attempt that has come furthest, and start another one."""
+        if self._waiting and all(each.is_stalled for each in self._attempts):
+            self._keep_attempts([max(self._attempts, key=lambda each: each.steps)])
+            self._start_attempt()
 
-    def _on_connect_failed(self, failure: Failure) -> None:
-        if failure.check(CancelledError, ConnectingCancelledError):
-            self._on_disconnected(f"no connection within {self._timeouts.connect:g} s")
-        elif failure.check(ConnectionRefusedError):
-            self._on_disconnected(CONNECTION_REFUSED)
-        else:
-            self._on_disconnected(failure.getErrorMessage().rstrip("."))
+    def _keep_attempts(self, kept: list[Handshake]) -> None:
+        """Abort all other attempts."""
+        attempts, self._attempts = self._attempts, kept
+        for attempt in attempts:
+            if attempt not in kept:
+                attempt.abort()
+
+    def _end_attempts(self, decisive: Handshake) -> None:
+        self._last_handshake_due = decisive.next_step_due
+        self._attempts.remove(decisive)
+        self._keep_attempts([])
+
+    def _on_ended(self, handshake: Handshake, reason: str) -> None:
+        """An attempt has failed, or the established connection is lost."""
+        self._open.remove(handshake)
+        if handshake in self._attempts[1:] and reason != self._last_refusal:
+            self._attempts.remove(handshake)
+        elif handshake in self._attempts:
+            self._end_attempts(handshake)
+            self._on_disconnected(reason)
+        elif self._broker is not None and handshake.broker is self._broker:
+            self._on_disconnected(reason)
+        self._finish_close()
 
     def _connection_error(self) -> NotSent | None:
         """Return the error of a call that waits for a connection; None if there is one."""
         if self._root is not None:
             return None
-        broker = self._broker
-        within = f" within {round(self._clock.seconds() - self._attempted_at, 2):g} s"
-        if broker is None:
-            reason = f"no connection{within}"
-        elif broker.is_negotiated:
-            reason = f"no answer to the login{within}"
-        else:
-            reason = self._no_handshake_text(within)
+        reason = self._attempts[0].describe_wait() if self._attempts else "no connection"
         return self._error_because(self._last_error or reason)
-
-    def _no_handshake_text(self, within: str = "") -> str:
-        """Return the reason and advice for a server that has accepted the connection, and then sent nothing."""
-        if self._name.startswith(("tls:", "ssl:")):
-            return f"{NO_HANDSHAKE}{within}; check that it does not hang, and that it uses TLS"
-        return f"{NO_HANDSHAKE}{within}; if it uses TLS, connect with tls:HOST:PORT, otherwise it may hang"
 
     def _error_because(self, reason: str) -> NotSent:
         if reason == self._last_refusal:
@@ -423,59 +407,19 @@ class Connection:
             return CallNotAuthorized(f"{self._name}: {reason}")
         return NotSent(f"{self._name} {Reason.UNREACHABLE.value}: {reason}")
 
-    def build_protocol(self) -> LimitedBroker:
-        """Return the protocol for a new TCP connection."""
-        broker = LimitedBroker(True, self._clock, self._logger, LIMITS)
-        broker.notifyOnDisconnect(lambda: self._on_disconnected(broker.end_reason or "it closed the connection"))
-        self._broker = broker
-        broker.on_handshake_step = self._on_handshake_step
-        self._on_handshake_step()
-        return broker
-
-    def _on_handshake_step(self, result: Any = None) -> Any:
-        """Expect the next step to take as long as all earlier ones, since the link or this machine may be slow."""
-        now = self._clock.seconds()
-        self.handshake_due = now + min(now - self._attempted_at, self._timeouts.connect)
-        if self._broker is not None and self._root is None and not self._is_closing:
-            self._limit_step(self._handshake_seconds)
-        return result
-
-    def on_negotiated(self, broker: LimitedBroker) -> None:
-        """Perspective Broker is negotiated: check the server, then log in if required."""
-        root = broker.remoteForName("root")
-        broker.end_reason = "" if self._problem_with is None else self._problem_with(broker.transport)
-        if broker.end_reason:
-            broker.abort()
-            return
-        if self._login is None:
-            self._on_connected(root)
-            return
-
-        def call(*arguments: Any) -> Any:
-            return root.callRemote(*arguments).addCallback(self._on_handshake_step)
-
-        self._login(call, broker.transport).addCallbacks(lambda _: self._on_connected(root), self._on_login_refused)
-
-    def _on_login_refused(self, failure: Failure) -> None:
+    def _on_login_failed(self, failure: Failure) -> None:
         reason = failure.getErrorMessage()
         if isinstance(failure.value, NotAuthorized):
             self._last_refusal = reason
         for deferred in self._take_waiting():
             deferred.errback(self._error_because(reason))
-        if self._broker is not None:
-            self._broker.end_reason = reason
-            self._broker.abort()
 
-    def _on_connected(self, root: pb.RemoteReference) -> None:
-        if self._broker is None:
-            return
-        self._attempt = None
+    def _on_connected(self, handshake: Handshake, root: pb.RemoteReference) -> None:
+        self._end_attempts(handshake)
         self._last_error = self._last_refusal = ""
-        self._handshake_seconds = self._timeouts.handshake
         self._missing_since = None
         self._missing_seconds = MISSING_SECONDS
-        self._timer.stop()
-        self._root = root
+        self._root, self._broker = root, handshake.broker
         self._upload_window = Window(root.callRemote, self._clock)
         self._fetch_window = Window(root.callRemote, self._clock)
         self._connected_at = self._clock.seconds()
@@ -504,7 +448,7 @@ class Connection:
             self._failures += 1
             if self._waiting or self._used_at >= self._kept_at:  # nothing depends on a standby connection
                 self._report_missing(reason, now)
-        self._attempt = self._root = self._broker = None
+        self._root = self._broker = None
         self._answers_due.stop()  # the broker fails these calls
         self._timer.stop()
         self._held_bytes -= sum(len(body) for _, body in self._outbox)
@@ -513,7 +457,6 @@ class Connection:
             deferred.errback(self._error_because(reason))
         if stood and not self._is_closing:
             self._lost()
-        self._finish_close()
 
     def _report_missing(self, reason: str, now: float) -> None:
         """Log why an attempt failed, if there has been no connection for long."""
@@ -532,8 +475,8 @@ class Connection:
 
     def _check(self) -> None:
         """Check that the server answers and that the connection is in use, and sleep until that may have changed."""
-        broker, root, timeouts = self._broker, self._root, self._timeouts
-        assert broker is not None and root is not None
+        broker, timeouts = self._broker, self._timeouts
+        assert broker is not None
         now = self._clock.seconds() + ROUNDING_SECONDS
         if self._pinged_at is not None:
             # On a slow connection the ping may wait behind large requests, whose answers arrive meanwhile.
@@ -543,11 +486,11 @@ class Connection:
                 broker.end_reason = "it gave no sign of life"
                 broker.abort()
                 return
-        elif broker.waitingForAnswers or self.backlog or self._used_at >= broker.received_at:
+        elif len(broker.waitingForAnswers) > len(self._probes) or self.backlog or self._used_at >= broker.received_at:
             due = broker.received_at + timeouts.ping_after
             if self._large_calls or due - CHECK_SECONDS <= now:
-                self._pinged_at, due = self._clock.seconds(), now + timeouts.ping_after
-                root.callRemote(PING).addBoth(self._on_ping_answered)
+                self._ping()
+                return
         else:
             self._is_dormant, due = True, max(self._used_at, self._kept_at) + timeouts.idle
             if due <= now:
@@ -556,11 +499,18 @@ class Connection:
                 return
         self._timer.start(CHECK_SECONDS if self._large_calls else due - self._clock.seconds(), self._check)
 
+    def _ping(self) -> None:
+        """Send a ping, unless one is in flight."""
+        if self._root is not None and self._pinged_at is None:
+            self._pinged_at, self._is_dormant = self._clock.seconds(), False
+            self._timer.start(CHECK_SECONDS if self._large_calls else self._timeouts.ping_after, self._check)
+            self._root.callRemote(PING).addBoth(self._on_ping_answered)
+
     def _on_ping_answered(self, result: object) -> None:
         self._pinged_at = None
 
     def _finish_close(self) -> None:
-        if not self._is_closing or self._broker is not None or self._attempt is not None:
+        if not self._is_closing or self._open:
             return
         self._pause.stop()
         self._answers_due.stop()
@@ -572,24 +522,6 @@ class Connection:
 def _is_announced(answer: Any) -> bool:
     """Return whether an answer consists of the number and the size of a large one."""
     return type(answer) is tuple and [type(part) for part in answer] == [int, int]
-
-
-class _ConnectionFactory(pb.PBClientFactory):
-    """The protocol factory of one attempt."""
-
-    noisy = False
-
-    def __init__(self, link: Connection) -> None:
-        pb.PBClientFactory.__init__(self, security=PlainOnly())
-        self._link = link
-
-    def buildProtocol(self, addr: IAddress | None) -> LimitedBroker:
-        broker = self._link.build_protocol()
-        broker.factory = self
-        return broker
-
-    def clientConnectionMade(self, broker: LimitedBroker) -> None:
-        self._link.on_negotiated(broker)
 
 
 class CallOutcome:

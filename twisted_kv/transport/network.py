@@ -10,21 +10,25 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, fail
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, IConnections, NotSent, Random
 from twisted_kv.scheduling.waiting import gather
-from twisted_kv.transport.connection import TIMEOUTS, Connection, Login, Timeouts
+from twisted_kv.transport.connection import TIMEOUTS, Connection
 from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunction
 from twisted_kv.transport.endpoints import IServerTls, ITlsClient, client_endpoint, server_endpoint
 from twisted_kv.transport.forwarded_node import ForwardedNode
+from twisted_kv.transport.handshake import Login, Timeouts
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
 from twisted_kv.transport.protocol import CONSENSUS_VERBS, CTL_QUERY
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
+
+CONSENSUS_HANDSHAKE_SECONDS: Final = 5.0
+"""Members retry all the time, and a stuck handshake would keep one of them out of its group."""
 
 
 class ITlsContext(ITlsClient, IServerTls, Protocol):
@@ -91,6 +95,11 @@ class PBNetwork:
         """As in ``IConnections``."""
         link = self._connections.get((self._node.resolve(endpoint), False))
         return -inf if link is None else link.handshake_due
+
+    def ping_due(self, endpoint: str) -> float:
+        """As in ``IConnections``."""
+        link = self._connections.get((self._node.resolve(endpoint), False))
+        return inf if link is None else link.ping_due
 
     def transferred_at(self, endpoint: str) -> float:
         """As in ``IConnections``."""
@@ -189,8 +198,7 @@ class PBNetwork:
         except ValueError as error:
             raise NotSent(str(error)) from None
         trouble_with = None if self.security is None else self.security.problem_with
-        # Members retry all the time, and a stuck handshake would keep one of them out of its group.
-        timeouts = self._timeouts._replace(handshake_max=self._timeouts.handshake) if key[1] else self._timeouts
+        timeouts = self._timeouts._replace(handshake_max=CONSENSUS_HANDSHAKE_SECONDS) if key[1] else self._timeouts
         link = Connection(
             self._reactor,
             endpoint,

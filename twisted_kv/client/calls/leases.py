@@ -17,7 +17,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.key_router import KeyRouter
+from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
 from twisted_kv.client.shared_work import SharedWork
+from twisted_kv.constants import PING_AFTER_SECONDS, PING_SECONDS
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Reason, WrongType, reason_of
 from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.scheduling.twisted_internals import has_callbacks
@@ -33,6 +35,17 @@ RENEWALS: Final = 4
 SECONDS_LEFT_MIN: Final = 1e-3
 CALL_SECONDS_MAX: Final = 1e8
 """A time to live can be longer than any timeout."""
+TTL_DEFAULT_SECONDS: Final = 10.0
+"""The default of locks and queues."""
+RECONNECT_SECONDS: Final = 2.0
+"""The time that such a lease has left for a handshake and a renewal, after a silent connection was closed."""
+
+# In the worst case, the connection falls silent just before a renewal. The route check times out and causes a ping.
+assert (
+    TTL_DEFAULT_SECONDS / RENEWALS + SUSPECT_SECONDS + CHECK_SECONDS + PING_SECONDS + RECONNECT_SECONDS
+    <= TTL_DEFAULT_SECONDS
+), "a lease with the default TTL must survive a silent connection"
+assert PING_AFTER_SECONDS + PING_SECONDS + RECONNECT_SECONDS <= TTL_DEFAULT_SECONDS, "also without a route check"
 
 
 class TimeSpan(Protocol):
@@ -319,7 +332,8 @@ class Lease:
         if self.is_dropped():
             self.end()
             return
-        self.renewal_timer.start(min(self.ttl / RENEWALS, ends_at - now), self._check)
+        renewed_at = min([part.renewed_at for part in self._parts.values() if not self._is_due(part)], default=now)
+        self.renewal_timer.start(min(min(renewed_at, now) + self.ttl / RENEWALS, ends_at) - now, self._check)
         for part in self._parts.values():
             if not part.is_renewing and self._is_due(part):
                 part.is_renewing = True
