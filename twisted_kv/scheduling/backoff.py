@@ -25,6 +25,8 @@ UNREADY_SERVER: Final = Backoff(0.1, 1.0, step=8)
 """Between probes at a server that responds, but cannot hold them until there is a leader."""
 FAILED_GROUP: Final = Backoff(1.5, 3.0)
 """While a group has no leader: between configuration queries, and between probes of servers that are down."""
+LEADER_CHANGE: Final = Backoff(0.5, 30.0)
+"""Before a follower is asked to report a change of leader. It grows while the followers are down or too old."""
 UNSERVED_SHARD: Final = Backoff(0.1, 0.6, step=12)
 """Before a call is retried that no group could execute, usually because its shard is moving."""
 ABORTED_TRANSACTION: Final = Backoff(0.15, 0.15)

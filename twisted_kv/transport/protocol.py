@@ -263,9 +263,13 @@ class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc")
 
 
 class FindLeader(msgspec.Struct, frozen=True, array_like=True):
-    """A probe, which a server that knows no leader may hold for ``seconds``. Version 0.3 has no such field."""
+    """A probe, which a server that knows no leader may hold for ``seconds``. Version 0.3 has no such field.
+
+    The server also holds it while its leader is the node ``known``. Version 0.4 ignores that field.
+    """
 
     seconds: float | None = None
+    known: int = 0
 
 
 class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):

@@ -29,6 +29,7 @@ from twisted_kv.client.routing.failed_attempts import (
     is_silence,
     outcome_unknown,
 )
+from twisted_kv.client.routing.leader_change import LeaderChangeProbe
 from twisted_kv.client.routing.leader_monitor import (
     CHECK_SECONDS,
     SLOW_LINK_BYTES_PER_SECOND,
@@ -50,6 +51,7 @@ from twisted_kv.transport.protocol import (
     HELD_SECONDS,
     IAM,
     KV_WAIT,
+    KV_WATCH,
     RELAY,
     RELAYS,
     SHARD_LOCK,
@@ -138,6 +140,7 @@ class LeaderClient:
         self.monitor = LeaderMonitor(
             clock, random, network, self._answer_due, self._bytes_in_flight, self._on_route, on_failing, extra_seconds
         )
+        self._change_probe = LeaderChangeProbe(clock, random, network, self.monitor, self._has_watch)
         first = int(random.random() * len(self.endpoints))
         self.monitor.use(self.endpoints[first:] + self.endpoints[:first])
 
@@ -205,6 +208,8 @@ class LeaderClient:
         attempt = _Attempt(request, route, verb, len(body), now, seconds)
         self._in_flight[attempt] = None
         self.monitor.on_waiting(attempt.answer_due)
+        if verb == KV_WATCH:
+            self._change_probe.start()
         return request.addBoth(self._on_result, attempt)
 
     def _resume(self, has_route: bool, verb: str, body: bytes, deadline: float, overtime_seconds: float) -> Any:
@@ -298,6 +303,7 @@ class LeaderClient:
         """End every attempt and every sleep."""
         self._closed = self.is_retired = True
         self.monitor.use(())
+        self._change_probe.stop()
         self.interrupt("this client was closed")
         self._tasks.cancel()
 
@@ -307,6 +313,9 @@ class LeaderClient:
 
     def _answer_due(self) -> float:
         return -inf if self._waiting else min([attempt.answer_due for attempt in self._in_flight], default=inf)
+
+    def _has_watch(self) -> bool:
+        return any(attempt.verb == KV_WATCH for attempt in self._in_flight)
 
     def _bytes_in_flight(self, server: KnownServer) -> int:
         """Return the unanswered bytes, less what even a slow link has transferred before the first check."""
@@ -350,6 +359,8 @@ class LeaderClient:
         if not self._in_flight and not self._waiting:
             monitor.on_idle()
         if isinstance(result, Failure) and result.check(CancelledError):
+            if attempt.verb == KV_WATCH and not self._has_watch():
+                self._change_probe.pause()
             if not attempt.end_reason:
                 if self.idle:
                     monitor.cancel()
@@ -365,7 +376,8 @@ class LeaderClient:
             monitor.check()  # the caller's deadline says nothing about the server
         elif kind in RETRYABLE or route.server.misfit is not None:
             route.server.is_down = is_silence(result)
-            monitor.on_failed(route, answer, min(attempt.answer_due, self._answer_due()))
+            if route is monitor.route:  # thousands of watches may fail together, and each would scan the others
+                monitor.on_failed(route, answer, min(attempt.answer_due, self._answer_due()))
             if type(route.server.misfit) is NotReached and attempt.verb.startswith("ctl_"):
                 return self._check_controllers(answer)
         elif kind is not Rejected:

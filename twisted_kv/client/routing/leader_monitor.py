@@ -10,6 +10,9 @@ timers can be short without cutting off a slow request. There are two kinds of p
 A server that claims to lead becomes the route. Rival claims need no rule, because a deposed leader soon steps down and
 rejects its requests. If a follower reaches a leader that fails its check, the follower relays the requests.
 
+Silence is normal during a watch, so its route is checked only if a ping is overdue, or if a follower reports a change
+of leader (leader_change).
+
 Some answers prove only that a server is alive, as when it is too old to know the probe. It is then a *candidate*, which
 gets the next request if there is no other route. At first, every server is a candidate.
 """
@@ -26,7 +29,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import NotReached, decode_answer, is_silence
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import KIB, LEADER_HELD_SECONDS
+from twisted_kv.constants import KIB, LEADER_HELD_SECONDS, PING_AFTER_SECONDS
 from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import FAILED_GROUP, FAILED_SERVER, UNREADY_SERVER
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, Timer
@@ -218,6 +221,8 @@ class LeaderMonitor:
             self._update_soon()
             return
         now = self._clock.seconds()
+        if answer_due > now:  # a long poll; without a connection, there will be one by then
+            answer_due = min(answer_due, self._connections.ping_due(route.server.endpoint), now + PING_AFTER_SECONDS)
         if due is None or answer_due + SUSPECT_SECONDS < due:
             self._timer.start(max(0.0, answer_due - now) + SUSPECT_SECONDS, self._update)
         if route.relays_to != NOBODY:
@@ -289,7 +294,8 @@ class LeaderMonitor:
             suspected_at = self.heard_at + 2 * route.server.patience(SUSPECT_SECONDS)
             next_at = self._ask_next(now) if suspected_at <= now else suspected_at
         else:
-            silent_since = max(self._answer_due(), self._connections.handshake_due(route.server.endpoint))
+            due = min(self._answer_due(), self._connections.ping_due(route.server.endpoint))
+            silent_since = max(due, self._connections.handshake_due(route.server.endpoint))
             suspected_at = silent_since + route.server.patience(SUSPECT_SECONDS)
             next_at = max(suspected_at, self._check_at) + self._extra_seconds
             if next_at <= now:

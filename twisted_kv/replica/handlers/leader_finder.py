@@ -2,6 +2,8 @@
 
 A follower still knows a dead leader for some time, so it names a leader only after that has answered it. All waiting
 probes share one such call, so the work between the members does not grow with the number of clients.
+
+A probe that names the current leader is held until this member loses or changes it (client/routing/leader_change).
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import LEADER_HELD_SECONDS
+from twisted_kv.constants import LEADER_CHANGE_HELD_SECONDS, LEADER_HELD_SECONDS
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS
 from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
 from twisted_kv.replica.log.ready_loop import Replica
@@ -48,6 +50,9 @@ class LeaderFinder:
         self._replica = replica
         self._long_polls = long_polls
         self._held: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_expired)
+        # Probes that wait for another leader than ``_known``.
+        self._until_change: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_unchanged)
+        self._known = NOBODY
         # Probes that must not be held. They wait only for the call to the leader.
         self._unheld: list[Deferred[bytes]] = []
         self._call: Deferred[Any] | None = None
@@ -67,10 +72,15 @@ class LeaderFinder:
     def find(self, body: bytes) -> Deferred[bytes]:
         """Handle FIND_LEADER."""
         try:
-            seconds = FIND_LEADERS.decode(body).seconds or 0.0
+            probe = FIND_LEADERS.decode(body)
         except Malformed as error:
             return succeed(ANSWERS.encode(Rejected(self._parts.node, "BadRequest", str(error))))
         answer: Deferred[bytes] = Deferred()
+        seconds, is_known = probe.seconds or 0.0, NOBODY != probe.known == self.leader()
+        if seconds > 0 and is_known and len(self._until_change.waiting) < HELD_MAX:
+            self._report_change()
+            self._until_change.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_CHANGE_HELD_SECONDS))
+            return answer
         if seconds > 0 and len(self._held.waiting) < HELD_MAX:
             self._held.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_HELD_SECONDS))
         else:
@@ -78,7 +88,23 @@ class LeaderFinder:
         self._call_leader()
         return answer
 
+    def _report_change(self) -> None:
+        """Answer the probes that wait for a change, if there is one. Their clients check the leader themselves."""
+        known, self._known = self._known, self.leader()
+        if known != self._known:
+            answered, encoded = [*self._until_change.waiting], self._encode(self._known)
+            self._until_change.stop()
+            for answer in answered:
+                self._until_change.drop(answer)
+            for answer in answered:
+                answer.callback(encoded)
+
+    def _on_unchanged(self, answer: Deferred[bytes]) -> None:
+        answer.callback(self._encode(self._known))
+
     def _on_change(self) -> None:
+        if self._until_change.waiting:
+            self._report_change()
         if self._long_polls.is_closed or ((self._held.waiting or self._unheld) and self.leader() != self._called):
             self._call_leader()
 

@@ -1,0 +1,110 @@
+"""Asks a follower to report when its group loses or changes its leader, for as long as a watch waits.
+
+A hung leader is as silent as one without changes to report. Frequent checks would tell them apart, but would cost each
+idle client several requests per second for each group. The followers detect a hung leader anyway, so one of them holds
+a probe until then (replica/handlers/leader_finder). Its answer only triggers a check of the route, so a mistaken one
+does no harm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.client.routing.failed_attempts import decode_answer
+from twisted_kv.client.routing.leader_monitor import ROUND_TRIP_SECONDS_MAX, KnownServer, LeaderMonitor
+from twisted_kv.consensus.types import NOBODY
+from twisted_kv.constants import LEADER_CHANGE_HELD_SECONDS
+from twisted_kv.interfaces import INetwork, Random
+from twisted_kv.scheduling.backoff import LEADER_CHANGE
+from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.transport.protocol import FIND_LEADER, FIND_LEADERS, FindLeader, ReachableLeader
+
+
+class LeaderChangeProbe:
+    """At most one held probe for one group.
+
+    Args:
+        is_needed: returns whether a watch is waiting.
+    """
+
+    def __init__(
+        self,
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+        monitor: LeaderMonitor,
+        is_needed: Callable[[], bool],
+    ) -> None:
+        self._clock = clock
+        self._random = random
+        self._network = network
+        self._monitor = monitor
+        self._is_needed = is_needed
+        self._timer = Timer(clock)
+        self._probe: Deferred[Any] | None = None
+        self._follower: KnownServer | None = None
+        self._reported = NOBODY
+        # Consecutive probes that have failed, or that an older server did not hold.
+        self._failures = 0
+
+    def start(self) -> None:
+        """Keep a probe at a follower. The first one is delayed, so that a short wait needs no second connection."""
+        if self._probe is not None and self._follower not in self._followers():
+            self.stop()
+        if self._probe is None and not self._timer.is_running and len(self._monitor.servers) > 1:
+            self._timer.start(LEADER_CHANGE.delay(self._failures, self._random), self._send)
+
+    def pause(self) -> None:
+        """Send no further probe. One in flight remains useful for the next watch, and the server would keep it."""
+        self._timer.stop()
+
+    def stop(self) -> None:
+        """Cancel the probe."""
+        self._timer.stop()
+        probe, self._probe = self._probe, None
+        if probe is not None:
+            probe.cancel()
+
+    def _leader(self) -> int:
+        """Return the node that the route leads to; NOBODY if that is unknown."""
+        route = self._monitor.route
+        return NOBODY if route is None else route.relays_to or route.server.node
+
+    def _followers(self) -> list[KnownServer]:
+        route, leader = self._monitor.route, self._leader()
+        direct = None if route is None or route.relays_to != NOBODY else route.server
+        others = [each for each in self._monitor.servers if each is not direct and each.misfit is None]
+        return [each for each in others if each.node == NOBODY or each.node != leader]
+
+    def _send(self) -> None:
+        followers = self._followers()
+        if not followers or not self._is_needed():
+            return
+        if self._follower not in followers:
+            self._follower = min(followers, key=lambda each: each.is_down)
+        elif self._failures:
+            self._follower = followers[(followers.index(self._follower) + 1) % len(followers)]
+        body = FIND_LEADERS.encode(FindLeader(LEADER_CHANGE_HELD_SECONDS, self._reported))
+        seconds = LEADER_CHANGE_HELD_SECONDS + ROUND_TRIP_SECONDS_MAX
+        self._probe = self._network.call(self._follower.endpoint, FIND_LEADER, body, seconds)
+        self._probe.addBoth(self._on_ended, self._follower.endpoint, self._clock.seconds())
+
+    def _on_ended(self, result: bytes | Failure, endpoint: str, sent_at: float) -> None:
+        if self._probe is None:  # cancelled
+            return
+        self._probe = None
+        answer, was_held = decode_answer(result, endpoint), self._clock.seconds() - sent_at > LEADER_CHANGE.first
+        if isinstance(answer, ReachableLeader) and (was_held or answer.leader != self._reported):
+            self._reported, self._failures = answer.leader, 0
+            if self._is_needed() and answer.leader != self._leader():
+                self._monitor.check()
+            self._send()
+        else:
+            self._failures += 1
+            if self._is_needed():
+                self.start()
