@@ -16,6 +16,8 @@ from dramatiq.middleware import AsyncIO, TimeLimit
 
 from tests.dramatiq.workers import LIMIT_SECONDS, SteppedWorker, join, wait_until
 from twisted_kv.asyncio import Clerk as AsyncioClerk
+from twisted_kv.blocking import Clerk
+from twisted_kv.client.calls import transactions
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
 from twisted_kv.testing import RealStore
@@ -60,6 +62,59 @@ def test_a_delayed_message_has_an_eta_that_no_worker_sees(broker: Broker) -> Non
     message = task.send_with_options(delay=3_600_000)
     assert began - 1 <= message.options["eta"] / 1000 - 3600 <= time.time() and sent.messages == [message]
     assert json.loads(broker.clerk.queue("default").jobs()[0].value)["options"] == {} == task.send().options
+
+
+@pytest.mark.parametrize("how", ["returned", "decoded", "in a transaction"])
+def test_a_message_that_is_sent_again_has_only_the_new_delay(broker: Broker, how: str) -> None:
+    message = dramatiq.actor(lambda: None, actor_name="task", broker=broker).send_with_options(delay=3_600_000)
+    broker.flush("default")
+    if how == "in a transaction":
+        broker.clerk.transaction(lambda tx: broker.send_in(tx, message))
+    else:
+        assert broker.enqueue(message if how == "returned" else message.decode(message.encode())).options == {}
+    [job] = broker.clerk.queue("default").jobs()
+    assert job.state == "waiting" and json.loads(job.value)["options"] == {}
+
+
+def test_an_eta_that_the_program_has_set_is_stored(broker: Broker) -> None:
+    message = dramatiq.actor(lambda: None, actor_name="task", broker=broker).send_with_options(delay=3_600_000)
+    broker.flush("default")
+    broker.enqueue(message.copy(options={"eta": 17}))
+    assert json.loads(broker.clerk.queue("default").jobs()[0].value)["options"] == {"eta": 17}
+
+
+def test_a_clerk_may_override_queue_with_the_signature_of_an_earlier_version(store: RealStore, broker: Broker) -> None:
+    class TenantClerk(Clerk):
+        def queue(self, name: str, *, ttl: Any = 10.0, attempts_max: Any = None) -> Any:
+            return super().queue(name, ttl=ttl, attempts_max=attempts_max)
+
+    with TenantClerk(store.endpoint) as clerk:
+        dramatiq.actor(lambda: None, actor_name="task", broker=Broker(clerk)).send()
+    assert broker.clerk.queue("default").count() == 1
+
+
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize(("count", "size"), [(20, 1_000_000), (70, 1)], ids=["bytes", "steps"])
+def test_the_middleware_can_send_more_than_fits_into_one_transaction(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch, count: int, size: int, commits: bool
+) -> None:
+    class FanOut(dramatiq.Middleware):
+        def after_process_message(self, broker: Broker, message: Any, **_: Any) -> None:
+            for number in range(count):
+                part.send(number, "x" * size)
+
+    def split() -> None:
+        if commits:
+            broker.clerk.transaction(broker.finish_in)
+
+    monkeypatch.setattr(transactions, "STEPS_MAX", 50)
+    part = dramatiq.actor(lambda *_: None, actor_name="part", queue_name="parts", broker=broker)
+    dramatiq.actor(split, broker=broker).send()
+    broker.add_middleware(FanOut())
+    sent = Sent(broker)
+    SteppedWorker(broker).drain(broker.clerk)
+    assert broker.clerk.queue("default").jobs() == [] and broker.clerk.queue("parts").count() == count
+    assert [message.args[0] for message in sent.messages] == [*range(count)]
 
 
 def test_join_can_raise_the_exception_of_a_failed_task(broker: Broker) -> None:

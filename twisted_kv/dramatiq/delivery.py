@@ -2,6 +2,8 @@
 
 Dramatiq only logs the errors of what its middleware sends after a task. So these messages are collected, and stored in
 one transaction with the end of the job: each is sent exactly once, and only by the worker whose result counts.
+
+If they do not fit into one transaction, the first ones are stored ahead of it. These are sent at least once.
 """
 
 from __future__ import annotations
@@ -15,9 +17,10 @@ from typing import Any, Final, NamedTuple
 import dramatiq
 from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succeed
 
-from twisted_kv.blocking import BadRequest, Clerk, Entry, GroupFull, Job, KVError
+from twisted_kv.blocking import BadRequest, Clerk, Entry, GroupFull, Job, KVError, ValueTooLarge
 from twisted_kv.client.calls.new_jobs import checked_delay
 from twisted_kv.client.calls.optimistic import JobFence
+from twisted_kv.client.calls.transactions import TOO_MANY_PARTS
 from twisted_kv.client.coordination.job_claim import JobClaim
 from twisted_kv.client.coordination.stored_jobs import JobError, describe_error
 from twisted_kv.dramatiq.follow_ups import has_follow_ups, has_foreign_middleware
@@ -188,12 +191,13 @@ class JobDelivery(dramatiq.MessageProxy):
         Raises:
             KVError: a temporary one. The call can be repeated.
         """
-        job, (failure, retry, followers) = self.job, self._outcome
+        job = self.job
         if self.is_abandoned:
             return True
         try:
-            is_stored = self._is_void or self._execute(job)
+            is_stored = self._is_void or self._execute_in_batches(job)
         except KVError as error:
+            failure, retry, followers = self._outcome
             # A full group needs workers that go on finishing jobs. They wait only so that no follower is lost.
             if is_temporary(error) and (followers or not isinstance(error, GroupFull)):
                 raise
@@ -207,6 +211,7 @@ class JobDelivery(dramatiq.MessageProxy):
             job.wrapped.claim.is_released = True
             job.start(job.wrapped.lease.end)
             return False
+        _, retry, followers = self._outcome
         sent = () if self._is_void else (*followers, *([retry] if retry else []))
         self.close(is_removed=not self._is_void and retry is None)
         for each in sent:
@@ -232,6 +237,37 @@ class JobDelivery(dramatiq.MessageProxy):
     def forget(self) -> None:
         """Record that the job has been finished by other means."""
         self._is_void = True
+
+    def _execute_in_batches(self, job: Job) -> bool:
+        """Store the outcome. While its transaction is too large, halve the number of messages in each one."""
+        batch_max = len(self._outcome.followers)
+        while True:
+            followers = self._outcome.followers
+            try:
+                if len(followers) <= batch_max:
+                    return self._execute(job)
+                if not self._send_ahead(job, followers[: max(1, batch_max)]):
+                    return False
+            except BadRequest as error:
+                is_too_large = isinstance(error, ValueTooLarge) or error.text == TOO_MANY_PARTS
+                if not (batch_max and is_too_large and all(self._fits(each.job.value) for each in followers)):
+                    raise
+                batch_max //= 2
+
+    def _fits(self, value: str | bytes) -> bool:
+        return len(value.encode() if isinstance(value, str) else value) <= self.claim.value_bytes_max
+
+    def _send_ahead(self, job: Job, batch: Sequence[Outgoing]) -> bool:
+        """Store the first messages of the outcome, and remove them from it. Return False if the job is lost."""
+        sends = [each.job for each in batch]
+        if self._is_removed:
+            self._clerk.transact(then=sends)
+        elif not job.call(lambda: ensureDeferred(job.wrapped.claim.execute(sends))):
+            return False
+        self._outcome = self._outcome._replace(followers=self._outcome.followers[len(batch) :])
+        for each in batch:
+            announce(self.broker, each)
+        return True
 
     def _execute(self, job: Job) -> bool:
         failure, retry, followers = self._outcome

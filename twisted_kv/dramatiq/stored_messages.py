@@ -17,6 +17,8 @@ from twisted_kv.client.calls.new_jobs import Receipt, TrackedEnqueue
 
 ID_OPTION: Final = "job_id"
 """The option of a message that becomes the ``id`` of its job."""
+ETA_OPTION: Final = "job_eta"
+"""A copy of the ``eta`` that the broker has set, which distinguishes it from one that the program has set."""
 CHECKPOINT_OPTION: Final = "job_checkpoint"
 COMMITTED_SUFFIX: Final = " (committed)"
 """Follows the actor's name once ``finish_in`` has committed. A worker of version 0.3 does not know such an actor, so it
@@ -110,8 +112,17 @@ class Outgoing(NamedTuple):
 
 
 def with_eta(message: dramatiq.Message[Any], delay: int | timedelta | None) -> dramatiq.Message[Any]:
-    """Return a delayed message with the option ``eta``, the Unix time in milliseconds at which it is due."""
-    return message if delay is None else message.copy(options={"eta": int(1000 * (time.time() + _seconds(delay)))})
+    """Return a message with the option ``eta``, the Unix time in milliseconds at which its delay ends.
+
+    Without a delay, the ``eta`` of an earlier send is removed: a worker would wait for it.
+    """
+    if delay is not None:
+        eta = int(1000 * (time.time() + _seconds(delay)))
+        return message.copy(options={"eta": eta, ETA_OPTION: eta})
+    if ETA_OPTION not in message.options:
+        return message
+    is_own = message.options.get("eta") == message.options[ETA_OPTION]
+    return without_options(message, ETA_OPTION, *(["eta"] if is_own else []))
 
 
 def without_options(message: dramatiq.Message[Any], *names: str) -> dramatiq.Message[Any]:
@@ -124,7 +135,7 @@ def without_options(message: dramatiq.Message[Any], *names: str) -> dramatiq.Mes
 
 def to_store(message: dramatiq.Message[Any], delay: int | timedelta | None) -> StoredMessage:
     """Leave out the ID, so that the message can be sent again, and the ``eta``, since the store keeps the delay."""
-    return StoredMessage(without_options(message, ID_OPTION, *([] if delay is None else ["eta"])))
+    return StoredMessage(without_options(message, ID_OPTION, *([] if delay is None else ["eta", ETA_OPTION])))
 
 
 def outgoing(
