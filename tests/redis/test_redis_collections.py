@@ -61,6 +61,34 @@ def test_the_pages_of_a_removed_collection_are_deleted(listeners: list[Simulated
     assert members_of(listeners[1].connect(1), "list", "kept") == MEMBERS
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_expired_collections_are_swept_without_waiting_for_the_register(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, is_rewritten: bool
+) -> None:
+    """A pass through the register takes long if there are many permanent collections."""
+    monkeypatch.setattr(sweeper, "KEYS_PER_STEP", 1)
+    client.ask_all(*[["SADD", f"a{number}", *MEMBERS] for number in range(30)], ["SADD", "renewed", *MEMBERS])
+    client.ask_all(["SADD", "z", *MEMBERS], "PEXPIRE z 500", "PEXPIRE renewed 500", "PERSIST renewed")
+    expired = {key for key in pages_of(server) if key.startswith("{redis:1}z")}
+    for _ in range(5):
+        server.now += 1000
+        server.cluster.pass_time(1.9)
+        if is_rewritten:
+            client.ask_all(["SADD", "z", *MEMBERS], "PEXPIRE z 500")
+    assert expired and not expired & {*pages_of(server)}
+    assert sorted(client.ask("SMEMBERS renewed")) == sorted(MEMBERS)
+
+
+@pytest.mark.slow
+def test_the_sweeper_keeps_up_with_a_pipeline_of_deletions(server: SimulatedRedis, client: Connection) -> None:
+    names, started_at = [f"k{number}" for number in range(100)], server.cluster.now
+    client.ask_all(*[["SADD", name, *MEMBERS] for name in names])
+    client.ask(["DEL", *names])
+    server.cluster.pass_time(max(0.5, server.cluster.now - started_at))
+    assert not pages_of(server)
+
+
 def test_a_renamed_collection_keeps_the_changes_that_are_not_in_its_pages_yet(client: Connection) -> None:
     client.ask(["SADD", "k", *MEMBERS[1:], "gone"])
     client.check((["SADD", "k", MEMBERS[0]], 1), ("SREM k gone", 1), ("RENAME k new", "OK"), ("SMEMBERS new", MEMBERS))

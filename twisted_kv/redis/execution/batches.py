@@ -184,6 +184,8 @@ class CommandBatch:
             return False
         changes.remember(self._shared.pages, self._reader.guesses)
         self._shared.sweeper.sweep_soon(changes.abandoned)
+        if changes.expiring:
+            self._shared.sweeper.sweep_after(changes.expiring)
         return True
 
     async def _know_edits(self, view: View) -> bool:

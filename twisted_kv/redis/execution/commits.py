@@ -155,6 +155,7 @@ class ViewChanges:
         size: about how many bytes the steps have.
         paged: keys that get a new generation of pages.
         abandoned: keys that leave a generation of pages behind.
+        expiring: key → deadline, of the collections that have pages and expire.
         gates: one for each stream that gets its first consumer group. An older listener would drop the groups.
     """
 
@@ -169,6 +170,7 @@ class ViewChanges:
         self.size = 0
         self.paged: list[str] = []
         self.abandoned: list[str] = []
+        self.expiring: dict[str, int] = {}
         self.gates: list[Condition] = []
         others = []
         for key, item in view.changes.items():
@@ -226,6 +228,8 @@ class ViewChanges:
             self.paged.append(key)
         if pages.leaves_pages:
             self.abandoned.append(key)
+        if pages.item.pages and pages.item.deadline:
+            self.expiring[key] = pages.item.deadline
         return pages.item
 
     def _put(self, key: str, value: str | bytes, ttl_ms: int, verb: str = PUT) -> None:

@@ -1,17 +1,23 @@
 """Deletes the pages that no collection has any more, after DEL, SET, an expiry or the removal of a large range.
 
-Before a key gets pages, it is entered in a register. Every listener goes through the register from time to time, so
-pages are also deleted if their key was removed without being read, or if a server has died.
+The listener that removes a collection sweeps it immediately. Pages have no time to live, so the listener that writes a
+collection with a deadline schedules a sweep for that time.
+
+Before a key gets pages, it is also entered in a register. Every listener goes through the register from time to time,
+so pages are deleted even if their key was removed without being read, or if a server has died.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
+from math import inf
 from typing import Final
 
-from twisted.internet.defer import Deferred, TimeoutError
+from sortedcontainers import SortedList
+from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.constants import REDIS_REGISTER
@@ -21,6 +27,7 @@ from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis_values.paged_values import decode_page
 from twisted_kv.redis_values.stored_keys import GENERATION_LENGTH, from_stored, garbage_mark, prefix_of_pages
 from twisted_kv.redis_values.tree import NUMBER_BYTES, TreeNode
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.transactions import Step
@@ -28,6 +35,15 @@ from twisted_kv.state_machine.transactions import Step
 REGISTER: Final = REDIS_REGISTER
 """The prefix of its entries. The key of a collection follows; the value is the time of the entry."""
 PAUSE_SECONDS: Final = 10.0
+"""Between two passes through the register."""
+STEP_SECONDS: Final = 1.0
+"""Between two steps of a pass that find nothing to delete."""
+EXPIRY_LAG_MS: Final = 2000
+"""The store has usually deleted a key this long after its deadline."""
+KEYS_MAX: Final = 100_000
+"""The limit of queued sweeps, and of scheduled ones. Other keys are left to the register."""
+WORKERS_MAX: Final = 64
+"""Keys are swept concurrently, so that the Clerk batches their calls as it does those that create them."""
 ENTRY_MS_MIN: Final = 120_000
 """An entry stays for so long without pages, since the transaction that writes them may still be under way."""
 KEYS_PER_STEP: Final = 50
@@ -41,10 +57,15 @@ class Sweeper:
 
     def __init__(self, background: ListenerTasks) -> None:
         self._background = background
-        self._registered: dict[str, int] = {}
+        self._registered: OrderedDict[str, int] = OrderedDict()
         self._unregistered: dict[str, list[Deferred[None]]] = {}
         self._is_register_slow = False
-        self._abandoned: dict[str, None] = {}
+        self._abandoned: OrderedDict[str, None] = OrderedDict()
+        self._worker_count = 0
+        self._due_at: dict[str, int] = {}
+        self._schedule_order = SortedList()
+        self._has_timer = False
+        self._skipped_until: dict[int, float] = {}
         self._position = ""
         self._has_work = False
         background.start(self._sweep_register)
@@ -74,7 +95,9 @@ class Sweeper:
             steps = [Step(PUT, REGISTER + key, str(now)) for key in keys]
             # Also in a full group, since the removal of many members can begin a generation.
             await Commit({}, steps, shard_count=1, uses_reserve=True).send(self._background.clerk())
-            self._registered.update(dict.fromkeys(keys, now))
+            for key in keys:
+                self._registered[key] = now
+                self._registered.move_to_end(key)
             self._is_register_slow = False
             waiting = [done for key in keys for done in self._unregistered.pop(key)]
             is_last = not self._unregistered
@@ -90,56 +113,116 @@ class Sweeper:
 
     def sweep_soon(self, keys: Iterable[str]) -> None:
         """Delete the pages that these keys have left behind."""
-        is_idle = not self._abandoned
-        self._abandoned.update(dict.fromkeys(keys))
-        if is_idle and self._abandoned:
-            self._background.start(self._sweep_abandoned)
+        for key in keys:
+            if len(self._abandoned) < KEYS_MAX:
+                self._abandoned[key] = None
+            if self._worker_count < WORKERS_MAX:
+                self._worker_count += 1
+                self._background.start(self._sweep_abandoned)
+
+    def sweep_after(self, deadlines: Mapping[str, int]) -> None:
+        """Delete the pages of collections after they expire. The deadlines are in ms since 1970."""
+        now = self._background.now()
+        for key, deadline in deadlines.items():
+            # A key that is written again right after each expiry would otherwise be postponed forever.
+            if self._due_at.get(key, inf) - EXPIRY_LAG_MS <= now:
+                self.sweep_soon([key])
+            self._schedule(key, deadline + EXPIRY_LAG_MS)
+
+    def _schedule(self, key: str, due_at: int) -> None:
+        """Set the time of a key's next sweep. If too many are scheduled, the latest is left to the register."""
+        if (previous := self._due_at.get(key)) is not None:
+            self._schedule_order.remove((previous, key))
+        self._due_at[key] = due_at
+        self._schedule_order.add((due_at, key))
+        if len(self._due_at) > KEYS_MAX:
+            del self._due_at[self._schedule_order.pop()[1]]
+        if not self._has_timer:
+            self._has_timer = True
+            self._background.start(self._sweep_scheduled)
+
+    async def _sweep_scheduled(self) -> None:
+        while self._due_at:
+            await self._background.sleep(STEP_SECONDS)
+            while self._due_at and self._schedule_order[0][0] <= self._background.now():
+                _, key = self._schedule_order.pop(0)
+                del self._due_at[key]
+                self.sweep_soon([key])
+        self._has_timer = False
 
     async def _sweep_abandoned(self) -> None:
         while self._abandoned:
-            key = next(iter(self._abandoned))
-            with suppress(KVError):  # its group may be down; the register leads to it again
-                await self._sweep(key)
-            del self._abandoned[key]
+            await self._sweep_key(self._abandoned.popitem(last=False)[0])
+        self._worker_count -= 1
 
     async def _sweep_register(self) -> None:
         while True:
-            await self._background.sleep(0 if self._has_work else PAUSE_SECONDS)
+            await self._background.sleep(0 if self._has_work else STEP_SECONDS if self._position else PAUSE_SECONDS)
             now = self._background.now()
-            self._registered = {key: at for key, at in self._registered.items() if at > now - ENTRY_MS_MIN}
-            entries = await self._first_keys(REGISTER, self._position, KEYS_PER_STEP)
+            while self._registered and next(iter(self._registered.values())) <= now - ENTRY_MS_MIN:
+                self._registered.popitem(last=False)
             self._has_work = False
-            for entry in entries:
-                with suppress(Unavailable):
-                    await self._sweep_entry(entry)
+            entries = await self._first_keys(REGISTER, self._position, KEYS_PER_STEP)
+            keys = [entry.removeprefix(REGISTER) for entry in entries]
+            self._has_work = any(await gather([ensureDeferred(self._sweep_key(key)) for key in keys]))
             self._position = entries[-1] + "\0" if len(entries) == KEYS_PER_STEP else ""
 
-    async def _sweep_entry(self, name: str) -> None:
-        """Sweep the key of an entry, and remove the entry if the key has no pages."""
-        clerk = self._background.clerk()
-        entry = await clerk.entry(name)
-        if entry is None or await self._sweep(name.removeprefix(REGISTER)):
-            return
-        if int(entry.value) <= self._background.now() - ENTRY_MS_MIN:
-            with suppress(Conflict):
-                self._has_work |= await clerk.delete(name, if_revision=entry.revision)
+    async def _sweep_key(self, key: str) -> bool:
+        """Sweep a key, and remove its entry if it has no pages. Return whether anything was deleted.
 
-    async def _sweep(self, key: str) -> bool:
-        """Delete the pages of former generations of a key; return whether it still has pages."""
+        After an error, the register leads to the key again.
+        """
+        started_at, has_pages, has_deleted = self._background.now(), True, False
+        with self._using_group_of(key) as is_up:
+            if is_up:
+                has_pages, has_deleted = await self._sweep(key)
+        if has_pages:
+            return has_deleted
+        with self._using_group_of(REGISTER) as is_up:
+            clerk = self._background.clerk()
+            if is_up and (entry := await clerk.entry(REGISTER + key)) is not None:
+                if (removable_at := int(entry.value) + ENTRY_MS_MIN) <= started_at:
+                    has_deleted |= await clerk.delete(entry.key, if_revision=entry.revision)
+                elif key not in self._due_at:
+                    self._schedule(key, removable_at)
+        return has_deleted
+
+    @contextmanager
+    def _using_group_of(self, key: str) -> Iterator[bool]:
+        """Suppress errors of the store, and yield False if the key's group has just been unreachable.
+
+        Otherwise the keys of a group that is down would keep all workers waiting.
+        """
+        router, clock = self._background.clerk().router, self._background.clock
+        started_at = clock.seconds()
+        try:
+            yield started_at >= self._skipped_until.get(router.gid_of(key), 0.0)
+        except KVError:
+            if (waited := clock.seconds() - started_at) > STEP_SECONDS:
+                self._skipped_until[router.gid_of(key)] = clock.seconds() + min(waited, PAUSE_SECONDS)
+
+    async def _sweep(self, key: str) -> tuple[bool, bool]:
+        """Delete the pages of former generations of a key. Return whether it still has pages, and whether any were
+        deleted."""
         clerk, prefix = self._background.clerk(), prefix_of_pages(key)
-        start, count, has_pages = "", 1, False
+        start, count, has_pages, has_deleted = "", 1, False, False
         while pages := await self._first_keys(prefix, start, count):
             if pages[0] == garbage_mark(key):
                 await self._sweep_generation(key)
+                has_deleted = True
                 continue
             generation = pages[0][: len(prefix) + GENERATION_LENGTH]
             # The key is read after the pages, and before each step: ``load`` and ``restore`` bring a generation back.
-            if from_stored(key, await clerk.get(key)).pages == generation:
+            if (item := from_stored(key, await clerk.get(key))).pages == generation:
                 start, count, has_pages = end_of_prefix(generation) or "", 1, True
-                continue
-            await clerk.delete_many([page for page in pages if page.startswith(generation)])
-            count, self._has_work = PAGES_PER_STEP, True
-        return has_pages
+                if item.has_expired(now := self._background.now()):  # the clock of its group is late
+                    self._schedule(key, now + max(EXPIRY_LAG_MS, now - item.deadline))
+            elif count < PAGES_PER_STEP:
+                count = PAGES_PER_STEP
+            else:
+                await clerk.delete_many([page for page in pages if page.startswith(generation)])
+                has_deleted = True
+        return has_pages, has_deleted
 
     async def _sweep_generation(self, key: str) -> None:
         """Delete the pages that a collection has lost by a large removal: mark and sweep.
@@ -157,7 +240,7 @@ class Sweeper:
                 break
             if await self._mark(prefix, item.roots, reached):
                 await clerk.delete_many([page for page in pages if page[len(prefix) :] not in reached])
-                start, self._has_work = pages[-1] + "\0", True
+                start = pages[-1] + "\0"
             elif await clerk.get(key) == stored:
                 raise Unavailable("the collection lacks a page")  # it is being restored, or damaged
         if mark is not None:
