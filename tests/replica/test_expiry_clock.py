@@ -89,6 +89,16 @@ def test_deadlines_are_met_within_a_check_and_all_that_is_due_is_deleted(time: C
     assert (group.clock, group.deadlines) == (4000, [60_000])
 
 
+def test_fractions_of_a_millisecond_do_not_add_up(time: Clock) -> None:
+    group = FakeGroup()
+    expiry_clock = ExpiryClock(group, group, time)
+    for _ in range(1000):
+        group.deadlines = [0]
+        time.advance(0.5007)
+        expiry_clock.check()
+        assert 1000 * time.seconds() - 1.001 < group.clock <= 1000 * time.seconds() + 0.001
+
+
 def test_distant_deadlines_cost_little(time: Clock) -> None:
     group = FakeGroup(100 * 86_400_000)
     started(group, time)

@@ -1,8 +1,8 @@
 """Advances the clock of a group while it has sessions, or keys that expire (state_machine/keys/expiry).
 
 The leader logs how far the clock should be: its last time, and what has passed since that was logged, as far as this
-member knows. So a new leader counts the time before its election too, and between two entries the clock never advances
-by more than the time between them.
+member knows. So a new leader counts the time before its election too, and the clock never runs ahead of real
+time. It counts whole milliseconds; the remaining fraction carries over to the next entry, so that it does not drift.
 
 If many keys are due, each entry advances only some of the shards, in turn. The others catch up at later entries.
 """
@@ -84,7 +84,7 @@ class ExpiryClock(Periodic):
         return piece, bool(next(pieces, None))
 
     def _log(self, now: int) -> None:
-        machine, began = self._machine, self._clock.seconds()
+        machine, reached = self._machine, self._reached + (now - self._time) / 1000
         piece, has_more = self._next_piece(now)
         # The command must not wait for a hold: the times to live of puts that passed it would begin too early.
         if machine.held and not piece:
@@ -99,12 +99,12 @@ class ExpiryClock(Periodic):
             return
         self._is_logging = True
         self._interval = min(2 * self._interval, LOGGED_MS_MAX)
-        logged.addCallbacks(self._advanced, self._failed, callbackArgs=(now, began, has_more))
+        logged.addCallbacks(self._advanced, self._failed, callbackArgs=(now, reached, has_more))
 
-    def _advanced(self, _: object, now: int, began: float, has_more: bool) -> None:
+    def _advanced(self, _: object, now: int, reached: float, has_more: bool) -> None:
         self._is_logging = False
         if self._machine.clock == now:
-            self._time, self._reached = now, began
+            self._time, self._reached = now, reached
             deadline = None if self._machine.held else self._machine.next_clock_time()
             if has_more or (deadline is not None and 0 < deadline <= now):
                 # Only some of the keys that are due were deleted.
