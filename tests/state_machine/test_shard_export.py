@@ -294,8 +294,9 @@ def test_names_are_sorted_in_parts(monkeypatch: pytest.MonkeyPatch, count: int) 
         assert [*shard_export._after(parts, after)] == [name for name in sorted(names) if after is None or name > after]
 
 
-def test_an_export_is_freed_in_parts() -> None:
+def test_an_export_is_freed_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """All names at once would block the reactor."""
+    monkeypatch.setattr(shard_export, "FREED_AT_ONCE", 1)
     export = ShardExport(3, 5, filled(9))
     assert export.sort_some()
     assert [export.free() for _ in range(4)] == [True, True, False, False]  # keys, names of revisions, sessions

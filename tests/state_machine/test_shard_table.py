@@ -125,3 +125,16 @@ def test_the_order_of_all_keys_follows_moving_shards(steps):
     assert [*copies.order_of((), SHARDS).range("", None)] == sorted(served)
     copies.clear()
     assert not [*copies.order_of((), SHARDS).range("", None)]
+
+
+def test_many_small_shards_that_have_moved_away_are_freed_in_one_tick():
+    """One tick for each would not keep up with repeated moves."""
+    copies = ShardTable()
+    for shard in range(128):
+        copies.set_state(shard, None, 1, Serving())
+        copy = copies.current(shard)
+        copy.contents.keys.change("key", "v")
+        copies.set_state(shard, copy, 1, Leaving(NEW_OWNER))
+        assert copy.export.sort_some()
+        copies.set_state(shard, copy, 1, Absent())
+    assert not copies.free_memory()

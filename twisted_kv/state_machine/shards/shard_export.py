@@ -16,6 +16,7 @@ import msgspec
 from twisted_kv.memory.heap import visit_new_objects
 from twisted_kv.state_machine.keys.history import BEGINNING_ROW, HISTORY_SPACE
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_ROW, REVISION_SPACE
+from twisted_kv.state_machine.large_dict import FREED_AT_ONCE, Parts
 from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
@@ -54,7 +55,7 @@ class ShardExport:
             **{space: [table.names()] for space, table in contents.keys.tables.items()},
             SESSION_SPACE: [[*contents.sessions.names()]],
         }
-        self._names: Mapping[str, list[tuple[str, ...]]] = {space: [] for space in unsorted}
+        self._names: Mapping[str, list[tuple[str, ...]]] = {space: Parts() for space in unsorted}
         self._sorting = chain.from_iterable([_sort(tables, self._names[space]) for space, tables in unsorted.items()])
 
     def sort_some(self) -> bool:
@@ -65,9 +66,10 @@ class ShardExport:
 
     def free(self) -> bool:
         """Free some memory of an export that is no longer needed; return whether any is left."""
-        parts = next(filter(None, self._names.values()), None)
-        if parts is not None:
-            parts.pop()
+        left = FREED_AT_ONCE
+        for parts in self._names.values():
+            while parts and left > 0:
+                left -= len(parts.pop())
         return any(self._names.values())
 
     def chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
