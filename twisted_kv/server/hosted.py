@@ -32,6 +32,7 @@ from twisted_kv.server.server import ListeningServer
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server_process.garbage import manage_memory
 from twisted_kv.server_process.json_log import format_event
+from twisted_kv.server_process.log_stream import without_blocking
 from twisted_kv.server_process.reactor_setup import prepare_reactor
 from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, Describe, SupervisorNotifier, one_line
 from twisted_kv.settings.server_settings import Kind, settings_from
@@ -116,7 +117,7 @@ def main(command: str) -> None:
     kind: Kind = "group" if command == "kv-group" else "controller"
     # Unbuffered: the interpreter cannot end while a thread holds the lock of a buffer.
     requests = open(0, "rb", buffering=0)  # noqa: SIM115
-    reports = open(REPORT_FD, "w", encoding="utf-8", buffering=1)  # noqa: SIM115
+    reports = without_blocking(open(REPORT_FD, "w", encoding="utf-8"), reactor)  # noqa: SIM115
     first = json.loads(requests.readline())
     revoked = first.pop("revoked")
     given = settings_from(kind, first, {})

@@ -27,6 +27,7 @@ from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.server.server import IRunnable
+from twisted_kv.server_process.log_stream import drain_all, without_blocking
 from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from
 
 STOP_SECONDS = 8.0
@@ -189,8 +190,9 @@ class ServerService(Service):
         self._notifier.report_stopping(line)
         if sys.__stderr__ is not None:
             # sys.stderr is now the log of twistd.
-            sys.__stderr__.write(line + "\n")
-            sys.__stderr__.flush()
+            errors = without_blocking(sys.__stderr__, self._reactor)
+            errors.write(line + "\n")
+            errors.flush()
         return line
 
 
@@ -244,6 +246,7 @@ def exit_with(status: int) -> None:
     """
 
     def leave() -> None:
+        drain_all()
         for stream in (sys.__stdout__, sys.__stderr__):
             if stream is not None:
                 stream.flush()

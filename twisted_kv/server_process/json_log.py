@@ -1,4 +1,4 @@
-"""Writes the log as JSON, one object per line (docs/reference/logs.md).
+"""Writes the log as JSON, one object per line, or as text (docs/reference/logs.md).
 
 It goes where twistd would write its own log: to standard output in the foreground, otherwise to ``--logfile`` or
 twistd.log, which is rotated by size and at SIGUSR1. ``--logger`` of twistd takes precedence.
@@ -13,17 +13,27 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from twisted.logger import FileLogObserver, ILogObserver, LogEvent, formatEvent
+from twisted.logger import FileLogObserver, ILogObserver, LogEvent, formatEvent, textFileLogObserver
 from twisted.python.logfile import LogFile
+
+from twisted_kv.server_process.log_stream import without_blocking
 
 UNNAMED: Final = "other"
 """Event name of lines from Twisted and other libraries."""
 LEVELS: Final = {"warn": "warning"}
+_STDOUT: Final = (None, "", "-", "/dev/stdout")
 _PLAIN_TYPES: Final = (str, int, float, bool, type(None))
 
 
 class JsonLogUnsupported(Exception):
     """``--log-format json`` does not work with the way the program was started."""
+
+
+def text_observer(twistd: Mapping[str, Any] | None) -> ILogObserver | None:
+    """Return an observer for twistd's own format if the log goes to standard output, otherwise None."""
+    if twistd is None or not twistd.get("nodaemon") or twistd.get("syslog") or twistd.get("logfile") not in _STDOUT:
+        return None
+    return textFileLogObserver(_standard_output())
 
 
 def json_observer(twistd: Mapping[str, Any] | None) -> ILogObserver:
@@ -41,8 +51,8 @@ def json_observer(twistd: Mapping[str, Any] | None) -> ILogObserver:
     name, foreground = twistd.get("logfile"), twistd["nodaemon"]
     if name == "-" and not foreground:
         raise JsonLogUnsupported("a daemon cannot log to standard output: give --logfile another name")
-    if foreground and name in (None, "", "-"):
-        return FileLogObserver(sys.stdout, format_event)
+    if foreground and name in _STDOUT:
+        return FileLogObserver(_standard_output(), format_event)
     return FileLogObserver(_open_log_file(name or "twistd.log"), format_event)
 
 
@@ -79,6 +89,12 @@ def _plain_value(field: Any) -> Any:
     if type(field) is list:
         return [_plain_value(part) for part in field]
     return field if type(field) in _PLAIN_TYPES else str(field)
+
+
+def _standard_output() -> Any:
+    from twisted.internet import reactor
+
+    return without_blocking(sys.stdout, reactor)
 
 
 def _open_log_file(name: str) -> Any:
