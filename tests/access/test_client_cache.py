@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.access import client_cache
-from twisted_kv.access.client_cache import FunctionCache
+from twisted_kv.access.client_cache import CALLERS_KEPT, IDLE_SECONDS, ClientCache, FunctionCache
 
 
 class Clerk:
@@ -49,6 +49,18 @@ def test_the_least_recently_used_clerk_is_closed(monkeypatch: pytest.MonkeyPatch
     cache.names("b")
     assert closed == ["b", "a"]
     assert names == ["a", "b", "c", "b"]
+
+
+def test_users_who_take_turns_keep_their_clerks_until_they_are_idle() -> None:
+    closed: list[str] = []
+    now, callers = 0.0, [f"user:{number}" for number in range(3 * CALLERS_KEPT)]
+    cache = ClientCache(lambda caller: Clerk(caller, closed), now=lambda: now)
+    for caller in callers * 2:
+        cache.client(caller)
+    assert closed == []
+    now += IDLE_SECONDS + 1
+    cache.client(callers[-1])
+    assert closed == callers[:-CALLERS_KEPT]
 
 
 def test_a_clerk_with_pending_calls_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -174,7 +174,21 @@ def test_the_number_of_remembered_tokens_is_limited(monkeypatch: pytest.MonkeyPa
         clock.advance(1)
         ensureDeferred(tokens.log_in("here", "ann", "right")).addCallback(made.append)
         assert tokens.find(made[-1], StringTransport()).caller == "user:ann"
-    assert [*tokens._last_uses] == made[1:]
+    assert [token for token in made if tokens._last_uses.get("ann", token)] == made[1:]
+
+
+def test_the_logins_of_one_user_do_not_expire_the_token_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(etcd_tokens, "TOKENS_MAX", 3)
+    clock, users = Clock(), Users(1, (ANN, msgspec.structs.replace(ANN, name="bob")))
+    tokens, made = EtcdTokens(fake_access(clock, lambda: users), clock.seconds), []
+    ensureDeferred(tokens.log_in("here", "bob", "right")).addCallback(made.append)
+    clock.advance(etcd_tokens.TOKEN_SECONDS - 1)
+    tokens.find(made[0], StringTransport())
+    for _ in range(5):
+        clock.advance(1)
+        ensureDeferred(tokens.log_in("here", "ann", "right")).addCallback(made.append)
+        tokens.find(made[-1], StringTransport())
+    assert tokens.find(made[0], StringTransport()).caller == "user:bob"
 
 
 def token_of(secret: str, issued: float) -> str:

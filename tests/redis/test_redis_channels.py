@@ -4,6 +4,7 @@ import pytest
 
 from tests.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis import connection
+from twisted_kv.redis.commands import channel_commands
 from twisted_kv.redis.execution import channels
 
 
@@ -39,6 +40,16 @@ def test_own_messages_do_not_each_cost_a_request(
     monkeypatch.setattr(channels, "next_changes", lambda *arguments: asked.append(1) or ask(*arguments))
     assert [client.ask("PUBLISH a 1") for _ in range(5)] == [1] * 5
     assert len(subscriber.received()) == 5 and not asked
+
+
+def test_a_client_with_many_patterns_does_not_lock_out_others(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channel_commands, "PATTERNS_MAX", 20)
+    client.ask_all(["PSUBSCRIBE", *[f"{number}*" for number in range(20)]])
+    client.received()
+    assert client.ask("PSUBSCRIBE more*").startswith("-ERR the clients of a server can subscribe")
+    assert server.connect().ask("PSUBSCRIBE own*") == [b"psubscribe", b"own*", 1]
 
 
 def test_a_transaction_that_fails_publishes_nothing(server: SimulatedRedis, client: Connection) -> None:

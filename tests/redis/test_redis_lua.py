@@ -170,6 +170,39 @@ def test_a_script_has_the_rights_of_its_user(server: SimulatedRedis, client: Con
     assert user.ask(["EVALSHA", digest, 0]).startswith("-NOSCRIPT")
 
 
+@pytest.mark.pure
+def test_users_share_a_process_but_no_lua_state(server: SimulatedRedis) -> None:
+    lua, script = server.factory.listener.lua, "return tostring(redis.call)"
+    users = [server.log_in(f"user{number}", (), ()) for number in range(lua_processes.PROCESSES_MAX + 2)]
+    addresses = [run(user, script) for user in users]
+    assert len({*addresses}) == len(users) and [run(user, script) for user in users] == addresses
+    assert len(lua._idle) == 1
+
+
+@pytest.mark.pure
+def test_spare_processes_end_when_they_are_idle(server: SimulatedRedis) -> None:
+    lua, clients = server.factory.listener.lua, [server.connect(database) for database in range(1, 4)]
+    for client in clients:
+        client.send(["EVAL", "for i = 1, 1e7 do end return redis.call('incr', 'n')", 0])
+    assert [client.replies() for client in clients] == [[1]] * 3 and len(lua._idle) > 1
+    server.cluster.pass_time(lua_processes.IDLE_SECONDS + 1)
+    assert len(lua._idle) == 1
+
+
+@pytest.mark.pure
+def test_a_loaded_script_survives_eval_and_other_users(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lua_processes, "LOADED_MAX", 4)
+    server.factory.listener.scripts = lua_processes.LoadedScripts()
+    assert run(client, "return 'kept'") == b"kept"
+    digest, other = client.ask(["SCRIPT", "LOAD", "return 'kept'"]), server.log_in("bob", (), ())
+    for number in range(10):
+        assert run(client, f"return {number}") == number
+        other.ask(["SCRIPT", "LOAD", f"return {number}"])
+    assert client.ask(["EVALSHA", digest, 0]) == b"kept" and len(server.factory.listener.scripts) == 8
+
+
 def test_script_kill(server: SimulatedRedis, client: Connection) -> None:
     other = server.connect()
     assert run(client, "return 1") == 1 and other.ask("SCRIPT KILL").startswith("-NOTBUSY")

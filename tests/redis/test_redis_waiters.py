@@ -173,6 +173,14 @@ def test_a_waiter_does_not_get_the_refusal_of_another(server: SimulatedRedis) ->
     assert allowed.received() == [[b"own", b"1"]] and refused.received()[0].startswith("-NOPERM")
 
 
+@pytest.mark.slow
 def test_the_keys_are_limited(server: SimulatedRedis, client: Connection) -> None:
     server.shared.waiters.by_key.update(dict.fromkeys(map(str, range(waiters.KEYS_MAX)), {}))  # noqa: RUF024
-    assert client.ask("BLPOP a 0") == "-ERR the clients of a server can wait for at most 2000 keys"
+    error = "-ERR the clients of a server can wait for at most 2000 keys"
+    client.send(["BLPOP", *[f"key{number}" for number in range(waiters.RESERVED_KEYS_PER_USER)], 0])
+    assert client.received() == [] and server.connect(1).ask("BLPOP a 0") == error
+    other = server.log_in("bob", ("",), ("",))
+    other.send("BLPOP b 0")
+    assert other.received() == [], "another user can draw on the reserve"
+    server.shared.waiters.by_key.update({f"more{number}": {} for number in range(waiters.RESERVED_KEYS)})
+    assert server.log_in("eve", ("",), ("",)).ask("BLPOP c 0") == error

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial, update_wrapper
+from itertools import islice
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred
 
 from twisted_kv.scheduling.waiting import gather
+from twisted_kv.state_machine.users import USERS_MAX
 
-CALLERS_MAX: Final = 64
+CALLERS_KEPT: Final = 64
+"""This many clients stay open however long they are idle."""
+IDLE_SECONDS: Final = 60.0
+"""Further clients are closed when they have been idle this long."""
+CALLERS_MAX: Final = USERS_MAX + CALLERS_KEPT
+"""Every user fits. Otherwise, users who take turns would each need a new client for every call."""
 
 Functions = Mapping[str, Callable[..., Any]]
 
@@ -31,9 +39,17 @@ class ClientCache(Generic[Client]):
     Args:
         make: makes a client for a caller.
         is_busy: returns whether a client has pending calls.
+        now: returns the time.
     """
 
-    def __init__(self, make: Callable[[str], Client], is_busy: Callable[[Client], bool] = lambda client: False) -> None:
+    def __init__(
+        self,
+        make: Callable[[str], Client],
+        is_busy: Callable[[Client], bool] = lambda client: False,
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._now = now
+        self._used_at: dict[str, float] = {}
         self._make = make
         self._is_busy = is_busy
         self._clients: OrderedDict[str, Client] = OrderedDict()
@@ -42,17 +58,27 @@ class ClientCache(Generic[Client]):
         """Return the client of this caller."""
         if caller not in self._clients:
             self._clients[caller] = self._make(caller)
-            self.close_excess()
         self._clients.move_to_end(caller)
+        self._used_at[caller] = self._now()
+        self.close_excess()
         return self._clients[caller]
 
     def close_excess(self) -> None:
         """Close idle clients beyond the limit, but not the newest: its first call is about to begin."""
-        excess = len(self._clients) - CALLERS_MAX
-        if excess > 0:
-            idle = [caller for caller, client in [*self._clients.items()][:-1] if not self._is_busy(client)]
-            for caller in idle[:excess]:
-                self._clients.pop(caller).close()
+        count, kept = len(self._clients), min(CALLERS_KEPT, CALLERS_MAX)
+        if count <= kept:
+            return
+        idle_since, closing = self._now() - IDLE_SECONDS, list[str]()
+        for caller, client in islice(self._clients.items(), count - 1):
+            left = count - len(closing)
+            if left <= kept or (left <= CALLERS_MAX and self._used_at[caller] > idle_since):
+                break
+            if not self._is_busy(client):
+                closing.append(caller)
+        for caller in closing:
+            del self._used_at[caller]
+        for client in [self._clients.pop(caller) for caller in closing]:
+            client.close()
 
     def close(self) -> Deferred[None]:
         """Close all clients; fires when they are closed."""

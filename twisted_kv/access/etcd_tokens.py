@@ -20,13 +20,14 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from twisted_kv.access.control import AccessControl, Login
+from twisted_kv.access.user_cache import UserCache
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.transport import scram
 from twisted_kv.transport.rate_limit import client_network
 
 TOKENS_MAX: Final = 1000
-"""For more, the last use is forgotten."""
+"""Beyond this, the user with the most tokens loses the record of one token's last use."""
 TOKEN_SECONDS: Final = 600.0
 """Since the login, or the last use at this server. It is twice that of etcd, since the clocks of servers may differ."""
 
@@ -40,7 +41,7 @@ class EtcdTokens:
     def __init__(self, access: AccessControl, wall_time: Callable[[], float] = time.time) -> None:
         self.access = access
         self._wall_time = wall_time
-        self._last_uses: OrderedDict[str, float] = OrderedDict()
+        self._last_uses = UserCache[float](TOKENS_MAX)
         # Neither is a new guess: a token that was counted as wrong, and the last right one on a connection.
         self._counted: OrderedDict[str, None] = OrderedDict()
         self._proven: WeakKeyDictionary[object, str] = WeakKeyDictionary()
@@ -67,11 +68,9 @@ class EtcdTokens:
         login = check() if is_known else self._check_guess(token, name, transport, check)
         if login is None or not self.access.is_valid(login):
             raise self.access.users().refusal("the token is wrong")
-        if (now := self._wall_time()) > self._last_uses.pop(token, int(issued)) + TOKEN_SECONDS:
+        if (now := self._wall_time()) > (self._last_uses.pop(name, token) or int(issued)) + TOKEN_SECONDS:
             raise NotAuthorized("the token has expired")
-        self._last_uses[token] = now
-        if len(self._last_uses) > TOKENS_MAX:
-            self._last_uses.popitem(last=False)
+        self._last_uses.add(name, token, now)
         return login
 
     def _check_guess(self, token: str, name: str, transport: Any, check: Callable[[], Login | None]) -> Login | None:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import secrets
-from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
+from twisted_kv.access.user_cache import UserCache
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import SYNTAX, RedisError
 
 CURSORS_MAX = 10_000
-"""A cursor is a number, which cannot contain a key. So the server stores them; for more, the oldest is forgotten."""
+"""A cursor is a number, which cannot contain a key. So the server stores this many open and used ones each."""
 CURSOR_BITS: Final = 52
 """JavaScript would round a larger number."""
 COUNT_MIN: Final = 100
@@ -38,24 +38,36 @@ def scan_options(words: Sequence[bytes], takes_type: bool = False) -> ScanOption
 
 
 class Cursors:
-    """The cursors of a listener. Each belongs to an *owner*: a user, and the database or key that is scanned."""
+    """The cursors of a listener. Each belongs to a user and a *subject*: the database or key that is scanned.
+
+    A cursor from which a scan has continued is needed again only if the client retries. Such cursors are stored
+    separately, so that they do not evict those of paused scans.
+    """
 
     def __init__(self) -> None:
-        self._positions: OrderedDict[tuple[Hashable, int], Any] = OrderedDict()
+        self._open = UserCache[Any](CURSORS_MAX)
+        self._used = UserCache[Any](CURSORS_MAX)
 
-    def position(self, owner: Hashable, cursor: bytes) -> Any:
+    def position(self, user: str, subject: Hashable, cursor: bytes) -> Any:
         """Return where a scan continues; None: at the beginning. Raises a RedisError for an unknown cursor."""
-        number = integer(cursor.lstrip(b"0") or cursor[:1], "ERR invalid cursor")
-        if number and (owner, number) not in self._positions:
-            raise RedisError("ERR invalid cursor: it is too old, or of another server")
-        return self._positions.get((owner, number))
+        if not (number := _number_of(cursor)):
+            return None
+        for cursors in (self._open, self._used):
+            if (position := cursors.get(user, (subject, number))) is not None:
+                return position
+        raise RedisError("ERR invalid cursor: it is too old, or of another server")
 
-    def cursor(self, owner: Hashable, position: Any) -> bytes:
-        """Return a new cursor for a position; None: the scan has ended."""
+    def advance(self, user: str, subject: Hashable, cursor: bytes, position: Any) -> bytes:
+        """Mark a cursor as used, and return a new one for the next position; None: the scan has ended."""
+        key = subject, _number_of(cursor)
+        if (previous := self._open.pop(user, key)) is not None:
+            self._used.add(user, key, previous)
         if position is None:
             return b"0"
         number = secrets.randbits(CURSOR_BITS) + 1
-        self._positions[owner, number] = position
-        if len(self._positions) > CURSORS_MAX:
-            self._positions.popitem(last=False)
+        self._open.add(user, (subject, number), position)
         return b"%d" % number
+
+
+def _number_of(cursor: bytes) -> int:
+    return integer(cursor.lstrip(b"0") or cursor[:1], "ERR invalid cursor")

@@ -1,4 +1,4 @@
-"""The program that runs the scripts of one user (redis/lua/processes). Its standard input is a socket to the listener.
+"""The program that runs scripts (redis/lua/processes). Its standard input is a socket to the listener.
 
 sandbox.lua decides what a script can reach. It gets functions of Python only within closures of its own, and no
 attribute of a Python object can be read from Lua.
@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import time
+from collections import OrderedDict
 from contextlib import suppress
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
@@ -29,6 +30,10 @@ MEMORY_FACTOR: Final = 16
 """The whole process may have so many times the memory of Lua, since the libraries make copies in Python."""
 PROGRESS_CALLS: Final = 1000
 """After so many commands the listener gets a message, and gives the script more time (redis/lua/processes)."""
+IDLE_BYTES_MAX: Final = 32 << 20
+"""The limit for the Lua states of users other than the current one."""
+SANDBOX_BYTES: Final = 64 << 10
+"""The approximate size of a state's Python objects."""
 RECURSION_MAX: Final = 4000
 """cjson allows 1,000 levels, and each takes a few calls."""
 
@@ -123,6 +128,83 @@ def _refuse_attribute(*_: object) -> None:
     raise AttributeError("scripts cannot use Python")
 
 
+class _Sandbox:
+    """One user's Lua state.
+
+    Attributes:
+        prepare, compile: the functions of sandbox.lua.
+    """
+
+    def __init__(self, source: bytes, memory_bytes: int) -> None:
+        self._calls: _ScriptCommands
+        self._lua = lua = LuaRuntime(
+            encoding=None,
+            register_eval=False,
+            register_builtins=False,
+            unpack_returned_tuples=True,
+            attribute_filter=_refuse_attribute,
+            max_memory=memory_bytes,
+        )
+        lua.execute(b"math.randomseed(%d)" % secrets.randbits(31))
+        self._libraries = Libraries(lua)
+        self.prepare, self.compile, self._run = lua.execute(
+            source,
+            lambda protocol, table: self._calls.call(protocol, table),
+            lua.table_from(self._libraries.functions(), recursive=True),
+            self._libraries.null,
+            memory_bytes,
+            lua.set_max_memory,
+            lambda error: isinstance(error, MemoryError),
+        )
+
+    @property
+    def used_bytes(self) -> int:
+        """The memory that the state has allocated."""
+        return int(self._lua.get_memory_used())
+
+    def run(self, calls: _ScriptCommands, digest: bytes, text: bytes, keys: Any, arguments: Any, protocol: int) -> Any:
+        """Run a script. Return its encoded reply, or None if it ran out of memory."""
+        self._calls = calls
+        self._libraries.reset()
+        try:
+            reply = self._run(digest, text, self._lua.table_from(keys), self._lua.table_from(arguments), protocol)
+        except (LuaMemoryError, MemoryError):
+            reply = None
+        calls.end()
+        return reply
+
+
+class _Sandboxes:
+    """The Lua states of the most recent users. Creating a state is far cheaper than starting a process."""
+
+    def __init__(self, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
+        self._source = files("twisted_kv.redis.lua").joinpath("sandbox.lua").read_bytes()
+        self._current: tuple[str, _Sandbox] | None = None
+        self._idle: OrderedDict[str, tuple[_Sandbox, int]] = OrderedDict()
+        self._idle_bytes = 0
+
+    def prepare(self, user: str) -> _Sandbox:
+        """Return a user's state, ready for the next script."""
+        if self._current is None or self._current[0] != user:
+            kept, size = self._idle.pop(user, (None, 0))
+            self._idle_bytes -= size
+            if self._current is not None:
+                self._keep(*self._current)
+            self._current = user, kept or _Sandbox(self._source, self._memory_bytes)
+        self._current[1].prepare()
+        return self._current[1]
+
+    def _keep(self, user: str, sandbox: _Sandbox) -> None:
+        sandbox.prepare()  # frees the garbage of its last script
+        self._idle[user] = sandbox, (size := sandbox.used_bytes + SANDBOX_BYTES)
+        self._idle_bytes += size
+        if self._idle_bytes > IDLE_BYTES_MAX:
+            while self._idle_bytes > IDLE_BYTES_MAX // 2:
+                self._idle_bytes -= self._idle.popitem(last=False)[1][1]
+            gc.collect()
+
+
 def main(memory_bytes: int) -> None:
     """Answer the messages of the listener."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the listener ends this process
@@ -131,42 +213,17 @@ def main(memory_bytes: int) -> None:
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_FACTOR * max(memory_bytes, 1 << 25),) * 2)
     sys.setrecursionlimit(RECURSION_MAX)
     listener = _Parent()
-    calls: _ScriptCommands
-    lua = LuaRuntime(
-        encoding=None,
-        register_eval=False,
-        register_builtins=False,
-        unpack_returned_tuples=True,
-        attribute_filter=_refuse_attribute,
-        max_memory=memory_bytes,
-    )
-    lua.execute(b"math.randomseed(%d)" % secrets.randbits(31))
-    libraries = Libraries(lua)
-    sandbox = files("twisted_kv.redis.lua").joinpath("sandbox.lua").read_bytes()
-    prepare, compile_, run = lua.execute(
-        sandbox,
-        lambda protocol, table: calls.call(protocol, table),
-        lua.table_from(libraries.functions(), recursive=True),
-        libraries.null,
-        memory_bytes,
-        lua.set_max_memory,
-        lambda error: isinstance(error, MemoryError),
-    )
+    sandboxes = _Sandboxes(memory_bytes)
     while True:
-        verb, *words = listener.receive()
-        prepare()
+        verb, user, *words = listener.receive()
+        sandbox = sandboxes.prepare(user)
         if verb == "run":
-            digest, text, keys, arguments, protocol, local_after, seconds = words
-            calls = _ScriptCommands(listener, local_after, seconds)
-            libraries.reset()
-            try:
-                reply = run(digest, text, lua.table_from(keys), lua.table_from(arguments), protocol)
-            except (LuaMemoryError, MemoryError):
-                reply = None
-            calls.end()
+            *script, local_after, seconds = words
+            reply = sandbox.run(_ScriptCommands(listener, local_after, seconds), *script)
             listener.send("memory" if reply is None else "reply", reply)
         else:
-            listener.send(compile_(*words) if verb == "compile" else b"")
+            listener.send(sandbox.compile(*words) if verb == "compile" else b"")
+        del sandbox
 
 
 if __name__ == "__main__":

@@ -21,6 +21,9 @@ SUBSCRIPTIONS_MAX = 100_000
 """Of a connection."""
 PATTERNS_MAX = 10_000
 """Of a listener. Every message is compared with each."""
+RESERVED_PATTERNS: Final = 1000
+FEW_PATTERNS: Final = 16
+"""Connections with few patterns can exceed the limit by the reserve, so that one client cannot lock out the others."""
 
 
 def publish(kind: str, client: RedisClient, view: View, channel: bytes, content: bytes) -> Reply:
@@ -37,7 +40,8 @@ async def subscribe(kind: str, client: RedisClient, *names: bytes) -> Reply:
         raise RedisError(f"ERR a channel or a pattern has at most {KEY_BYTES_MAX} bytes")
     if sum(map(len, client.subscriptions.values())) + len(names) > SUBSCRIPTIONS_MAX:
         raise RedisError(f"ERR a connection can have {SUBSCRIPTIONS_MAX} subscriptions")
-    if kind == PATTERN and len(channels.subscribers[PATTERN]) + len(names) > PATTERNS_MAX:
+    reserve = RESERVED_PATTERNS if len(client.subscriptions.get(PATTERN, ())) + len(names) <= FEW_PATTERNS else 0
+    if kind == PATTERN and len(channels.subscribers[PATTERN]) + len(names) > PATTERNS_MAX + reserve:
         raise RedisError(f"ERR the clients of a server can subscribe to {PATTERNS_MAX} patterns")
     patterns: dict[bytes, Pattern] = {}
     if kind == PATTERN:

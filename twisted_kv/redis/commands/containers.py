@@ -147,10 +147,10 @@ def scan(
 ) -> Reply:
     """HSCAN, SSCAN and ZSCAN key cursor [MATCH pattern] [COUNT number]. ``show`` makes the reply for a value."""
     key = client.key(name)
-    owner, cursors = (client.caller, key), client.listener.cursors
-    position, container = cursors.position(owner, cursor), Container(view, key, kind)
+    cursors = client.listener.cursors
+    position, container = cursors.position(client.caller, key, cursor), Container(view, key, kind)
     if not container:
-        return [b"0", []]
+        return [cursors.advance(client.caller, key, cursor, None), []]
     options = scan_options(words)
     start = container.tree.rank(position or b"")
     members, values = container.entries(start, start + min(options.size + 1, MEMBERS_MAX))
@@ -161,7 +161,7 @@ def scan(
         position = last[:CURSOR_BYTES_MAX] if last[:CURSOR_BYTES_MAX] > members[0] else last
     found = [pair for pair in zip(members, values, strict=False) if options.pattern.matches(pair[0])]
     words_found = [word for member, value in found for word in ((member, show(value)) if show else (member,))]
-    return [cursors.cursor(owner, position), words_found]
+    return [cursors.advance(client.caller, key, cursor, position), words_found]
 
 
 def counted_keys(client: RedisClient, words: Sequence[bytes], too_many: str = SYNTAX) -> tuple[list[str], list[bytes]]:

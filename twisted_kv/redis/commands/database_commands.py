@@ -31,11 +31,11 @@ async def keys(client: RedisClient, text: bytes) -> list[bytes]:
 async def scan(client: RedisClient, cursor: bytes, *words: bytes) -> Reply:
     """SCAN cursor [MATCH pattern] [COUNT number] [TYPE type]"""
     cursors, owner = client.listener.cursors, (client.caller, client.database)
-    position, (pattern, count, wanted) = cursors.position(owner, cursor), scan_options(words, takes_type=True)
+    position, (pattern, count, wanted) = cursors.position(*owner, cursor), scan_options(words, takes_type=True)
     with client.using_store() as store:
         page, position = await store.scan(client.key(pattern.prefix), position, count)
     names = [name_of(key) for key, kind in page.items() if wanted in (None, kind)]
-    return [cursors.cursor(owner, position), [*filter(pattern.matches, names)]]
+    return [cursors.advance(*owner, cursor, position), [*filter(pattern.matches, names)]]
 
 
 async def dbsize(client: RedisClient) -> Reply:

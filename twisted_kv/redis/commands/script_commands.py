@@ -55,10 +55,9 @@ def evaluate(
 async def load(client: RedisClient, text: bytes) -> Reply:
     """SCRIPT LOAD text"""
     digest = _digest_of(text)
-    if digest in SCRIPTS:
-        client.listener.scripts.add(client.caller, digest, text)
-    else:
+    if digest not in SCRIPTS:
         await _compile(client, digest, text)
+    client.listener.scripts.load(client.caller, digest, text)
     return digest
 
 
@@ -87,17 +86,17 @@ def _digest_of(text: bytes) -> bytes:
     return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
-async def _compile(client: RedisClient, digest: bytes, text: bytes) -> None:
-    """Check a script that is not loaded yet, and load it."""
+async def _compile(client: RedisClient, digest: bytes, text: bytes) -> bool:
+    """Check a script, unless it is stored already. Return whether it is new."""
     if client.listener.scripts.get(client.caller, digest) is not None:
-        return
+        return False
     if not HAS_LUA:
         raise RedisError(NO_LUA)
     if len(text) > SCRIPT_BYTES_MAX:
         raise RedisError(f"ERR the script has {len(text)} bytes, the limit is {SCRIPT_BYTES_MAX}")
     _flags_of(text)
     await client.listener.lua.compile(client.caller, digest, text)
-    client.listener.scripts.add(client.caller, digest, text)
+    return True
 
 
 def _flags_of(text: bytes) -> set[bytes]:
@@ -118,7 +117,8 @@ def _flags_of(text: bytes) -> set[bytes]:
 
 
 async def _run(client: RedisClient, view: View, script: ScriptCall, only_reads: bool) -> Reply:
-    await _compile(client, script.digest, script.text)
+    if await _compile(client, script.digest, script.text):
+        client.listener.scripts.cache(client.caller, script.digest, script.text)
     only_reads = only_reads or b"no-writes" in _flags_of(script.text)
     return await run_script(client, view, script, only_reads)
 

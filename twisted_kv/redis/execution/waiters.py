@@ -41,6 +41,9 @@ ANNOUNCED_MAX: Final = 32
 """Of the clients that wait for one key."""
 KEYS_MAX: Final = 2000
 """For which the clients of a listener wait. Each has a request at its leader."""
+RESERVED_KEYS: Final = 500
+RESERVED_KEYS_PER_USER: Final = 16
+"""Users who wait for few keys can exceed the limit by the reserve, so that one user cannot lock out the others."""
 SERVED_MAX: Final = 64
 """By one transaction."""
 RESERVED_MS: Final = 1000
@@ -111,7 +114,8 @@ class Waiters:
 
     def add(self, store: IUserStore, blocked: Blocked, has_access: Callable[[], bool]) -> Waiter:
         """Return the waiter for a command that has found nothing."""
-        if len(self.by_key) + len({*blocked.keys} - self.by_key.keys()) > KEYS_MAX:
+        new_count = len({*blocked.keys} - self.by_key.keys())
+        if new_count and len(self.by_key) + new_count > KEYS_MAX and not self._fits_reserve(store, new_count):
             raise RedisError(f"ERR the clients of a server can wait for at most {KEYS_MAX} keys")
         waiter = Waiter(store, blocked, self._background.now(), self._on_cancelled)
         waiter.has_access = has_access
@@ -132,6 +136,11 @@ class Waiters:
             self._background.start(self._tick)
             self._background.start(self._announce)
         return waiter
+
+    def _fits_reserve(self, store: IUserStore, new_count: int) -> bool:
+        own_count = sum(any(each.store is store for each in waiters) for waiters in self.by_key.values())
+        has_few = own_count + new_count <= RESERVED_KEYS_PER_USER
+        return has_few and len(self.by_key) + new_count <= KEYS_MAX + RESERVED_KEYS
 
     def interrupt(self, waiter: Waiter, reply: Reply) -> bool:
         """End a wait with a reply, unless a transaction is serving it; return whether it has ended."""

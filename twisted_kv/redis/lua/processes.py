@@ -1,7 +1,8 @@
 """The processes in which a listener runs Lua (redis/script_process), and the scripts that its clients have loaded.
 
 A process can be killed, whatever its script does: a single search for a pattern can take hours, and Lua cannot
-interrupt it. Each process serves one user, so nothing that a script leaves behind reaches another user.
+interrupt it. A process runs one script at a time, for any user. It has a separate Lua state for each user, so nothing
+that a script leaves behind reaches another user.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ import socket
 import subprocess
 import sys
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
@@ -25,10 +25,12 @@ from twisted.internet.defer import Deferred, DeferredLock, TimeoutError
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.access.user_cache import UserCache
 from twisted_kv.constants import MIB
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError
+from twisted_kv.scheduling.tasks import Timer
 
 HAS_LUA = find_spec("lupa") is not None
 SCRIPT_SECONDS_MAX = 4.0
@@ -42,7 +44,9 @@ TOTAL_SECONDS_MAX: Final = 120.0
 SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
 START_SECONDS_MAX: Final = 30.0
 PROCESSES_MAX: Final = 8
-"""So many scripts run at a time, and so many processes wait for the next one."""
+"""The maximum number of processes, and so of scripts that run at a time."""
+IDLE_SECONDS: Final = 60.0
+"""Every process but one is stopped after it has been idle this long."""
 PROCESS_BYTES: Final = 96 * MIB
 """A process may always have so much memory. A larger one ends with its script, or as soon as less is free than it has.
 Scripts run one at a time unless twice as much is free."""
@@ -54,7 +58,8 @@ which also gives up its process if another script needs one."""
 ABORT_SECONDS: Final = 0.1
 LOADED_MAX = 10_000
 LOADED_BYTES_MAX = 64 * MIB
-"""Of the loaded scripts of a listener. Beyond either limit, it forgets the one that was used least recently."""
+EVALUATED_BYTES_MAX = 16 * MIB
+"""The limits of a listener's stored scripts (access/user_cache)."""
 
 
 class ScriptStopped(RedisError):
@@ -99,39 +104,45 @@ def _out_of_memory() -> ScriptStopped:
 
 
 class LoadedScripts:
-    """The texts of scripts, by user and SHA-1. The one that was used least recently is dropped if they are too many."""
+    """The texts of scripts, by user and SHA-1.
+
+    Scripts from SCRIPT LOAD are stored separately from those that EVAL has cached. A program that generates scripts
+    for EVAL therefore evicts no script that a client expects to stay.
+    """
 
     def __init__(self) -> None:
-        self._texts: OrderedDict[tuple[str, bytes], bytes] = OrderedDict()
-        self._bytes = 0
+        self._loaded = UserCache[bytes](LOADED_MAX, LOADED_BYTES_MAX, len)
+        self._evaluated = UserCache[bytes](LOADED_MAX, EVALUATED_BYTES_MAX, len)
 
     def __len__(self) -> int:
-        return len(self._texts)
+        return len(self._loaded) + len(self._evaluated)
 
     def get(self, caller: str, digest: bytes) -> bytes | None:
-        """Return a text, if it is loaded."""
-        text = self._texts.get((caller, digest))
-        if text is not None:
-            self._texts.move_to_end((caller, digest))
-        return text
+        """Return a text, if it is stored."""
+        text = self._loaded.get(caller, digest)
+        return self._evaluated.get(caller, digest) if text is None else text
 
-    def add(self, caller: str, digest: bytes, text: bytes) -> None:
-        """Load a text."""
-        self._bytes += 0 if (caller, digest) in self._texts else len(text)
-        self._texts[caller, digest] = text
-        while len(self._texts) > LOADED_MAX or self._bytes > LOADED_BYTES_MAX:
-            self._bytes -= len(self._texts.popitem(last=False)[1])
+    def load(self, caller: str, digest: bytes, text: bytes) -> None:
+        """Store a text from SCRIPT LOAD."""
+        self._evaluated.pop(caller, digest)
+        self._loaded.add(caller, digest, text)
+
+    def cache(self, caller: str, digest: bytes, text: bytes) -> None:
+        """Store a text from EVAL."""
+        self._evaluated.add(caller, digest, text)
 
     def flush(self, caller: str) -> None:
         """Drop the texts of a user."""
-        for name in [name for name in self._texts if name[0] == caller]:
-            self._bytes -= len(self._texts.pop(name))
+        self._loaded.clear(caller)
+        self._evaluated.clear(caller)
 
 
 class _Process:
     """A process and its socket. Each message is a length of four bytes, and a list in MessagePack.
 
     Attributes:
+        caller: the user of its current or last script.
+        idle_since: when that script ended, by the listener's clock.
         stop_reason: why it was killed; "": it was not.
         waits_since: when it has sent a message that the listener is still answering, by the listener's clock.
         is_evicted: whether it was killed meanwhile, to make room.
@@ -139,8 +150,9 @@ class _Process:
         processor_seconds: its processor time at its last message.
     """
 
-    def __init__(self, caller: str, clock: IReactorTime) -> None:
-        self.caller = caller
+    def __init__(self, clock: IReactorTime) -> None:
+        self.caller = ""
+        self.idle_since = 0.0
         self.stop_reason = ""
         self.waits_since = math.inf
         self.is_evicted = False
@@ -225,6 +237,7 @@ class LuaProcesses:
         self._clock = clock
         self._idle: list[_Process] = []
         self._busy: list[_Process] = []
+        self._idle_timer = Timer(clock)
         self._entrance = DeferredLock()
         self._compiler = DeferredLock()
         self._freed: Deferred[None] | None = None
@@ -238,7 +251,7 @@ class LuaProcesses:
         """
 
         async def talk(process: _Process, deadline: float) -> bytes:
-            error: bytes = (await process.ask(["compile", digest, text], deadline))[0]
+            error: bytes = (await process.ask(["compile", caller, digest, text], deadline))[0]
             return error
 
         try:
@@ -262,7 +275,7 @@ class LuaProcesses:
         async def talk(process: _Process, deadline: float) -> bytes:
             nonlocal failure
             last_deadline, calls = time.monotonic() + TOTAL_SECONDS_MAX, 0
-            message: list[Any] | None = ["run", *script, protocol, local_after, SCRIPT_SECONDS_MAX]
+            message: list[Any] | None = ["run", caller, *script, protocol, local_after, SCRIPT_SECONDS_MAX]
             while True:
                 asked, used = time.monotonic(), process.processor_seconds
                 verb, *words = await process.ask(message, deadline)
@@ -310,25 +323,30 @@ class LuaProcesses:
     def close(self) -> None:
         """Kill all processes."""
         self._is_closed = True
+        self._idle_timer.stop()
         for process in self._idle + self._busy:
             process.stop("the server stops")
 
     async def _use(self, caller: str, talk: Callable[[_Process, float], Awaitable[bytes]]) -> bytes:
         async with self._entrance:
             await self._wait_for_room()
-            process = self._take_idle(caller)
+            process = self._take_idle()
             try:
-                is_new, process = process is None, process or _Process(caller, self._clock)
+                is_new, process = process is None, process or _Process(self._clock)
             except OSError as error:
                 raise ScriptStopped(f"the process for Lua could not be started ({error.strerror})") from None
+            process.caller = caller
             self._busy.append(process)
         try:
             if is_new:
-                await process.ask(["start"], time.monotonic() + START_SECONDS_MAX)
+                await process.ask(["start", caller], time.monotonic() + START_SECONDS_MAX)
             result = await talk(process, time.monotonic() + SCRIPT_SECONDS_MAX)
-            self._idle.append(process)
-            if process.size > PROCESS_BYTES or len(self._idle) > PROCESSES_MAX:
-                self._idle.pop(-1 if process.size > PROCESS_BYTES else 0).stop("")
+            if process.size > PROCESS_BYTES:
+                process.stop("")
+            else:
+                process.idle_since = self._clock.seconds()
+                self._idle.append(process)
+                self._stop_idle()
             return result
         except BaseException:
             process.stop("the script was stopped")
@@ -352,11 +370,21 @@ class LuaProcesses:
                 with suppress(TimeoutError):
                     await self._freed.addTimeout(WAITED_SECONDS_MIN / 2, self._clock)
 
-    def _take_idle(self, caller: str) -> _Process | None:
+    def _stop_idle(self) -> None:
+        """Stop spare processes once they have been idle for long, or immediately if memory is short."""
+        while len(self._idle) > 1:
+            seconds_left = self._idle[0].idle_since + IDLE_SECONDS - self._clock.seconds()
+            if seconds_left > 0 and not request_memory.has_less_free(PROCESS_BYTES):
+                if not self._idle_timer.is_running and not self._is_closed:
+                    self._idle_timer.start(seconds_left + WAITED_SECONDS_MIN, self._stop_idle)
+                return
+            self._idle.pop(0).stop("")
+
+    def _take_idle(self) -> _Process | None:
         if self._is_closed:
             raise ScriptStopped("the server stops")
-        for process in [each for each in reversed(self._idle) if each.caller == caller]:
-            self._idle.remove(process)
+        while self._idle:
+            process = self._idle.pop()
             if process.is_alive:
                 return process
             process.stop("")
