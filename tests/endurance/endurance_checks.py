@@ -13,19 +13,24 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median, quantiles
 
+from tests.endurance.endurance_churn import EXPIRING_PREFIX
+
 Records = dict[str, list[dict]]
 
 LASTING = re.compile(r"application|host-1(/.*)?")
 """The processes that no fault ends. The others are too young to show a leak."""
-CLERKS = ("native", "transaction", "watch", "new Clerk")
+CLERKS = ("native", "transaction", "watch", "new Clerk", "new watches")
 """A Clerk hides all faults of a run. The other clients get errors when their host fails."""
-CLIENTS = (*CLERKS, "etcd", "etcdctl", "redis", "celery")
+CLIENTS = (*CLERKS, "etcd", "etcdctl", "redis", "celery", "collection", "scan", "user")
 STEPS_MIN = 3
 """Each client must have so many successful steps in a quarter, and more of them than failed ones."""
 LOSE_A_TASK = ("kill_host", "freeze_host", "freeze_lasting_host", "kill_clients")
 """Celery takes a task from Redis before it stores it as taken, so a worker loses one if the reply does not arrive."""
 FAULT_MARGIN_SECONDS = 10
 MIB = 2**20
+MEMORY_MARGIN_MIB = 2
+SHORT_MEMORY_MARGIN_MIB = 6
+"""For a short run, whose caches are still filling."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +72,8 @@ def processor_seconds(samples: list[dict]) -> float:
     return sum(each[-1] - each[0] for each in readings.values())
 
 
-def figures(records: Records) -> Iterator[Figure]:
+def figures(records: Records, with_levels: bool = True) -> Iterator[Figure]:
+    """Yield the figures that must be level. Without ``with_levels``, these are only the memory figures."""
     samples, steps = last_quarters(records, "sample"), last_quarters(records, "step")
 
     def medians(part: str, name: str, field: str | None = None, unit: int = 1) -> list[float]:
@@ -75,8 +81,11 @@ def figures(records: Records) -> Iterator[Figure]:
         return [median(each[field] if field else each for each in quarter) / unit for quarter in found]
 
     lasting = sorted({name for each in samples[0] for name in each["processes"] if LASTING.fullmatch(name)})
+    margin = MEMORY_MARGIN_MIB if with_levels else SHORT_MEMORY_MARGIN_MIB
     for name in lasting:
-        yield Figure.of(f"memory of {name}, MiB", medians("processes", name, "memory", MIB), margin=2)
+        yield Figure.of(f"memory of {name}, MiB", medians("processes", name, "memory", MIB), margin=margin)
+    if not with_levels:
+        return
     for name in lasting:
         yield Figure.of(f"open files of {name}", medians("processes", name, "files"), margin=6)
     for name in lasting:
@@ -94,6 +103,11 @@ def figures(records: Records) -> Iterator[Figure]:
 def lost_tasks(records: Records) -> list[dict]:
     executed = {each["number"] for each in records["executed"]}
     return [each for each in records["accepted"] if each["number"] not in executed]
+
+
+def expired_keys(keys: list[str]) -> list[str]:
+    """Return the keys and pages of the collections that expire."""
+    return [key for key in keys if key.lstrip('"').startswith(f"redis:{EXPIRING_PREFIX}")]
 
 
 def check_load(records: Records, with_levels: bool) -> Iterator[str]:
@@ -128,6 +142,8 @@ def check_data(records: Records) -> Iterator[str]:
             yield f"the comparison of the members of the groups says {each['verdicts']}"
         if left := [key for key in each["keys"] if "visitor" in key]:
             yield f"{len(left)} keys of closed Clerks are left, such as {left[0]}"
+        if left := expired_keys(each["keys"]):
+            yield f"{len(left)} pages of expired collections are left, such as {left[0]}"
 
 
 def check_processes(records: Records) -> Iterator[str]:
@@ -153,8 +169,8 @@ def judge(records: Records, with_levels: bool = True) -> tuple[list[str], list[s
     lines += [f"The hosts have logged {len(records['logged'])} errors.", ""]
     too_little = [*check_load(records, with_levels)]
     problems = [*check_data(records), *check_processes(records), *too_little]
-    if with_levels and not too_little:
-        found = [*figures(records)]
+    if not too_little:
+        found = [*figures(records, with_levels)]
         lines += [f"{'quarter':52}{'third':>9}{'fourth':>9}{'limit':>9}", *map(str, found), ""]
         problems += [f"not level: {each.name}" for each in found if each.fourth > each.limit]
     return lines, problems

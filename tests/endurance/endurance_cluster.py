@@ -20,6 +20,8 @@ from tests.endurance.endurance_clients import ETCD_PORT
 from tests.endurance.endurance_records import record
 from tests.support.programs import ROOT, python_path
 from tests.support.real_hosts import LIMIT_SECONDS, RealHosts
+from twisted_kv.blocking import ControllerClerk
+from twisted_kv.hosts.host_directory import read_access
 
 HOSTS, LASTING, OTHERS = (1, 2, 3), 1, (2, 3)
 """The processes of one host are never ended, because a process that is restarted often cannot show a leak."""
@@ -27,6 +29,9 @@ LOG_BYTES_MAX = 2**20
 """The log is so short that each quarter of a run has many checkpoints."""
 HISTORY_BYTES = 2**20
 """The history of watches is always at this limit. Otherwise its size would follow the calls and the restarts."""
+SHUFFLED_SHARDS = 6
+MOVE_SECONDS = 0.2
+"""Moving a shard back before it has arrived would only cancel its move."""
 WORKER = "-m celery -A tests.endurance.endurance_tasks worker --pool solo --without-mingle --without-gossip"
 
 
@@ -67,7 +72,8 @@ class Cluster:
             "TWISTED_KV_CREDENTIALS": str(hosts.credentials()),
         }
         self.start_program("worker", *WORKER.split())
-        self.start_program("application", "-m", "tests.endurance.endurance_clients", str(rate), str(fills))
+        arguments = map(str, (rate, fills, hosts.data(LASTING)))
+        self.start_program("application", "-m", "tests.endurance.endurance_clients", *arguments)
 
     def start_program(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
         with open(f"{name}.out", "ab") as log:
@@ -97,6 +103,18 @@ class Cluster:
 
     def restart(self, number: int) -> None:
         self.hosts.restart(number, *self._options(number))
+
+    def shuffle_shards(self, rng: random.Random) -> None:
+        """Move some shards to the other group and back, which makes both groups discard shards."""
+        controllers, credentials = read_access(str(self.hosts.data(LASTING)))
+        with ControllerClerk(controllers, credentials=credentials, timeout=LIMIT_SECONDS) as admin:
+            owners = admin.query().shards
+            shards = rng.sample(range(len(owners)), SHUFFLED_SHARDS)
+            for shard in shards:
+                admin.move(shard, *({*owners} - {owners[shard]}))
+                time.sleep(MOVE_SECONDS)
+            for shard in shards:
+                admin.move(shard, owners[shard])
 
     def sample(self) -> None:
         """Record the disk space of each host, and what each of its processes and the application use."""

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path
 
-from tests.endurance.endurance_checks import judge, lost_tasks
+from tests.endurance.endurance_checks import expired_keys, judge, lost_tasks
 from tests.endurance.endurance_cluster import HOSTS, Cluster, Faults
 from tests.endurance.endurance_records import FILE, read_records, record
 from tests.support.real_hosts import RealHosts, wait_until
@@ -59,11 +59,13 @@ def wait(cluster: Cluster, until: float) -> None:
 
 def inject_faults(cluster: Cluster, options: argparse.Namespace) -> None:
     """Inject each fault when it is due and the hosts are at rest. On a slow machine the run thus takes longer."""
-    faults = Faults(cluster, options.fault_every / 6, random.Random(options.seed))
+    rng = random.Random(options.seed)
+    faults = Faults(cluster, options.fault_every / 6, rng)
     began, count = time.monotonic(), math.ceil(60 * options.minutes / options.fault_every)
     for number, fault in zip(range(count), itertools.cycle(faults.all)):
         wait(cluster, began + (number + 0.25) * options.fault_every)
         cluster.hosts.settle(*HOSTS)
+        cluster.shuffle_shards(rng)  # only now, because hosts are never at rest while shards keep moving
         report(f"{(time.monotonic() - began) / 60:6.1f} min  {fault.__name__}")
         record("fault", name=fault.__name__)
         fault()
@@ -84,7 +86,8 @@ def run(directory: Path, options: argparse.Namespace) -> None:
         while lost_tasks(read_records(directory)) and time.monotonic() < deadline:
             time.sleep(2)
         groups = json.loads(hosts.kv("hash", "--json", status=None))["groups"]
-        keys = hosts.kv("scan", "--keys").splitlines()
+        while expired_keys(keys := hosts.kv("scan", "--keys").splitlines()) and time.monotonic() < deadline:
+            time.sleep(2)
         record("compared", verdicts=[group["verdict"] for group in groups.values()], keys=keys)
         for log in directory.glob("host-*.log"):
             for line in re.findall(r".*(?:#error|#critical|Traceback).*", log.read_text()):
@@ -98,7 +101,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--rate", type=float, default=1, help="a factor for the rate of calls (%(default)s)")
     parser.add_argument("--seed", type=int, default=0, help="selects the hosts, servers and shards of the faults")
     parser.add_argument("--directory", type=Path, help="a new directory for data, logs and records, which is kept")
-    parser.add_argument("--no-levels", action="store_true", help="for short runs, in which caches are still filling")
+    parser.add_argument("--no-levels", action="store_true", help="for short runs: check only memory, and loosely")
     parser.add_argument("--judge", type=Path, metavar="DIRECTORY", help="only judge the records of an earlier run")
     parser.add_argument("host_options", nargs="*", help="further options of the hosts, after --")
     options = parser.parse_args(arguments)

@@ -67,6 +67,7 @@ DAMAGE = {
     "task 100 of Celery is lost": lose_tasks(100),
     "comparison of the members": lambda records: records["compared"][0].update(verdicts=["same", "different"]),
     "keys of closed Clerks": lambda records: records["compared"][0].update(keys=["visitor/7"]),
+    "pages of expired collections": lambda records: records["compared"][0].update(keys=["redis:expiring:7\uffff0"]),
     "host-2.log has an error": lambda records: records["logged"].append({"file": "host-2.log", "line": "Traceback"}),
     "has not reached its last check": lambda records: records["checked"].clear(),
     "had no fault": lambda records: records["fault"].pop(),
@@ -88,6 +89,12 @@ def test_each_damage_is_the_only_problem(expected):
     assert expected in problem
     is_about_quarters = any(words in expected for words in ("not level", "completed only", "no fault"))
     assert judge(records, with_levels=False)[1] == ([] if is_about_quarters else [problem])
+
+
+def test_a_short_run_notices_a_large_leak():
+    records = sound_run()
+    in_server("memory", lambda _: 87 * MIB)(records)
+    assert judge(records, with_levels=False)[1] == [f"not level: memory of {SERVER}, MiB"]
 
 
 @pytest.mark.parametrize(("kinds_missing", "status"), [((), 0), (("checked",), 1), (("sample",), 1)])
