@@ -37,6 +37,7 @@ RELEASES = (
     Release("6e1a331e", data_format=3, level=2, has_hosts=True),  # version 0.2.0
     Release("ca0f87fe", data_format=3, level=3, has_hosts=True),
     Release("7cdf58a9", data_format=3, level=3, has_hosts=True),  # version 0.3.0
+    Release("faf125e4", data_format=3, level=4, has_hosts=True),  # version 0.4.0
 )
 FIRST_RELEASE, LEVEL_4, LEVEL_5, FORMAT_3, LEVEL_1, LEVEL_2 = (release.commit for release in RELEASES[:6])
 
