@@ -7,9 +7,11 @@ import errno
 import fcntl
 import io
 import os
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 from cryptography import x509
@@ -24,8 +26,11 @@ from twisted_kv.cli.commands import security
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import HostDirectory, InitRequest
+from twisted_kv.hosts.messages import Assignment
+from twisted_kv.hosts.supervisor import HostRecord
 from twisted_kv.simulation.runner import campaign
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings, ServerRow
+from twisted_kv.state_machine.members import MEMBERSHIP_FACT, Membership, formed_members
 from twisted_kv.storage import read_only
 from twisted_kv.storage.directory import open_directory
 
@@ -85,6 +90,20 @@ def test_only_the_last_directory_that_has_differed_is_kept_and_it_is_not_taken_o
     assert sorted(os.listdir(tmp_path)) == ["group-1-4.kept", "mine.kept"] and directory.find_replicas() == []
     directory.delete_kept()
     assert os.listdir(tmp_path) == ["mine.kept"]
+
+
+@pytest.mark.parametrize(("current", "is_kept"), [("recovered", True), ("original", False), ("", False)])
+def test_directories_that_a_recovery_has_left_out_are_never_deleted(tmp_path, current, is_kept):
+    directory = HostDirectory(tmp_path)
+    directory.save(HostRecord("secret", Assignment("cluster", ROW, identities={1: current})))
+    membership = msgspec.json.encode(Membership(formed_members({2: "x"}, {}, "original"))).decode()
+    for server in (SERVER, ServerRow(1, 4, 2), SERVER):
+        with closing(open_directory(str(tmp_path / server.name), synchronous="OFF", ballast_bytes=0)) as opened:
+            opened.log.bind({MEMBERSHIP_FACT: membership})
+        directory.delete_server(server)
+    directory.delete_kept()
+    directory.empty_trash()
+    assert len([*tmp_path.glob("*.kept/log.sqlite3")]) == 3 * is_kept and directory.find_replicas() == []
 
 
 def test_the_files_of_an_interrupted_backup_are_deleted(tmp_path):

@@ -32,7 +32,7 @@ def recovered(node, voters=(), configuration=NEWEST):
 def recover(tmp_path, monkeypatch):
     """Return a function that runs a recovery while these servers are running, and returns what happened."""
 
-    def run(running, owner, errors=(), again=True, newer_servers_lost=False, starting=(), adopted=()):
+    def run(running, owner, errors=(), again=True, newer_servers_lost=False, starting=(), adopted=(), declined=()):
         events, clock = [], Clock()
         at = {f"{server.gid}/{server.node}": server for server in running}
         gids = sorted({server.gid for server in running})
@@ -54,7 +54,7 @@ def recover(tmp_path, monkeypatch):
             gid = int(path.name.split("-")[1])
             if gid in starting:
                 clock.callLater(2, at.update, {f"{gid}/{LOCAL}": at.pop(f"{gid}/{LOCAL}")})
-            return {"recovered": True, "group": gid}
+            return {"recovered": gid not in declined, "group": gid}
 
         async def readdress(clerk, clock, gid, *arguments, **options):
             if gid in errors:
@@ -95,6 +95,11 @@ def test_a_local_recovery_is_only_submitted_again(recover):
 def test_a_serving_group_is_not_recovered_even_if_the_controllers_have_lost_its_claim(recover, running):
     events = recover(running, owner="original")
     assert "group-1-3 is recovered" not in events and events[-1] == "done"
+
+
+def test_a_declined_group_does_not_keep_the_others_offline(recover):
+    events = recover([original(LOCAL, gid) for gid in (1, 2, 3)], owner="original", declined=[2])
+    assert events[3:] == ["group 1 serves again", "group 3 serves again", "done"]
 
 
 def test_rejected_groups_do_not_keep_the_others_offline(recover):

@@ -10,6 +10,7 @@ import socket
 import ssl
 import sys
 import time
+from pathlib import Path
 
 import pytest
 import redis
@@ -171,6 +172,19 @@ def test_two_of_three_hosts_are_lost_and_the_third_is_recovered(hosts):
     for number in (4, 5):
         hosts.start(number, "--join", token)
     assert [len(names) for names in hosts.settle(3, 4, 5).values()] == [2, 2, 2] and hosts.kv("get", "a") == "1"
+
+
+@pytest.mark.long
+def test_a_host_that_returns_after_a_recovery_keeps_its_old_directories(hosts):
+    hosts.found(count=3)
+    hosts.kv("put", "a", "1")
+    hosts.kill(1, 2)
+    hosts.admin = 3
+    hosts.run("recover", "--data", hosts.data(3), "--yes", "--newer-servers-lost")
+    hosts.restart(2)
+    wait_until(lambda: len([*Path(hosts.data(2)).glob("*.kept")]) == 2, "host 2 has kept both directories")
+    [group] = Path(hosts.data(2)).glob("group-*.kept")
+    assert '"a"' in hosts.run("dump", "--from", group)
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ import re
 import secrets
 import shutil
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
@@ -23,12 +23,14 @@ import msgspec
 from twisted.logger import Logger
 
 from twisted_kv.admin.atomic_file import sync_directory, write_durably
+from twisted_kv.codec import Malformed
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.hosts.supervisor import HostRecord
 from twisted_kv.replica.membership.member_record import CLUSTER
+from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerRow
-from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.state_machine.members import CONTROLLERS, read_membership
 from twisted_kv.storage.directory import delete_directory, lock_directory, open_directory, refuse_world_writable
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.nested_stores import holds_replica
@@ -42,6 +44,8 @@ PAUSE_FILE: Final = "paused"
 TRASH_SUFFIX: Final = ".deleted"
 DIFFERED_SUFFIX: Final = ".differed"
 KEPT_SUFFIX: Final = ".kept"
+EXCLUDED_FILE: Final = "excluded"
+"""Marks a kept directory whose group was recovered without it. Only the operator deletes such a directory."""
 SERVER_NAME: Final = r"(controller|group-\d+)-\d+"
 _TRASH_NAME: Final = re.compile(rf"{SERVER_NAME}\.[0-9a-f]{{8}}\{TRASH_SUFFIX}")
 _STAGING_NAME: Final = re.compile(r"backup\.[0-9a-f]{8}\.unfinished")
@@ -191,6 +195,9 @@ class HostDirectory:
     def delete_server(self, server: ServerRow) -> None:
         """Delete the files of a stopped server. This blocks. What cannot be deleted is logged, and left."""
         path, mark = self.path / server.name, self.path / (server.name + DIFFERED_SUFFIX)
+        if self._is_excluded(server):
+            self._keep_excluded(path)
+            return
         if mark.exists():
             with suppress(OSError):  # a mount point
                 self._keep(path)
@@ -209,6 +216,29 @@ class HostDirectory:
         with suppress(OSError):
             (self.path / (server.name + DIFFERED_SUFFIX)).touch()
 
+    def _is_excluded(self, server: ServerRow) -> bool:
+        """Return whether a group was recovered without this server, which may have the only copy of some writes."""
+        try:
+            with closing(open_directory(str(self.path / server.name), create=False, ballast_bytes=0)) as directory:
+                facts = directory.log.identity()
+            stored, record = read_membership(facts), self.load()
+        except (StartRefused, Malformed, OSError):  # it is missing or damaged
+            return False
+        current = record.assignment.identities.get(server.gid, "") if record is not None else ""
+        return bool(facts.get(EXCLUDED_FACT)) or (stored is not None and current not in ("", stored.members.identity))
+
+    def _keep_excluded(self, path: Path) -> None:
+        kept = path.with_suffix(KEPT_SUFFIX)
+        try:
+            (path / EXCLUDED_FILE).touch()
+            # A recovered group can use the same node number again.
+            path = path.rename(path.with_suffix(f".{secrets.token_hex(4)}{KEPT_SUFFIX}") if kept.exists() else kept)
+            sync_directory(self.path)
+        except OSError:  # a mount point, which stays where it is
+            pass
+        text = "{server} may have writes that its recovered group lacks, so its directory is kept in {path}"
+        self.log.warn(text, event="directory_kept", server=kept.stem, path=str(path))
+
     def _keep(self, path: Path) -> None:
         if path.exists():
             self.delete_kept()
@@ -218,9 +248,9 @@ class HostDirectory:
             self.log.warn(text, event="directory_kept", server=path.name, path=str(kept))
 
     def delete_kept(self) -> None:
-        """Delete the directory that was kept. This blocks."""
+        """Delete the directory that was kept because its data differed. This blocks."""
         for path in self.path.glob(f"*{KEPT_SUFFIX}"):
-            if re.fullmatch(SERVER_NAME, path.stem):
+            if re.fullmatch(SERVER_NAME, path.stem) and not (path / EXCLUDED_FILE).exists():
                 self._delete(path)
 
     def empty_trash(self) -> None:

@@ -67,7 +67,7 @@ class HostRecovery:
     async def recover(
         self, recover_directory: Callable[[Path], Awaitable[Report]], newer_servers_lost: bool, again: bool = False
     ) -> list[Report]:
-        """Recover the servers, and return a report for each. End at the first one that the user does not confirm.
+        """Recover the servers, and return a report for each. A group that the user declines is skipped.
 
         An empty, damaged or outdated directory of a group raises its error only after the other groups are recovered.
 
@@ -88,7 +88,7 @@ class HostRecovery:
                     except UnusableDirectory as refused:
                         unusable.append(refused.problem)
                         continue
-                if not reports[-1]["recovered"]:
+                if are_controllers and not reports[-1]["recovered"]:  # no group can serve again without them
                     return reports
             if not are_controllers:
                 await self._claim(some, reports, newer_servers_lost)
@@ -155,7 +155,7 @@ class HostRecovery:
 
         If the controllers reject groups, the others are still submitted, and the first error is raised at the end.
         """
-        recovered = {report["group"] for report in reports}
+        recovered = {report["group"] for report in reports if report["recovered"]}
         pending = [server for server in servers if await self._needs_claim(server, server.gid in recovered)]
         if pending and not newer_servers_lost:
             await self._check_none_is_ahead(servers, pending)

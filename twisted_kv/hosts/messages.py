@@ -113,6 +113,7 @@ class Assignment(Struct, frozen=True):
         gateways: endpoints of some other hosts. Those with a controller stand first, since they sign certificates.
         revoked: the owners of the certificates that must be refused; None from a controller of an older version.
         neighbours: id → endpoint of the hosts whose round trips it measures.
+        identities: gid → the group's current identity, for the servers that it must delete.
     """
 
     cluster: str
@@ -121,6 +122,7 @@ class Assignment(Struct, frozen=True):
     gateways: tuple[str, ...] = ()
     revoked: tuple[str, ...] | None = None
     neighbours: dict[str, str] = {}
+    identities: dict[int, str] = {}
 
 
 class ReportAnswer(Struct, frozen=True):

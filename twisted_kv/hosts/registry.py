@@ -48,6 +48,7 @@ from twisted_kv.placement.survival import failures_survived, find_stop_obstacle,
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, unchanged
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.configuration import newest_member
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
@@ -274,7 +275,16 @@ class HostRegistry(Handlers):
             self._peers = moment, self._observer.peers()
         gids = {CONTROLLERS, *[server.gid for server in row.needed_servers]}
         peers = {gid: self._peers[1].get(gid, {}) for gid in sorted(gids)}
-        return Assignment(self._observer.cluster, row, peers, self._gateways(), table.revoked, self._neighbours(row))
+        identities = {server.gid: self._identity_of(server.gid) for server in row.servers if server.stage == "deletes"}
+        known = self._gateways(), table.revoked, self._neighbours(row), identities
+        return Assignment(self._observer.cluster, row, peers, *known)
+
+    def _identity_of(self, gid: int) -> str:
+        """Return the current identity of a group; "" if it is unknown."""
+        if gid == CONTROLLERS:
+            return "" if self._member.replica is None else self._member.replica.members.identity
+        member = newest_member(self._machine.history[-1], gid)
+        return "" if member is None else str(self._machine.query(QueryConfiguration(member.joined, gid)).claimed_by)
 
     def _neighbours(self, row: HostRow) -> dict[str, str]:
         others = [each for each in self._machine.hosts.hosts.values() if each.state != "removed" and each.id != row.id]

@@ -115,7 +115,8 @@ def recover_command(
         elif all(report["recovered"] for report in reports):
             render.write_line(AFTER_HOST)
         else:
-            write_error("the last group that was shown is not recovered")
+            declined = ", ".join([str(report["group"]) for report in reports if not report["recovered"]])
+            write_error(f"not recovered: {declined}. Run this command on the hosts that have the newest replicas")
         return ExitStatus.DONE if options.as_json or all(each["recovered"] for each in reports) else ExitStatus.NO
 
     return command_runner.run(of_directories) if directories else run_with_clients(options, of_host)
