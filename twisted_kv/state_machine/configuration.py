@@ -7,7 +7,7 @@ source of information, even if it was down for long or if all groups left in bet
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Final
@@ -103,26 +103,6 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def has_owners_of(self, other: Configuration) -> bool:
         """Return whether each shard has the same owner and source in both; endpoints may differ."""
         return (self.shards, self.holders, self.sources) == (other.shards, other.holders, other.sources)
-
-    def source_behind(self, shard: int, gid: int, applied: int) -> int:
-        """Return the source of a shard if its holder ``gid`` has not applied the move yet; otherwise NO_GROUP.
-
-        The hint of such a group is outdated, and may name the dead destination of a cancelled move.
-        """
-        if not 0 <= shard < len(self.sources):
-            return NO_GROUP
-        holder, source = self.holders[shard], self.sources[shard]
-        if holder and source and holder.gid == gid != source.gid and 0 < applied < holder.num:
-            return source.gid
-        return NO_GROUP
-
-    def sources_of(self, gids: Container[int]) -> dict[int, list[int]]:
-        """Return the gid of each other group from which these groups get or have got shards, with those shards."""
-        found: dict[int, list[int]] = {}
-        for shard, (gid, source) in enumerate(zip(self.shards, self.sources, strict=False)):
-            if gid in gids and source is not None and source.gid != gid:
-                found.setdefault(source.gid, []).append(shard)
-        return found
 
     def endpoints_of(self, holder: ShardOwner) -> tuple[str, ...]:
         """Return the last known endpoints of a holder; empty if it is in neither ``members`` nor ``former``."""

@@ -69,8 +69,8 @@ class IRouter(Protocol):
     def route(self, call: Call) -> None:
         """Queue the call for the group that serves its key."""
 
-    def on_wrong_group(self, call: Call, gid: int, answer: WrongGroup) -> None:
-        """Handle the answer that group ``gid`` does not serve the call's shard."""
+    def on_wrong_group(self, call: Call, leader: LeaderClient, answer: WrongGroup) -> None:
+        """Handle the answer that a leader's group does not serve the call's shard."""
 
     def retry_later(self, call: Call) -> None:
         """Retry the call a little later."""

@@ -1,7 +1,7 @@
 """Sends each call of a Clerk to the group that serves its key, until the call is settled.
 
 The shard table comes from a cached configuration, which is fetched again when a group answers that it does not serve a
-shard. While the owner of a shard does not answer, the router asks whether the shard is still with its source. If no
+shard. The router finds a moving shard by the rule in state_machine/shard_routes. If no
 group serves a shard at the moment, its calls wait until their timeouts. Sessions and timeouts are in pending_calls,
 batches in batcher.
 """
@@ -51,6 +51,7 @@ from twisted_kv.state_machine.configuration import Configuration, is_other_clust
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key, check_write
+from twisted_kv.state_machine.shard_routes import Address, address_of, next_addresses, sources_to_ask
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_SCAN, Rejected
 
@@ -112,7 +113,7 @@ class KeyRouter:
         self.aborts = Aborts(random)
         self._configuration: Configuration | None = None
         self.value_bytes_max = VALUE_BYTES_CEILING
-        self._groups: dict[tuple[int, tuple[str, ...]], GroupClient] = {}
+        self._groups: dict[Address, GroupClient] = {}
         self._stopped_groups: list[GroupClient] = []
         self._group_of_shard: list[GroupClient | None] = []
         self._all_leaders: tuple[list[GroupClient | None], Mapping[LeaderClient, tuple[int, ...]]] = ([], {})
@@ -126,8 +127,8 @@ class KeyRouter:
         self._queried_num = 0
         self._refresh_requested = False
         self._refreshing = False
-        # (Configuration number, shard) while the source of that shard is being asked, or is in its backoff.
-        self._asked_shards: set[tuple[int, int]] = set()
+        # (Configuration number, source, shard) while the source of that shard is being asked, or is in its backoff.
+        self._asked_shards: set[tuple[int, Address, int]] = set()
         self.is_closed = False
         self.takes_calls = True  # False: the Clerk is being closed, so ``begin`` takes only calls on leases and jobs
 
@@ -306,21 +307,22 @@ class KeyRouter:
         call.last_failure = f"no group serves shard {call.shard} in configuration {self._configuration.num}"
         self.retry_later(call)
 
-    def on_wrong_group(self, call: Call, gid: int, answer: WrongGroup) -> None:
-        """Follow the hint of group ``gid``, which does not serve the call's shard, once; then ask the controllers."""
-        assert self._configuration is not None
-        call.last_failure, call.retry_after = f"group {gid} does not serve shard {call.shard}", None
+    def on_wrong_group(self, call: Call, leader: LeaderClient, answer: WrongGroup) -> None:
+        """Send the call to the next group that may serve its shard. Back off before it returns to the owner."""
+        configuration, shard = self._configuration, call.shard
+        assert configuration is not None
+        call.last_failure, call.retry_after = f"group {leader.gid} does not serve shard {shard}", None
         self._newest_num_seen = max(self._newest_num_seen, answer.num)
-        hinted = self._client_of(answer.gid) if answer.gid != gid else None
-        if hinted is None or (_is_failing(hinted) and call.waits % 2 == 0):  # it may have recovered since
-            hinted = self._client_of(self._configuration.source_behind(call.shard, gid, answer.num)) or hinted
-        if hinted is None or call.redirected or self._is_outdated:
-            self._group_of_shard[call.shard] = self._client_of(self._configuration.shards[call.shard])
-            self.retry_later(call)
-        else:
+        asked = next((address for address, group in self._groups.items() if group.leader is leader), None)
+        found = [] if self._is_outdated else next_addresses(configuration, shard, asked, answer)
+        owner = self._client_of(configuration.shards[shard])
+        self._group_of_shard[shard] = min([self._client_at(each) for each in found], key=_is_failing, default=owner)
+        has_arrived = owner is not None and owner.leader is not leader and not (call.redirected or self._is_outdated)
+        if found or has_arrived:
             call.redirected = True
-            self._group_of_shard[call.shard] = hinted
             self.route(call)
+        else:
+            self.retry_later(call)
 
     def retry_later(self, call: Call) -> None:
         """Retry the call after the next answer of the controllers, or without it if they are slow."""
@@ -617,13 +619,10 @@ class KeyRouter:
             self._ask_sources(self._shards_of_failing())
 
     def _ask_sources(self, shards: Collection[int]) -> None:
-        """Find out which of these shards are still served by their sources.
-
-        Calls are not simply tried at the source, since it has usually given the shard away, and may be shut down.
-        """
-        if (configuration := self._configuration) is not None and shards and not self.is_closed:
-            for gid, given in configuration.sources_of(configuration.groups).items():
-                ensureDeferred(self._ask_source(configuration, gid, [shard for shard in given if shard in shards]))
+        """Find out which of these shards are still served by their sources."""
+        if (configuration := self._configuration) is not None and not self.is_closed:
+            for address, given in sources_to_ask(configuration, shards).items():
+                ensureDeferred(self._ask_source(configuration, address, given))
 
     @property
     def _owners(self) -> Sequence[int]:
@@ -633,47 +632,46 @@ class KeyRouter:
         failing = {group.gid for group in self._groups.values() if _is_failing(group)}
         return {shard for shard, gid in enumerate(self._owners) if gid in failing}
 
-    async def _ask_source(self, configuration: Configuration, gid: int, shards: Sequence[int]) -> None:
-        """Route those shards to a source that it serves, and the others to their owners."""
-        if not (asked := {(configuration.num, shard) for shard in shards} - self._asked_shards):
+    async def _ask_source(self, configuration: Configuration, address: Address, shards: Sequence[int]) -> None:
+        """Route the shards that a source serves to it, and the others back to their owners."""
+        if not (asked := {(configuration.num, address, shard) for shard in shards} - self._asked_shards):
             return
         self._asked_shards |= asked
-        shards = sorted([shard for _, shard in asked])
+        source, shards = self._client_at(address), sorted([shard for _, _, shard in asked])
         try:
-            served = await self._served_by(gid, shards)
+            served = await self._served_by(source, shards)
             if configuration is self._configuration and not self.is_closed:
                 routes = [*self._group_of_shard]
                 for shard in shards:
-                    routes[shard] = self._client_of(gid if shard in served else configuration.shards[shard])
+                    if shard in served or routes[shard] is source:
+                        routes[shard] = source if shard in served else self._client_of(configuration.shards[shard])
                 self._set_routes(routes)
                 if not served:
                     await self._controllers.sleep(SOURCE_IN_VAIN_SECONDS)
         finally:
             self._asked_shards -= asked
 
-    async def _served_by(self, gid: int, shards: Sequence[int]) -> set[int]:
+    async def _served_by(self, group: GroupClient, shards: Sequence[int]) -> set[int]:
         """Return those of the shards that a group serves. All count while it holds one for long work."""
         no_keys = SCANS.encode(ReadRange(tuple(shards), "", "", False, 1, 1, "keys", self.caller, self.cluster))
         with suppress(KVError):
-            if not self.is_closed and (group := self._client_of(gid)) is not None:
-                page, _ = await group.leader.call(KV_SCAN, no_keys, self.clock.seconds() + SOURCE_ANSWER_SECONDS, False)
-                if isinstance(page, RangePage):
-                    return {*shards}.difference(() if page.is_locked else page.missing)
+            page, _ = await group.leader.call(KV_SCAN, no_keys, self.clock.seconds() + SOURCE_ANSWER_SECONDS, False)
+            if isinstance(page, RangePage):
+                return {*shards}.difference(() if page.is_locked else page.missing)
         return set()
 
     def _client_of(self, gid: int) -> GroupClient | None:
-        """Return the client of a group in the configuration, or of one that left; None if the group is unknown."""
+        """Return the client of the newest group with this gid, which may have left; None if the gid is unknown."""
         assert self._configuration is not None
-        for member in self._configuration.members + self._configuration.former:
-            if member.gid == gid and member.endpoints:
-                address = (gid, member.endpoints)
-                if address not in self._groups:
-                    seeker = LeaderClient(
-                        member.endpoints, self.clock, self.random, self.network, self._on_group_failing, gid
-                    )
-                    self._groups[address] = GroupClient(self, gid, seeker, self.clock)
-                return self._groups[address]
-        return None
+        address = address_of(self._configuration, gid)
+        return None if address is None else self._client_at(address)
+
+    def _client_at(self, address: Address) -> GroupClient:
+        if address not in self._groups:
+            gid, endpoints = address
+            leader = LeaderClient(endpoints, self.clock, self.random, self.network, self._on_group_failing, gid)
+            self._groups[address] = GroupClient(self, gid, leader, self.clock)
+        return self._groups[address]
 
 
 def _is_failing(group: GroupClient | None) -> bool:

@@ -131,7 +131,7 @@ class Call:
         is_withdrawn: whether it ends in place of another attempt, unless it may have been executed.
         last_failure: why the last attempt failed.
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
-        redirected: whether the call follows a hint of the previous group.
+        redirected: whether the call has gone to another group since its last backoff.
         waits: how often it has waited for a group that can execute it.
         batch_calls_max: largest number of calls in its batch, itself included.
         estimator: queue estimator of the group for which it waits.

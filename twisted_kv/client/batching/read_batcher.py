@@ -42,7 +42,7 @@ class ReadBatcher(Batcher):
             elif isinstance(outcome, WrongGroup) and outcome.is_locked:
                 locked.append(call)
             elif isinstance(outcome, WrongGroup):
-                self._router.on_wrong_group(call, self._gid, outcome)
+                self._router.on_wrong_group(call, self._leader, outcome)
             elif isinstance(outcome, Refused):
                 call.refuse(outcome)
         count_answers(calls, executed)

@@ -120,7 +120,7 @@ class WriteBatcher(Batcher):
             elif isinstance(outcome, WrongGroup) and outcome.is_locked:
                 locked.append(call)
             elif isinstance(outcome, WrongGroup):
-                self._router.on_wrong_group(call, self._gid, outcome)
+                self._router.on_wrong_group(call, self._leader, outcome)
             elif isinstance(outcome, Expired):
                 self._on_expired(call)
             elif outcome.error == "Overloaded":
@@ -200,7 +200,7 @@ class WriteBatcher(Batcher):
                 continue
             for call in unsettled(self._take_waiting([session])):
                 if isinstance(outcome, WrongGroup):
-                    self._router.on_wrong_group(call, self._gid, outcome)
+                    self._router.on_wrong_group(call, self._leader, outcome)
                 elif isinstance(outcome, Refused):
                     call.fail(by_name(outcome.error, outcome.text))
 

@@ -185,7 +185,7 @@ class Coordinator:
                 "shard": lock.shard,
                 "seconds": round(self._clock.seconds() - seen.since, 1),
                 "home": lock.id[0],
-                "home_gid": self._sender.gid_of(lock.id[0]),
+                "home_gid": abs(self._sender.gid_of(lock.id[0])),
                 "waits_for": "home" if seen.is_home_silent else "decision",
             }
         return None
@@ -259,7 +259,7 @@ class Coordinator:
             gid = max(voting.waited, key=voting.waited.__getitem__, default=self._gid)
             if voting.locked_key is not None:
                 gid = self._sender.gid_of(voting.shards[voting.locked_key])
-            self.on_voted(Voted(id_, row.caller, self._clock.seconds() - voting.began, gid, voting.locked_key))
+            self.on_voted(Voted(id_, row.caller, self._clock.seconds() - voting.began, abs(gid), voting.locked_key))
         finally:
             del self._votings[id_]
             self._contention.remove(voting)
@@ -437,7 +437,7 @@ class Coordinator:
             gid, reason = min(voting.waits_for.items())
             if reason == WAITS_FOR_LOCK and voting.locked_key is not None:
                 reason = KEY_IS_LOCKED + quote(voting.locked_key)
-            text = f"group {gid} did not lock the keys of the transaction in time: {reason}"
+            text = f"group {abs(gid)} did not lock the keys of the transaction in time: {reason}"
         named = voting.tokens
         await self._decide(Decide(voting.id, named, "abort", refusal=Refused(ABORTED, text)))
         if not self._is_open(voting.id):

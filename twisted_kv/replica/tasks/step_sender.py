@@ -12,6 +12,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from twisted_kv.client.routing.leader_client import is_unconfigured
 from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_HELD_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
@@ -29,8 +30,9 @@ from twisted_kv.state_machine.commit_commands import (
     Forget,
     LockPart,
 )
-from twisted_kv.state_machine.configuration import Configuration, newest_member
+from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.shard_routes import Address, address_of, next_addresses, sources_to_ask
 from twisted_kv.transport.protocol import Outcomes, Rejected
 
 REQUEST_SECONDS: Final = LOCK_HELD_SECONDS + 1.0
@@ -46,7 +48,9 @@ _Batch = list[tuple[CommitStep, "Deferred[Outcome]", int]]
 
 
 class StepSender:
-    """Knows where the shards are, and sends steps there.
+    """Finds shards by the rule in state_machine/shard_routes, and sends steps there.
+
+    Groups are named by their gids. A source whose gid has joined again at other addresses gets the negative gid.
 
     Args:
         take_steps: executes steps in this group (replica/handlers/transaction_handlers).
@@ -55,7 +59,7 @@ class StepSender:
         extra_seconds: as in MemberParts.
 
     Attributes:
-        silent: the groups that have not answered their last request.
+        silent: the groups that have given no usable response to their last request.
     """
 
     def __init__(
@@ -79,6 +83,7 @@ class StepSender:
         self._fetched_at = -REFRESH_SECONDS
         # Shard → the group that another one has named, and the configuration that was known then.
         self._hints: dict[int, tuple[int, int]] = {}
+        self._former: dict[int, Address] = {}
         self._batches: dict[tuple[int, type, bool], tuple[_Batch, IDelayedCall]] = {}
         self._requests = RunningTasks()
         self._asked_sources: set[int] = set()
@@ -153,7 +158,8 @@ class StepSender:
         steps = tuple([step for step, _, _ in batch])
         command = CommitSteps(steps, self._machine.cluster, seconds, is_probe, explains=True, age=age)
         answer = await self._call(gid, command)
-        outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
+        # A group without a configuration does not even know the number of shards.
+        outcomes = answer.outcomes if isinstance(answer, Outcomes) and not is_unconfigured(answer) else ()
         self.silent.discard(gid)
         if not outcomes:
             self.silent.add(gid)
@@ -170,22 +176,32 @@ class StepSender:
     async def _call(self, gid: int, command: CommitSteps) -> Any:
         if gid == self._gid:
             return await self._take_steps(command)
-        member, verb = newest_member(self._configuration, gid), STEP_VERBS[type(command.steps[0])]
+        address, verb = self._address_of(gid), STEP_VERBS[type(command.steps[0])]
         body = COMMIT_STEPS.encode(command)
         try:
             return await self._ask(
-                member.endpoints if member else (), verb, body, REQUEST_SECONDS + self.seconds_for(len(body))
+                address[1] if address else (), verb, body, REQUEST_SECONDS + self.seconds_for(len(body))
             )
         except KVError as error:
             return error
 
+    def _address_of(self, gid: int) -> Address | None:
+        return self._former[gid] if gid < 0 else address_of(self._configuration, gid)
+
+    def _name_of(self, address: Address) -> int:
+        gid = address[0]
+        if address == address_of(self._configuration, gid):
+            return gid
+        self._former[-gid] = address
+        return -gid
+
     def _follow(self, gid: int, answer: WrongGroup) -> None:
+        configuration = self._configuration
         self._hints.pop(answer.shard, None)
-        hinted = answer.gid
-        if not hinted or hinted in self.silent:
-            hinted = self._configuration.source_behind(answer.shard, gid, answer.num) or hinted
-        if hinted:
-            self._hints[answer.shard] = (hinted, self._configuration.num)
+        if 0 <= answer.shard < len(configuration.shards):
+            found = next_addresses(configuration, answer.shard, self._address_of(gid), answer)
+            if hinted := min(map(self._name_of, found), key=self.silent.__contains__, default=0):
+                self._hints[answer.shard] = (hinted, configuration.num)
         if answer.num != self._configuration.num or not answer.gid:
             self._refresh()
 
@@ -200,8 +216,9 @@ class StepSender:
                 self._fetched = await self._newest()
         finally:
             self._fetched_at = self._clock.seconds()
-        for gid, shards in self._configuration.sources_of(self.silent).items():
-            if gid not in self._asked_sources:
+        waiting = [shard for shard, gid in enumerate(self._configuration.shards) if gid in self.silent]
+        for address, shards in sources_to_ask(self._configuration, waiting).items():
+            if (gid := self._name_of(address)) not in self._asked_sources:
                 self._requests.start(self._ask_source(gid, shards))
 
     async def _ask_source(self, gid: int, shards: Sequence[int]) -> None:
