@@ -46,8 +46,9 @@ def find_overflow(before: Sequence[int], after: Sequence[int], rooms: Mapping[in
     for shard, (giver, taker) in enumerate(zip(before, after, strict=True)):
         totals_before[giver] += sizes.get(shard, 0)
         totals[taker] += sizes.get(shard, 0)
-    for gid, (capacity, _) in sorted(rooms.items()):
-        if capacity and totals[gid] > max(capacity, totals_before[gid]):
+    for gid, (capacity, needs) in sorted(rooms.items()):
+        # A group still has the shards that are moving away, so canceling these moves needs no memory.
+        if capacity and totals[gid] > max(capacity, totals_before[gid], sum(needs.values())):
             has, holds = totals[gid] / MIB, capacity / MIB
             return f"group {gid} would have {has:,.0f} MiB of data, and its memory can hold {holds:,.0f} MiB"
     return ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
@@ -97,7 +97,7 @@ class RunningMember:
         first_bytes = int(parts.random.random() * parts.log_bytes_max)
         self.checkpoints = Checkpoints(parts, replica, self._compact_log, server.on_failed, first_bytes)
         self._tasks = server.make_tasks(replica)
-        self._reconciler = Reconciler(replica, parts.machine.tasks, self._tasks.work, parts.clock)
+        self._reconciler = Reconciler(replica, self._due_tasks, self._tasks.work, parts.clock)
         self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
         self._pair = Pair(parts, record, epochs, server.on_failed)
         self._background: list[IBackground] = [self._reconciler, self._tasks, self._changes, self._pair]
@@ -106,8 +106,9 @@ class RunningMember:
             self._expiry_clock = ExpiryClock(replica, self._group, parts.clock)
             self._background.append(self._expiry_clock)
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
+        self._raiser: LevelRaiser | None = None
         if parts.raises_level:
-            raiser = LevelRaiser(
+            self._raiser = LevelRaiser(
                 replica,
                 level=lambda: replica.level,
                 peer_levels=lambda: epochs.levels,
@@ -116,7 +117,10 @@ class RunningMember:
                 log_fields=parts.log_fields,
                 understood=parts.feature_level,
             )
-            self._background.append(raiser)
+            self._background.append(self._raiser)
+
+    def _due_tasks(self) -> Sequence[Any]:
+        return () if self._raiser is not None and self._raiser.delays_tasks else self._parts.machine.tasks()
 
     def start(self) -> None:
         """Start the replica and all work beside it."""
@@ -234,6 +238,8 @@ class RunningMember:
         self._role_since = self._parts.clock.seconds()
         if self._led_since is None and standing.leader != NOBODY:
             self._led_since = self._role_since
+        if self._raiser is not None:
+            self._raiser.on_role_change()
         self._reconciler.poke()
         self._tasks.on_role_change()
         self._server.long_polls.check()

@@ -25,6 +25,8 @@ from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 
 _log: Final = Logger("twisted_kv.replica.level_raiser.LevelRaiser")
 CHECK_SECONDS: Final = 0.2
+FIRST_RAISE_SECONDS: Final = 1.0
+"""How long the first leader of a new group waits to hear the levels of the other members."""
 
 
 class LevelRaiser:
@@ -55,12 +57,29 @@ class LevelRaiser:
         self._log_fields = log_fields
         self._supported = understood
         self._stopped = False
+        self._clock = clock
+        self._first_raise_due: float | None = None
         self._timer = Timer(clock)
 
     def start(self) -> None:
         """Check regularly until the group has the level of this program."""
         if not self._stopped and self._level() < self._supported:
             self._timer.start(CHECK_SECONDS, self._check)
+
+    @property
+    def delays_tasks(self) -> bool:
+        """Whether this is the leader of a new group that is about to raise its level.
+
+        Until then the group looks like one of an old version, whose shard moves could not be canceled.
+        """
+        due = self._first_raise_due
+        return due is not None and self._level() == 0 < self._supported and self._clock.seconds() < due
+
+    def on_role_change(self) -> None:
+        """Check immediately if this replica has become the leader of a new group."""
+        if self._replica.is_leader and self._first_raise_due is None and self._timer.is_running and not self._level():
+            self._first_raise_due = self._clock.seconds() + FIRST_RAISE_SECONDS
+            self._timer.start(0, self._check)
 
     def stop(self) -> None:
         """Stop checking, also when a pending command ends."""
