@@ -13,7 +13,11 @@ Checked in every state: at most one group serves, and it has the newest data unl
 no group can take a step: the shard is served, also beside a dead destination for which it was not frozen, and no group
 is stuck behind a configuration.
 
-Not modelled: chunks, memory, transactions (a frozen shard takes no step), and the recovery of a group or of the
+The scenarios with ``has_losses`` add revisions, the deletion of frozen copies, and one of three things: a restore, a
+group that retires, or a transaction that the shard coordinates and its client retries at any time. Checked there:
+revisions never fall, and the transaction commits at most once in the other groups.
+
+Not modelled: chunks, memory, transaction locks (see two_phase_commit_model.py), and the recovery of a group or of the
 controllers, which commits all earlier moves.
 """
 
@@ -25,6 +29,8 @@ from typing import NamedTuple
 
 NOBODY = -1
 SERVED = ("serving", "handing")
+GAP, RESTORED = 10, 100
+"""The revisions that a loss skips, and the revision of a restore."""
 
 
 class Owner(NamedTuple):
@@ -39,6 +45,12 @@ class Configuration(NamedTuple):
     source: Owner | None
 
 
+class Data(NamedTuple):
+    revision: int = 0
+    transaction: str = ""  # "open" or "decided"
+    has_session: bool = True
+
+
 class Copy(NamedTuple):
     """``offered`` is a Leaving copy whose move can be cancelled. ``other`` is the source or the taker."""
 
@@ -46,6 +58,7 @@ class Copy(NamedTuple):
     phase: str
     other: Owner | None = None
     version: int = 0
+    data: Data = Data()
 
 
 class Group(NamedTuple):
@@ -64,6 +77,11 @@ class State(NamedTuple):
     is_abandoned: bool = False
     arrivals: frozenset = frozenset()  # (gid, newest configuration) when an old group first reached the controllers
     newest: int = 0  # the version of the data that was served last
+    highest: int = 0  # the highest revision that a client has seen
+    floor: int = 0  # the controllers' revision floor
+    finished: int = 0  # the newest copy whose source is known to have deleted its own
+    retired: int = NOBODY
+    commits: int = 0  # how often the transaction has taken effect in other groups
 
 
 class Scenario(NamedTuple):
@@ -76,6 +94,13 @@ class Scenario(NamedTuple):
     can_rejoin: bool = False
     can_die: bool = False
     can_abandon: bool = False
+    can_restore: bool = False
+    can_retire: bool = False
+    has_transaction: bool = False
+
+    @property
+    def has_losses(self) -> bool:
+        return self.can_restore or self.can_retire or self.has_transaction
 
 
 SCENARIOS = {
@@ -89,6 +114,9 @@ SCENARIOS = {
     "forgotten arrival": Scenario(4, groups=2, old=(1,), can_forget=True),
     "abandoned": Scenario(3, can_die=True, can_abandon=True),
     "stuck under 0.3.0": Scenario(3, groups=2, old=(0, 1), can_die=True, can_abandon=True),
+    "restored": Scenario(3, can_die=True, can_abandon=True, can_restore=True),
+    "retired source": Scenario(3, can_die=True, can_abandon=True, can_retire=True),
+    "transaction": Scenario(3, can_die=True, can_abandon=True, has_transaction=True),
 }
 RULES = {
     "commit-before-freeze": "moves",
@@ -104,6 +132,11 @@ RULES = {
     "parked-copy-is-offered": "parked",
     "rejoin-is-committed": "rejoined",
     "lost-group-gets-nothing": "abandoned",
+    "loss-raises-the-floor": "restored",
+    "restore-raises-the-floor": "restored",
+    "finished-move-is-recorded": "retired source",
+    "rescue-drops-open-transactions": "transaction",
+    "rescue-drops-sessions": "transaction",
 }
 """Rule → a scenario that has a bad schedule without it."""
 
@@ -203,7 +236,7 @@ class Model:
                 if is_moving and (holder != copy.other or owner == NOBODY):
                     return None
             elif is_ours and (is_named or copy.phase == "serving"):
-                after = Copy(holder.num, "serving", None, copy.version)
+                after = copy._replace(num=holder.num, phase="serving", other=None)
             elif owner == NOBODY:
                 after = copy._replace(phase="parked", other=None)
             elif copy.phase in SERVED:
@@ -218,6 +251,8 @@ class Model:
 
     def group_steps(self, state: State, gid: int):
         group = state.groups[gid]
+        if gid == state.retired:
+            return
         if gid == state.dead:
             for copy in group.copies if state.is_abandoned else ():
                 if copy.phase == "pulling":
@@ -249,6 +284,22 @@ class Model:
             if copy.phase == "pulling":
                 yield from self.request_freeze(state, gid, copy)
                 yield from self.finish(state, gid, copy)
+            elif self.scenario.has_losses:
+                yield from self.use_copy(state, gid, copy)
+
+    def use_copy(self, state: State, gid: int, copy: Copy):
+        """The steps of a group with a complete copy: end its move, and coordinate its transaction."""
+        yield from self.request_deletion(state, state.history[copy.num].holder)
+        if self.is_unreported(state, copy) and self.without != "finished-move-is-recorded":
+            source = self.rightful_source(state, state.history[copy.num].holder)
+            if source is None or all(each.num != source.num for each in state.groups[source.gid].copies):
+                yield f"{gid} reports that its move is finished", state._replace(finished=copy.num)
+        if copy.phase in SERVED and copy.data.transaction == "open":
+            after = with_copy(state, gid, copy, data=copy.data._replace(transaction="decided"))
+            yield f"{gid} commits the transaction", after._replace(commits=state.commits + 1)
+
+    def is_unreported(self, state: State, copy: Copy) -> bool:
+        return copy.phase != "pulling" and copy.num > state.finished
 
     def freeze_blocking(self, state: State, gid: int):
         """A source freezes without a request if a committed move blocks its next configuration."""
@@ -260,7 +311,7 @@ class Model:
         """An old destination does not name the number of its copy, and an old source ignores it."""
         source, own = pulling.other, state.history[pulling.num].holder
         group, is_named = state.groups[source.gid], state.groups[gid].is_new
-        for copy in group.copies if source.gid != state.dead else ():
+        for copy in group.copies if source.gid not in (state.dead, state.retired) else ():
             if copy.num != source.num or copy.phase not in ("handing", "offered", "leaving"):
                 continue
             is_rescue = source != state.history[pulling.num].source and copy.other != own
@@ -274,9 +325,9 @@ class Model:
                 yield f"the move to {taker} is committed", state._replace(grants=grants, committed=committed)
 
     def request_deletion(self, state: State, taker: Owner):
-        """Only that of an abandoned group is modelled: nothing else reads a copy that was received."""
+        """Without ``has_losses``, only an abandoned group requests this: nothing else reads a received copy."""
         for gid, group in enumerate(state.groups):
-            for copy in group.copies:
+            for copy in group.copies if gid != state.dead or not self.scenario.has_losses else ():
                 if (copy.phase, copy.other) == ("leaving", taker) and self.may_commit(state, copy.num, taker, True):
                     kept = tuple([each for each in group.copies if each != copy])
                     yield f"{gid} deletes its copy", with_group(state, gid, group._replace(copies=kept))
@@ -285,19 +336,43 @@ class Model:
         """Receive the last chunk."""
         source, own, is_new = pulling.other, state.history[pulling.num].holder, state.groups[gid].is_new
         if self.is_lost(state, source) and is_new:
-            if (earlier := self.rightful_source(state, own)) is not None:
+            if self.scenario.has_losses and self.may_be_cancelled(state, gid):
+                return
+            if 0 < source.num <= state.finished:
+                yield f"{gid} starts empty", self.serve(state, gid, pulling, Copy(0, ""), is_rescue=True)
+            elif (earlier := self.rightful_source(state, own)) is not None:
                 yield f"{gid} turns to {earlier}", with_copy(state, gid, pulling, other=earlier)
-        elif source.gid != state.dead:
+        elif source.gid not in (state.dead, state.retired):
+            is_rescue, old = source != state.history[pulling.num].source, state.groups[source.gid]
+            is_gone = old.applied >= source.num and all(copy.num != source.num for copy in old.copies)
+            if is_rescue and is_gone and self.scenario.has_losses and not self.may_be_cancelled(state, gid):
+                yield f"{gid} starts empty", self.serve(state, gid, pulling, Copy(0, ""), is_rescue)
             for copy in state.groups[source.gid].copies:
                 is_taker = copy.other == own if is_new else copy.other is not None and copy.other.gid == gid
                 is_checked = state.groups[source.gid].is_new and self.without != "old-pull-is-checked"
                 if is_taker and is_checked and not is_new:
                     is_taker = self.may_commit(state, copy.num, copy.other, is_named=False)
                 if copy.num == source.num and copy.phase == "leaving" and is_taker:
-                    facts = {"phase": "serving", "other": None, "version": copy.version + 1}
-                    after = with_copy(state, gid, pulling, **facts)
                     assert copy.version == state.newest or state.is_abandoned, "outdated data is served"
-                    yield f"{gid} has received {pulling.num}", after._replace(newest=copy.version + 1)
+                    yield f"{gid} has received {pulling.num}", self.serve(state, gid, pulling, copy, is_rescue)
+
+    def may_be_cancelled(self, state: State, gid: int) -> bool:
+        """Return whether a group can apply a later configuration, which may cancel its move."""
+        group = state.groups[gid]
+        following = state.history[group.applied + 1 :]
+        return bool(following) and self.configure(group, gid, following[0]) is not None
+
+    def serve(self, state: State, gid: int, pulling: Copy, received: Copy, is_rescue: bool) -> State:
+        """Begin to serve a copy, and make one write."""
+        data = received.data
+        if is_rescue and self.scenario.has_losses:
+            has_session = self.without == "rescue-drops-sessions" and received.phase != ""
+            is_kept = self.without == "rescue-drops-open-transactions" if data.transaction == "open" else has_session
+            data = Data(max(state.floor, GAP * (pulling.num + 1)), data.transaction * is_kept, has_session)
+        data = data._replace(revision=data.revision + self.scenario.has_losses)
+        assert data.revision > state.highest or not self.scenario.has_losses, "a revision is used again"
+        after = with_copy(state, gid, pulling, phase="serving", other=None, version=received.version + 1, data=data)
+        return after._replace(newest=received.version + 1, highest=data.revision)
 
     # The search.
 
@@ -307,25 +382,48 @@ class Model:
 
     def outside_steps(self, state: State):
         scenario, present = self.scenario, state.history[-1].gid
-        living = [gid for gid in range(scenario.groups) if gid != state.dead]
+        living = [gid for gid in range(scenario.groups) if gid not in (state.dead, state.retired)]
+        yield from self.uses(state, living)
         if len(state.history) <= scenario.changes:
             for gid in [*(living if state.is_abandoned else range(scenario.groups)), *[NOBODY] * scenario.can_park]:
-                if gid != present:
+                if gid != present and (gid == NOBODY or gid != state.retired):
                     yield f"assign to {gid}", self.assign(state, gid)
                     if scenario.can_rejoin and gid != NOBODY:
                         yield f"assign to {gid}, which has rejoined", self.assign(state, gid, rejoins=True)
         if scenario.can_die and state.dead == NOBODY:
-            for gid in living[1:]:
+            for gid in [gid for gid in living if gid and len(living) > 1]:
                 yield f"{gid} dies", state._replace(dead=gid)
         elif scenario.can_abandon and not state.is_abandoned and state.dead != NOBODY:
             after = self.assign(state, living[-1]) if present == state.dead else state
-            yield f"abandon {state.dead}", after._replace(is_abandoned=True)
+            floor = max(state.floor, GAP * len(after.history)) + GAP
+            is_raised = scenario.has_losses and self.without != "loss-raises-the-floor"
+            yield f"abandon {state.dead}", after._replace(is_abandoned=True, floor=floor if is_raised else state.floor)
+
+    def uses(self, state: State, living: list[int]):
+        """The steps of clients and operators in the scenarios with losses."""
+        scenario, complete = self.scenario, [(gid, copy) for gid in living for copy in state.groups[gid].copies]
+        for gid, copy in [(gid, copy) for gid, copy in complete if copy.phase in SERVED]:
+            if scenario.has_transaction and copy.data.has_session and not copy.data.transaction:
+                yield (
+                    f"{gid} begins the transaction",
+                    with_copy(state, gid, copy, data=copy.data._replace(transaction="open")),
+                )
+            if scenario.can_restore and state.highest < RESTORED:
+                after = with_copy(state, gid, copy, data=copy.data._replace(revision=RESTORED))
+                floor = state.floor if self.without == "restore-raises-the-floor" else RESTORED
+                yield f"a restore raises the revision in {gid}", after._replace(highest=RESTORED, floor=floor)
+        # An operator shuts down a group when all groups are up, and the cluster has been at rest for a moment.
+        if scenario.can_retire and state.retired == state.dead == NOBODY and not self.progress(state):
+            for gid in [gid for gid in living if not state.groups[gid].copies]:
+                yield f"{gid} retires", state._replace(retired=gid)
 
     def find_violation(self, state: State, is_at_rest: bool) -> str:
-        living = {gid: group for gid, group in enumerate(state.groups) if gid != state.dead}
+        living = {gid: group for gid, group in enumerate(state.groups) if gid not in (state.dead, state.retired)}
         served = [(gid, copy) for gid, group in living.items() for copy in group.copies if copy.phase in SERVED]
         if len(served) > 1:
             return "two copies are served"
+        if state.commits > 1:
+            return "the transaction has taken effect twice"
         if served and served[0][1].version != state.newest and not state.is_abandoned:
             return "outdated data is served"
         owner, holder, _ = state.history[-1]

@@ -16,7 +16,8 @@ from twisted_kv.state_machine.members import Recoveries
 from twisted_kv.state_machine.move_commands import Drop, PullAnswer
 from twisted_kv.state_machine.rows import Batch
 from twisted_kv.state_machine.runs import decode_run, encode_batch
-from twisted_kv.state_machine.sessions import COUNTER_ROW, counters_after_loss
+from twisted_kv.state_machine.session_rows import COUNTERS
+from twisted_kv.state_machine.sessions import COUNTER_ROW
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 from twisted_kv.transport.protocol import CTL_QUERY, SHARD_PULL
 
@@ -34,7 +35,7 @@ def test_a_recovered_group_gives_up_a_shard_that_only_the_lost_servers_had(older
     env.clock.pump([0.5] * round(2 * LOST_SHARD_SECONDS))
     assert env.logged() == []
     env.clock.pump([0.5] * 4)
-    counters = Batch(3, 5, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(5)})
+    counters = Batch(3, 5, SESSION_SPACE, {COUNTER_ROW: COUNTERS.encode((6 << 40, 6 << 40))})
     revision = Batch(3, 5, "revision", {"current": str(6 << 40)})
     expected = msgspec.structs.replace(INSTALL, runs=(*encode_batch(counters, 0), *encode_batch(revision, 0)))
     assert env.logged()[0] == (
@@ -81,7 +82,7 @@ def test_a_shard_is_not_given_up_if_another_group_with_the_gid_lacks_it():
 
 
 def test_a_shard_that_was_given_up_has_new_sessions():
-    """Clients may still use those that the lost servers have opened."""
+    """Clients may still use those that the lost servers have opened, or retry what these have executed in old ones."""
     env = Env([PULL], **{SHARD_PULL: GONE, CTL_QUERY: old_owner_at("g")})
     env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     older = Shard()
@@ -93,8 +94,8 @@ def test_a_shard_that_was_given_up_has_new_sessions():
     copy = Shard()
     copy.install(map(decode_run, env.logged()[0].runs))
     copy.finish_install()
-    assert copy.sessions.open(b"client") == 1
-    assert copy.sessions.open(b"another") > 5 << 32
+    assert len(copy.sessions) == 0
+    assert copy.sessions.open(b"client") > 6 << 40
 
 
 TAKEN = DropTaken((TakenCopy(3, 4, ShardOwner(9, 1, 5)),))

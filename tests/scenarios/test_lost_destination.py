@@ -316,7 +316,7 @@ def test_the_losses_are_listed_before_a_group_is_abandoned(is_source_down):
             cluster.kill(*cluster.groups[SOURCE])
         loss = store.find_loss()
         assert (loss.served, loss.emptied) == ({THIRD: [3]}, [1])
-        assert (loss.frozen, loss.unknown) == (({}, {SOURCE: [0, 4]}) if is_source_down else ({SOURCE: [0]}, {}))
+        assert (loss.frozen, loss.unknown) == (({}, {SOURCE: [0]}) if is_source_down else ({SOURCE: [0]}, {}))
         assert ["ALL KEYS" in line for line in loss.lines()[:3]] == [False, is_source_down, True]
         store.abandon()
         with pytest.raises(CommandRefused, match="abandoned already"):

@@ -5,14 +5,17 @@ The invariants of Raft are violated on single cores. For the other checkers, pro
 
 from functools import partial
 from random import Random
+from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
-from twisted.internet.defer import fail
+from twisted.internet.defer import fail, succeed
 
+from tests.scenarios.joining_groups import JoiningGroups
 from tests.simulation.core_harness import observed_core, observed_machine
 from tests.simulation.seeded_errors import SEEDED_ERRORS
 from tests.simulation.small_runs import SHORT
+from twisted_kv import Increment
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.attempts import Attempt
@@ -32,7 +35,7 @@ from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.tasks import coordinator
+from twisted_kv.replica.tasks import coordinator, stale_copies
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
 from twisted_kv.simulation.checkers import checkers
@@ -461,6 +464,34 @@ def never_ask_a_source(monkeypatch):
     return run(monkeypatch, "calm", groups={100: 1, 101: 1, 102: 1}, lost_phase="ordered")
 
 
+def forget_the_revision_floor(monkeypatch):
+    """The shards of an abandoned group start again at a low revision."""
+    monkeypatch.setattr(stale_copies.StaleCopies, "_find_floor", lambda *_: succeed(2))
+    return run(monkeypatch, "calm", groups={100: 1, 101: 1, 102: 1}, lost_phase="serving")
+
+
+def keep_open_transactions(monkeypatch):
+    """A rescued shard resumes a transaction that the abandoned group has committed."""
+    monkeypatch.setattr(stale_copies, "_without_retries", lambda run: [run])
+    with TemporaryDirectory() as path:
+        store = JoiningGroups(path, [100, 101, 102], shards=6, members=1)
+        shards = store.join(100, 101, 102).shards
+        steps = [Increment(store.key(shards.index(gid))) for gid in (100, 101)]
+        store.partition(100, 101)
+        store.cluster.clerk("payer").transact((), steps, timeout=60).addErrback(lambda _: None)
+        store.wait_until(store.machine(100).spanning.homed)
+        store.move(shards.index(100), 102)
+        store.wait_until(lambda: shards.index(100) in store.machine(102).serving)
+        store.partition(100, 102)
+        store.wait(1)
+        store.cluster.lose_group(102)
+        store.cluster.hub.heal()
+        store.abandon(102)
+        store.wait(10)
+        store.close()
+    return store.cluster.checker.violations
+
+
 def do_work_in_one_slice(monkeypatch):
     knobs = msgspec.structs.replace(neighbours_run.DEFAULT_KNOBS, slice_work=1 << 60)
     monkeypatch.setattr(neighbours_run, "DEFAULT_KNOBS", knobs)
@@ -618,6 +649,8 @@ FAULTS = {
     checkers.FAILURE_STAYS: lock_keys_for_a_group_that_is_down,
     checkers.LIGHT_CALLS: do_work_in_one_slice,
     checkers.UNFROZEN_AVAILABLE: never_ask_a_source,
+    checkers.REVISIONS_GROW: forget_the_revision_floor,
+    checkers.DECIDED_ONCE: keep_open_transactions,
     checkers.LARGE_WORK_ENDS: never_send_a_snapshot,
     checkers.ALL_ADVANCE: give_permits_to_all,
     checkers.EXACTLY_ONCE: store_a_token_twice,

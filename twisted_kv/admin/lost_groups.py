@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from twisted_kv.client.controller_clerk import ControllerClerk, claim_of
+from twisted_kv.client.controller_clerk import ControllerClerk, claim_of, query_group
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.query import QUERY_SECONDS
@@ -13,6 +13,7 @@ from twisted_kv.cluster_status.report import NO_MEMBER, ClusterReport, represent
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 
 
 class ShardLosses(NamedTuple):
@@ -37,17 +38,23 @@ class ShardLosses(NamedTuple):
         lines = [f"{_name(shards)}: still served by group {at}; nothing is lost" for at, shards in self.served.items()]
         lines += [
             f"{_name(shards)}: the copy that group {at} has frozen will be served again. Any writes that group {gid} "
-            "has acknowledged since then are LOST, and so are their parts of cross-group transactions"
+            "has acknowledged since then are LOST, including the locks that it has granted"
             for at, shards in self.frozen.items()
         ]
         lines += [
-            f"{_name(shards)}: it is unknown whether group {at} has a copy. If it has none, ALL KEYS ARE LOST"
+            f"{_name(shards)}: it is unknown whether group {at} has a copy. If it has none, ALL KEYS ARE LOST. "
+            f"The keys stay unavailable until group {at} responds, or is abandoned too"
             for at, shards in self.unknown.items()
         ]
         if self.emptied:
             lines.append(
                 f"{_name(self.emptied)}: only group {gid} has the data, so ALL KEYS ARE LOST. If any of its "
                 "directories is left, use twisted-kv recover instead"
+            )
+        if self.frozen or self.unknown or self.emptied:
+            lines.append(
+                f"cross-group transactions that group {gid} took part in can be INCOMPLETE, even if they were "
+                "acknowledged. None of them runs twice"
             )
         return [
             *lines,
@@ -72,12 +79,14 @@ async def find_loss(
     newest = await admin.query(-1, timeout=timeout)
     group = await find_lost_member(admin, newest, gid, timeout)
     report = await StatusCollector(network, controllers).collect()
-    loss, history = ShardLosses(group, {}, {}, {}, []), {newest.num: newest}
+    loss = ShardLosses(group, {}, {}, {}, [])
+    answers: dict[ShardOwner, ConfigurationAnswer] = {}
 
     async def source_of(shard: int, owner: ShardOwner) -> ShardOwner | None:
-        if owner.num not in history:
-            history[owner.num] = await admin.query(owner.num, timeout=timeout)
-        return history[owner.num].sources[shard]
+        """Return the previous holder, unless it is known to have deleted its copy."""
+        if owner not in answers:
+            answers[owner] = await query_group(admin, owner.num, owner.gid, timeout)
+        return None if shard in answers[owner].finished else answers[owner].configuration.sources[shard]
 
     for shard, owner in enumerate(newest.holders):
         silent = None  # a later holder that may have received the shard

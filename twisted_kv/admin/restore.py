@@ -29,7 +29,7 @@ from twisted_kv.admin.key_pages import KeyPage, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
 from twisted_kv.admin.restore_comparison import JOB_KEY, KeySelection, ScannedKeys
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.controller_clerk import ControllerClerk, record_restored_cluster
+from twisted_kv.client.controller_clerk import ControllerClerk, query_group, record_restored_cluster, reserve_revisions
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
@@ -49,6 +49,7 @@ from twisted_kv.transport.protocol import ADM_REVISIONS
 
 RETRY_SECONDS: Final = 0.2
 _STAGES: Final = 3
+_NEEDS_ADMINISTRATOR: Final = "only an administrator may restore this backup; nothing was written"
 LEVEL_SECONDS: Final = 3.0
 """New controllers need a moment to raise their feature level."""
 RestoreMode = Literal["empty", "merge", "overwrite", "replace"]
@@ -359,6 +360,15 @@ def following_revision(manifest: Manifest, now: datetime) -> int:
     return manifest.revision and manifest.revision + since // timedelta(microseconds=1)
 
 
+async def announce_revision(admin: ControllerClerk, revision: int, timeout: float) -> None:
+    """Tell the controllers about a revision before ``raise_revisions``, so that it survives the loss of any group."""
+    if (await query_group(admin, -1, 0, timeout)).revision_floor:  # groups tell older controllers after an upgrade
+        try:
+            await reserve_revisions(admin, revision, timeout)
+        except NotAuthorized:
+            raise NotAuthorized(_NEEDS_ADMINISTRATOR) from None
+
+
 async def raise_revisions(
     clerk: Clerk, clock: IReactorTime, network: INetwork, revision: int, timeout: float, warn: Callable[[str], None]
 ) -> None:
@@ -380,7 +390,7 @@ async def raise_revisions(
             try:
                 raised.update((await call_leader(member.endpoints, ADM_REVISIONS, body, timeout)).value)
             except NotAuthorized:
-                raise NotAuthorized("only an administrator may restore this backup; nothing was written") from None
+                raise NotAuthorized(_NEEDS_ADMINISTRATOR) from None
             except Unavailable as error:
                 if reason_of(error) is Reason.UNKNOWN_NAME:
                     warn(f"group {member.gid} runs an older version, in which the tokens of locks can go back")

@@ -54,6 +54,7 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
     RecordRestore,
     RemoveUser,
+    ReserveRevisions,
     RotateSecret,
     SetUser,
 )
@@ -433,6 +434,16 @@ def record_restored_cluster(clerk: ControllerClerk, origin: str, timeout: float)
     return clerk._change(lambda: RecordRestore(origin), timeout)
 
 
+def reserve_revisions(clerk: ControllerClerk, revision: int, timeout: float) -> Deferred[Configuration]:
+    """Record that a restore is about to raise revisions to this number (admin/restore)."""
+    return clerk._change(lambda: ReserveRevisions(revision), timeout)
+
+
+async def query_group(clerk: ControllerClerk, num: int, gid: int, timeout: float) -> ConfigurationAnswer:
+    """Return a configuration, with what the controllers know about one of its groups."""
+    return await clerk._fetch_configuration(num, clerk._clock.seconds() + timeout, gid)
+
+
 def exchange_shards(clerk: ControllerClerk, shards: Sequence[int], num: int, timeout: float) -> Deferred[Configuration]:
     """Give each of two shards to the group of the other one, if configuration ``num`` is still the newest."""
     return clerk._change(lambda: Exchange(shards[0], shards[1], num), timeout)
@@ -440,7 +451,7 @@ def exchange_shards(clerk: ControllerClerk, shards: Sequence[int], num: int, tim
 
 async def claim_of(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> str:
     """Return the identity of the group that has claimed a present or former membership; "" if none has."""
-    return (await clerk._fetch_configuration(member.joined, clerk._clock.seconds() + timeout, member.gid)).claimed_by
+    return (await query_group(clerk, member.joined, member.gid, timeout)).claimed_by
 
 
 def abandon_group(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> Deferred[Configuration]:

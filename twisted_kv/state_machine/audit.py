@@ -23,6 +23,7 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
     RecordRestore,
     RemoveUser,
+    ReserveRevisions,
     RotateSecret,
     SetUser,
 )
@@ -124,6 +125,8 @@ def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:
             return f"readdress {gid}={','.join(endpoints)}"
         case RecordRestore(origin=origin):
             return f"restore a backup of cluster {origin}"
+        case ReserveRevisions(revision=revision):
+            return f"continue revisions from {revision} for a restore"
         case SetUser(user=user, keep_secret=keep):
             rights = (
                 "admin"

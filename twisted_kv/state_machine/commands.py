@@ -117,12 +117,14 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
             controllers have granted its claim.
         is_outdated: the group was recovered, and there were later configurations already when it got its claim: it
             serves nothing by this one, since others have taken over shards that it gives to this group.
+        revision_floor: where a recovered group continues its revisions and sessions. Needs LOSSES_LEVEL.
     """
 
     cluster: str
     configuration: Configuration
     mine: bool
     is_outdated: bool = False
+    revision_floor: int = 0
 
 
 class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):

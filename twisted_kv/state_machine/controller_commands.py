@@ -7,12 +7,13 @@ from typing import Annotated
 import msgspec
 
 from twisted_kv.codec import Codec
-from twisted_kv.constants import COMMAND_BYTES_MAX
+from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import RaiseLevel, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.hosts import HostEvent, HostsChange
 from twisted_kv.state_machine.members import Membership
+from twisted_kv.state_machine.revisions import REVISION_MAX
 from twisted_kv.state_machine.users import User, Users, Verifier
 
 
@@ -104,6 +105,12 @@ class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
     origin: str
 
 
+class ReserveRevisions(msgspec.Struct, frozen=True, array_like=True, tag="N"):
+    """Record that a restore is about to raise revisions to this number. Needs the feature level LOSSES_LEVEL."""
+
+    revision: Annotated[int, msgspec.Meta(ge=1, le=REVISION_MAX)]
+
+
 class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     """Give up the group that joined as ``gid`` in configuration ``joined``. Needs the feature level MOVES_LEVEL.
 
@@ -116,7 +123,7 @@ class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 ConfigurationChange = Join | Leave | Move | Exchange | Readdress
 UserChange = SetUser | RotateSecret | RemoveUser
-Change = ConfigurationChange | UserChange | RecordRestore | Abandon
+Change = ConfigurationChange | UserChange | RecordRestore | ReserveRevisions | Abandon
 
 
 class OpenAdminSession(msgspec.Struct, frozen=True, array_like=True, tag="E"):
@@ -185,6 +192,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
         committed: (term, index) of an entry that the group has committed; stored if it has the claim.
         asks_after: a configuration that the group had applied when it had the feature level MOVES_LEVEL.
         move: to be committed; the result is Refused if it was cancelled. Both fields are ignored below that level.
+        revision: the highest revision in the group's shards, or 0 if it is not reported.
+        finished: the shard and number of copies whose sources have deleted theirs. This field and ``revision`` are
+            ignored below LOSSES_LEVEL.
     """
 
     gid: int
@@ -195,6 +205,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     committed: tuple[int, int] = (0, 0)
     asks_after: int | None = None
     move: CommitMove | None = None
+    revision: int = 0
+    finished: Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SHARDS_MAX)] = ()
 
 
 class Arrive(msgspec.Struct, frozen=True, array_like=True, tag="I"):
@@ -298,6 +310,8 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         lacks_level: whether the group that asks has a claim, and should report ``asks_after`` as soon as it can.
         is_abandoned: whether an administrator has abandoned the group that asks.
         lacks_arrival: whether an Arrive must be logged before the group may have this configuration.
+        revision_floor: a revision above all that abandoned or recovered groups had used; 0 below LOSSES_LEVEL.
+        finished: the requested gid's shards whose sources have deleted their copies. It is empty in a group's poll.
     """
 
     cluster: str
@@ -314,6 +328,8 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     lacks_level: bool = False
     is_abandoned: bool = False
     lacks_arrival: bool = False
+    revision_floor: int = 0
+    finished: tuple[int, ...] = ()
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

@@ -7,13 +7,14 @@ version refuses to open a directory whose level it does not understand.
 
 What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
 commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is that of commit
-ca0f87fe and of version 0.3.0. Level 4 is that of version 0.4.0.
+ca0f87fe and of version 0.3.0. Level 4 is that of version 0.4.0. Level 5 is in no release yet.
 
 Level 1 has transactions over several shards, or with more than 128 steps. Level 2 has those with scans, more than 1,000
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
 of Redis' collections, and consumer groups; and the memory limit. Level 3 divides long work, evicts sessions, keeps
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders. Level 4 can
 cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their home's group.
+Level 5 records finished moves and the revision floor in the controllers.
 
 Apart from small cases that stay with their subject, the code for older versions is in these modules. Each line says
 when its module is used. Two of them also run between present versions. The module older_listeners does so because a
@@ -44,7 +45,7 @@ import msgspec
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 
-FEATURE_LEVEL: Final = 4
+FEATURE_LEVEL: Final = 5
 """The highest level that this version understands."""
 RESTORES_LEVEL: Final = 1
 """The controllers store from which clusters backups were restored."""
@@ -78,6 +79,8 @@ ROTATION_LEVEL: Final = 4
 """The user table stores previous passwords, which stay valid for a grace period."""
 CONCLUDE_LEVEL: Final = 4
 """The home's group of a transaction executes its own part in the decision, without a lock."""
+LOSSES_LEVEL: Final = 5
+"""The controllers record finished moves and the revision floor, from which a recovered group continues."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

@@ -1,4 +1,4 @@
-"""The command with which ``twisted-kv restore`` raises the revisions of a new cluster above those of the backup."""
+"""Limits of revisions, and the command with which ``twisted-kv restore`` raises them above those of a backup."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ import msgspec
 from twisted_kv.codec import Codec
 
 REVISION_MAX: Final = 1 << 62
+REVISION_GAP: Final = 1 << 40
+"""How many revisions a shard skips after a loss. No shard makes even a quarter as many changes."""
 
 
 class RaiseRevisions(msgspec.Struct, frozen=True, array_like=True, tag="v"):

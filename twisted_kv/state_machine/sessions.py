@@ -29,7 +29,7 @@ from twisted_kv.constants import SESSION_RESULT_BYTES_MAX, SESSION_RESULTS_MAX, 
 from twisted_kv.state_machine.commands import Done, Expired, Operation, Outcome, Refused
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import LEVELS
-from twisted_kv.state_machine.rows import COPY_BITS, EncodedRows, Rows, Value
+from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 from twisted_kv.state_machine.session_rows import COUNTERS, HEADS, RESULTS, Head, Result
 
 if TYPE_CHECKING:
@@ -47,13 +47,6 @@ NUMBERS_SKIPPED: Final = 1 << 32
 _TOTAL_BYTES_FACTOR: Final = 4
 """All sessions of a shard may store so many times the results of one. Then the user with the most loses a session."""
 _VERB_HASHES: Final = {verb: crc32(verb.encode()) for verb in LEVELS}
-
-
-def counters_after_loss(num: int) -> bytes:
-    """Return the value of COUNTER_ROW for copy ``num`` of a shard, which only lost servers had: no client has its next
-    sessions."""
-    highest = (num + 1) << COPY_BITS
-    return COUNTERS.encode((highest, highest))
 
 
 class Sessions:

@@ -33,6 +33,7 @@ from twisted_kv.admin.restore import (
     RestoreCounts,
     RestoredUsers,
     RestoreMode,
+    announce_revision,
     differing_users,
     following_revision,
     raise_revisions,
@@ -505,6 +506,7 @@ class _Restore:
         # This ends the history of all watches, which a repair of some keys need not do to other applications.
         is_repair = not self._selection.is_all and manifest.cluster == clerk.cluster
         if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
+            await announce_revision(clients.admin, revision, timeout)
             await raise_revisions(clerk, clients.reactor, clients.network, revision, timeout, write_error)
         try:
             if await put_marks(clerk, configuration, self._selection.prefixes, timeout):

@@ -57,9 +57,16 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     QueryUsers,
     RecordRestore,
+    ReserveRevisions,
     RotateSecret,
 )
-from twisted_kv.state_machine.feature_level import HOSTS_LEVEL, MOVES_LEVEL, RESTORES_LEVEL, ROTATION_LEVEL
+from twisted_kv.state_machine.feature_level import (
+    HOSTS_LEVEL,
+    LOSSES_LEVEL,
+    MOVES_LEVEL,
+    RESTORES_LEVEL,
+    ROTATION_LEVEL,
+)
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -94,6 +101,7 @@ _LEVELS: Final[Mapping[type, int]] = {
     Exchange: HOSTS_LEVEL,
     Abandon: MOVES_LEVEL,
     RotateSecret: ROTATION_LEVEL,
+    ReserveRevisions: LOSSES_LEVEL,
 }
 
 
@@ -189,6 +197,8 @@ class ControllerHandlers(Handlers):
 
     async def _change(self, command: AdminCommand) -> Any:
         replica = self._replica()
+        if replica is not None and replica.is_leader and not self._own_cluster():
+            return Busy(self._node, NOT_READY_SECONDS)  # the leader is about to create the cluster
         level = _LEVELS.get(type(command.change), 0)
         if level and (replica is None or replica.level < level):
             return await self._reject_level()

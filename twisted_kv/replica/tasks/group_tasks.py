@@ -25,6 +25,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
+from twisted_kv.replica.tasks.loss_reporter import LossReporter
 from twisted_kv.replica.tasks.memory_watch import MemoryWatch
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, REPEATED_ERRORS, ClaimState, NotReady, Tasks
@@ -51,7 +52,7 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL, ROTATION_LEVEL
+from twisted_kv.state_machine.feature_level import LOSSES_LEVEL, MOVES_LEVEL, ROTATION_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import Freeze
@@ -118,6 +119,7 @@ class GroupTasks(Tasks):
         )
         fetch_newest = partial(self._configuration, -1, gid)
         self._reporter = Reporter(gid, replica, ask_controllers, fetch_newest, clock, lambda: machine.configuration.num)
+        self._loss_reporter = LossReporter(gid, replica, machine, ask_controllers, clock)
         sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock, parts.extra_seconds)
         self.coordinator = Coordinator(
             gid, machine, sender, ages, long_work, reservations, lambda: replica.is_leader, clock
@@ -142,6 +144,7 @@ class GroupTasks(Tasks):
         self._memory_watch.start()
         self._session_eviction.start()
         self._reporter.start()
+        self._loss_reporter.start()
         self.coordinator.start()
         self._consistency_check.start(self._replica, frozenset(self._replica.members.incarnations))
 
@@ -149,6 +152,7 @@ class GroupTasks(Tasks):
         self._memory_watch.stop()
         self._session_eviction.stop()
         self._reporter.stop()
+        self._loss_reporter.stop()
         self.coordinator.stop()
         self._consistency_check.stop()
 
@@ -195,7 +199,8 @@ class GroupTasks(Tasks):
                 if not self._machine.find_blocking(answer.configuration, mine):
                     raise NotReady  # the claim may have changed meanwhile
         is_outdated = mine and self._machine.needs_claim and not await self._is_newest(task.num)
-        configure = Configure(answer.cluster, answer.configuration, mine, is_outdated)
+        floor = answer.revision_floor if self._machine.level >= LOSSES_LEVEL else 0
+        configure = Configure(answer.cluster, answer.configuration, mine, is_outdated, floor)
         reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
         self._is_contradicted = isinstance(reply, Refused)
         if not isinstance(reply, Done):
@@ -275,6 +280,7 @@ class GroupTasks(Tasks):
         if answer.controllers_num > known:
             adopt = AdoptControllers(answer.cluster, answer.controllers_num, answer.controllers)
             await self._replica.submit(GROUP_COMMANDS.encode(adopt))
+        self._loss_reporter.on_answer(answer)
         await self._reporter.report(answer)
         return answer
 

@@ -43,10 +43,14 @@ class LostGroups:
         return is_lost
 
     async def find_source(self, shard: int, source: ShardOwner) -> ShardOwner | None:
-        """Return ``source``, or the last holder before it that was not abandoned; None if there is none."""
+        """Return ``source``, or the last holder before it that was not abandoned; None if no such holder has a copy.
+
+        A holder that is known to have deleted its copy is not returned, because it may have been shut down.
+        """
         found: ShardOwner | None = source
         while found is not None and await self.is_lost(found):
-            found = await self._source_of(shard, found)
+            answer = await self._fetch(found.num, found.gid)
+            found = None if shard in answer.finished else answer.configuration.sources[shard]
         return found
 
     async def find_successor(self, shard: int, lost: ShardOwner, holder: ShardOwner | None) -> ShardOwner | None:

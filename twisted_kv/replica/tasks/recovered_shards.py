@@ -6,10 +6,8 @@ nobody will ask this group again to delete its copy.
 
 from __future__ import annotations
 
-from itertools import chain
 from typing import Final
 
-import msgspec
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -22,18 +20,15 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.tasks.lost_sources import LostGroups
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration
 from twisted_kv.replica.tasks.reconciler import NotReady
+from twisted_kv.replica.tasks.stale_copies import StaleCopies
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Refused
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner, newest_member
 from twisted_kv.state_machine.controller_commands import CommitMove
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
 from twisted_kv.state_machine.move_commands import PULLS, Drop, Freeze, PullAnswer, PullRows
-from twisted_kv.state_machine.rows import COPY_BITS, Batch, Cursor
-from twisted_kv.state_machine.runs import encode_batch
-from twisted_kv.state_machine.sessions import COUNTER_ROW, counters_after_loss
-from twisted_kv.state_machine.shards.shard import SESSION_SPACE
+from twisted_kv.state_machine.rows import Cursor
 from twisted_kv.transport.protocol import SHARD_PULL
 
 _log: Final = Logger("twisted_kv.replica.recovered_shards.RecoveredShards")
@@ -72,6 +67,7 @@ class RecoveredShards:
         self._configuration = configuration
         self._commit = commit
         self._lost_groups = lost_groups
+        self._stale_copies = StaleCopies(machine, configuration)
         # (shard, configuration number) → since when the old owner has said that it has no such copy any more.
         self._gone_since: dict[tuple[int, int], float] = {}
         self._given_up: set[tuple[int, int]] = set()
@@ -119,12 +115,12 @@ class RecoveredShards:
             )
         older = self._machine.older_copy(task.shard, task.num)
         if not older:
-            return with_new_numbers(task, PullAnswer("rows", (), task.cursor, True, True))
+            return await self._stale_copies.rewrite(task, PullAnswer("rows", (), task.cursor, True, True))
         rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True, level=FEATURE_LEVEL)
         answer = self._machine.query(rows) if await self._replica.between_jobs() else None
         if not isinstance(answer, PullAnswer) or answer.state != "rows":
             raise NotReady
-        return with_new_numbers(task, answer) if answer.last else answer
+        return await self._stale_copies.rewrite(task, answer)
 
     async def _is_kept(self, shard: int, source_num: int, taker: ShardOwner | None) -> bool:
         """Return whether a move was not cancelled. A copy is also missing if its group has given it up."""
@@ -179,14 +175,3 @@ class RecoveredShards:
         """Return whether the group that had a copy says that it is gone, and not another one with its gid."""
         # Without a claim, the controllers have lost it: a group claims its gid before it applies that configuration.
         return (await self._configuration(owner.joined, owner.gid)).claimed_by in ("", gone.identity)
-
-
-def with_new_numbers(task: Pull, answer: PullAnswer) -> PullAnswer:
-    """Add to the last chunk where new sessions and revisions begin: clients may still use those of lost servers, and of
-    other groups that had the shard since the older copy."""
-    new = [
-        Batch(task.shard, task.num, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(task.num)}),
-        Batch(task.shard, task.num, REVISION_SPACE, {REVISION_ROW: str((task.num + 1) << COPY_BITS)}),
-    ]
-    runs = chain.from_iterable([encode_batch(batch, 0) for batch in new])
-    return msgspec.structs.replace(answer, runs=(*answer.runs, *runs))

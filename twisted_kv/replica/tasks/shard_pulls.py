@@ -23,7 +23,8 @@ from twisted_kv.replica.tasks.lost_sources import LostGroups
 from twisted_kv.replica.tasks.memory_watch import MemoryWatch
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration, OldOwners
 from twisted_kv.replica.tasks.reconciler import NotReady, task_key
-from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards, with_new_numbers
+from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
+from twisted_kv.replica.tasks.stale_copies import StaleCopies
 from twisted_kv.scheduling.callers import BEGUN_WORK
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -85,6 +86,7 @@ class ShardPulls:
         self._find_blocking = find_blocking
         self.barrier = FreezeBarrier(machine, clock)
         self._old_owners = OldOwners(ask, clock, configuration)
+        self._stale_copies = StaleCopies(machine, configuration)
         self._lost_groups = lost = LostGroups(configuration, clock)
         commit = partial(commit_move, gid, machine, parts.ask_controllers)
         self.recovered = RecoveredShards(gid, replica, machine, ask, clock, configuration, commit, lost)
@@ -143,7 +145,7 @@ class ShardPulls:
         _log.error(
             "Shard {shard} starts empty: only an abandoned group had it", event="shard_emptied", shard=task.shard
         )
-        last = with_new_numbers(task, PullAnswer("rows", (), BEGINNING, True, True))
+        last = await self._stale_copies.rewrite(task, PullAnswer("rows", (), BEGINNING, True, True))
         await self._log_chunk(task, last, Rescue(task.source, task.endpoints))
 
     async def _pull(self, task: Pull) -> None:
@@ -167,6 +169,8 @@ class ShardPulls:
                     return
                 if answer.state == "ahead" and task.chunk > first and self._needs_freeze(task):
                     break
+                if task.is_rescue:
+                    answer = await self._rescue(task, answer)
                 if not task.cursor.walked:
                     self.barrier.on_progress()
                 if answer.state == "rows":
@@ -187,11 +191,9 @@ class ShardPulls:
     async def _require_room(self, task: Pull, answer: Any) -> None:
         """Raise NotReady unless a shard of the size in this answer fits into the memory.
 
-        Its old owner then goes on serving it. A shard that was frozen after it had been admitted is always completed.
+        The source then continues to serve it. A frozen shard is always completed, because nothing serves it meanwhile.
         """
-        if not isinstance(answer, PullAnswer) or answer.state not in ("ahead", "rows") or not self._has_limit:
-            return
-        if answer.state == "rows" and task.chunk:
+        if not isinstance(answer, PullAnswer) or answer.state != "ahead" or not self._has_limit:
             return
         need_bytes = answer.need_bytes or 2 * answer.total_bytes  # older servers send no estimate
         if not self._memory_watch.admits((task.shard, task.num), need_bytes, has_begun=task.chunk > 0):
@@ -265,11 +267,15 @@ class ShardPulls:
             return await self.recovered.on_gone(task, answer)
         for run in answer.runs:
             run.check()
-        if not (task.is_rescue and answer.last):
-            return answer
-        text = "Shard {shard}: its group was abandoned, so the older copy of group {gid} is used"
-        _log.warn(text, event="shard_rescued", shard=task.shard, gid=task.source.gid)
-        return with_new_numbers(task, answer)
+        return answer
+
+    async def _rescue(self, task: Pull, answer: PullAnswer) -> PullAnswer:
+        """Return what to log for a chunk of the copy that replaces an abandoned group's."""
+        answer = await self._stale_copies.rewrite(task, answer)
+        if answer.last:
+            text = "Shard {shard}: its group was abandoned, so the older copy of group {gid} is used"
+            _log.warn(text, event="shard_rescued", shard=task.shard, gid=task.source.gid)
+        return answer
 
     def _count_chunk(self, copy: tuple[int, int], size: int, last: bool) -> None:
         """Update the statistics for a chunk; the last one makes the shard available again."""

@@ -30,6 +30,8 @@ PERMISSIONS: Final = "permissions"
 USER_TABLES: Final = "user tables"
 MIGRATION_ORDER: Final = "migration order"
 COMPLETE_COPY: Final = "complete copy"
+REVISIONS_GROW: Final = "revisions grow"
+DECIDED_ONCE: Final = "decided once"
 USEFUL_LOG_ENTRY: Final = "useful log entry"
 NEW_SESSION_ID: Final = "new session id"
 LEADER_HAS_MAJORITY: Final = "leader has a majority"
@@ -95,6 +97,8 @@ CHECKERS: Final[Mapping[str, str]] = {
     USER_TABLES: "groups use tables of users that changes have made, the same on all replicas, and never an older one",
     MIGRATION_ORDER: "a group applies configurations and chunks once and in order; all replicas derive the same tasks",
     COMPLETE_COPY: "a complete copy of a shard has exactly the keys and sessions of the frozen source",
+    REVISIONS_GROW: "after a group is abandoned, its shards continue above all revisions and sessions that it used",
+    DECIDED_ONCE: "a cross-group transaction is decided once, also if its coordinator is abandoned",
     USEFUL_LOG_ENTRY: "a write is logged only if the group serves at least one of its shards",
     NEW_SESSION_ID: "after its session was forgotten, a Clerk opens the next one with a new id",
     LEADER_HAS_MAJORITY: "a leader without answers from a majority steps down within two election timeouts",

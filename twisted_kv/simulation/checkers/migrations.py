@@ -209,7 +209,7 @@ class MigrationChecker:
                 if current != before and value.mine and not value.is_outdated and group.serves_as != group.identity:
                     group.serves_as = group.identity
                     for shard in self._changing_shards(machine):
-                        self.model.begin_generation(shard, current.num)
+                        self.model.begin_generation(shard, max(current.num << 40, value.revision_floor))
             case Freeze():
                 self._record_frozen(machine)
             case SetMembers(members=members) if members.recoveries.identity != group.identity:
@@ -222,14 +222,14 @@ class MigrationChecker:
                 self._on_install(group, value, name)
                 if value.rescue is not None:
                     self._rescues[value.shard, value.num] = value.rescue.source
-                    if value.last or self._is_outdated(value.shard, value.rescue.source.num):
-                        self.model.forget([value.shard])  # the abandoned group has had it
                 if value.last:
                     self._check_copy(value, machine, name)
                     self._on_whole_copy(gid, index, value.shard, value.num)
                 if value.last and not self._is_outdated(value.shard, value.num):
-                    if (value.shard, value.num) in self._rescues:
-                        self.model.begin_generation(value.shard, value.num + 1)
+                    if (source := self._rescues.get((value.shard, value.num))) is not None:
+                        floor = machine.shard_table.find(value.shard, value.num).contents.keys.revision
+                        floor -= recoveries << 32
+                        self.model.rescue(value.shard, None if value.rescue else source.num, floor, name)
                     if group.identity:
                         self.model.skip_numbers(value.shard, recoveries)
                     self.model.check_copy(value.shard, machine, name)
@@ -281,6 +281,7 @@ class MigrationChecker:
         for copy in machine.shard_table:
             if isinstance(copy.state, Leaving) and identity not in self._frozen.get((copy.shard, copy.num), {}):
                 self._frozen.setdefault((copy.shard, copy.num), {})[identity] = _row_hashes(copy.contents)
+                self.model.freeze(copy.shard, copy.num)
 
     def _check_copy(self, value: Install, machine: Any, name: str) -> None:
         if value.rescue is not None:
@@ -297,7 +298,9 @@ class MigrationChecker:
         copied = _row_hashes(machine.shard_table.find(value.shard, value.num).contents)
         frozen = min(versions.values(), key=lambda rows: len(copied.items() ^ rows.items()))
         wrong = sorted({row for row, _ in copied.items() ^ frozen.items()})
-        if machine.recoveries.identity or is_rescue:  # it leaves out the numbers of lost servers
+        if is_rescue:  # the reference model checks which sessions and transactions remain
+            wrong = [row for row in wrong if row[0] not in (SESSION_SPACE, HOME_SPACE)]
+        if machine.recoveries.identity:  # it leaves out the numbers of lost servers
             wrong = [row for row in wrong if row != (SESSION_SPACE, COUNTER_ROW)]
         if wrong:
             text = ", ".join(f"{row} {_difference(copied, frozen, row)}" for row in wrong[:5])

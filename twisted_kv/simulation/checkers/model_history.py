@@ -35,12 +35,14 @@ class ModelHistory:
 
     Attributes:
         by_key: key → its changes.
+        lost: the places of changes that were lost with an abandoned group.
         kept_since: groups must have all changes after this revision, within their limit of bytes; None: none.
     """
 
     def __init__(self) -> None:
         self.by_key: dict[str, list[LoggedChange]] = {}
         self.kept_since: int | None = None
+        self.lost: set[Place] = set()
         self._changes: list[LoggedChange] = []
         self._places: list[Place] = []
 
@@ -51,6 +53,15 @@ class ModelHistory:
             self._changes.append(change)
             self._places.append(change.place)
             self.by_key.setdefault(key, []).append(change)
+
+    def lose_after(self, revision: int) -> None:
+        """Remove the changes after a revision."""
+        changes, self._changes, self._places, self.by_key = self._changes, [], [], {}
+        for change in changes:
+            if change.revision <= revision:
+                self.add(*change)
+            else:
+                self.lost.add(change.place)
 
     def between(self, after: Place, last: Place) -> Sequence[LoggedChange]:
         """Return the changes after a place and up to another one."""

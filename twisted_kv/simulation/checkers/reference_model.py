@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from copy import deepcopy
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
-from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL, ReportViolation
+from twisted_kv.simulation.checkers.checkers import DECIDED_ONCE, MATCHES_MODEL, REVISIONS_GROW, ReportViolation
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, may_execute, shard_of_key
 from twisted_kv.simulation.checkers.model_history import ModelHistory, wrong_changes
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
@@ -53,7 +54,7 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart
+from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart, TransactionId
 from twisted_kv.state_machine.group import spanning_transactions
 from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
@@ -75,6 +76,7 @@ class ReferenceModel:
     Attributes:
         sessions_max, results_max: limits of a shard's table of sessions.
         lost_changes: number of answers to watches that said that changes are lost.
+        rolled_back: the shards that have lost changes with an abandoned group.
         early_revisions: (shard, revision) of the changes that were visible to a watch while a long command held their
             shard. The model executes that command only when it ends.
     """
@@ -84,7 +86,10 @@ class ReferenceModel:
         self.results_max = SESSION_RESULTS_MAX
         self.lost_changes = 0
         self.early_revisions: set[tuple[int, int]] = set()
+        self.rolled_back: set[int] = set()
         self._report = report
+        self._frozen: dict[tuple[int, int], ModelKeys] = {}
+        self._decided: set[TransactionId] = set()
         self._shards: dict[int, _ShardModel] = {}
         self._forgotten: set[int] = set()
 
@@ -114,9 +119,34 @@ class ReferenceModel:
         a new history."""
         self._shard(shard).skip_numbers(recoveries << 32)
 
-    def begin_generation(self, shard: int, num: int) -> None:
-        """A recovered group that begins to serve by configuration ``num`` has no new numbers below ``num`` × 2⁴⁰."""
-        self._shard(shard).raise_numbers(num << 40)
+    def begin_generation(self, shard: int, floor: int) -> None:
+        """A recovered group that begins to serve has no new numbers below ``floor``."""
+        self._shard(shard).raise_numbers(floor)
+
+    def freeze(self, shard: int, num: int) -> None:
+        """Remember a copy that a group has frozen, in case the next owner is abandoned."""
+        keys = self._shard(shard).keys
+        self._shard(shard).has_decided = False
+        self._frozen[shard, num] = deepcopy(keys, {id(keys.history): keys.history})
+
+    def rescue(self, shard: int, source_num: int | None, floor: int, name: str) -> None:
+        """Continue a shard from a frozen copy, or from an empty one, with new numbers and without sessions.
+
+        Args:
+            floor: the revision at which the group continues.
+        """
+        lost, new = self._shard(shard), _ShardModel(self.sessions_max, self.results_max)
+        if floor <= lost.highest_number:
+            self._report(REVISIONS_GROW, f"{name} continues shard {shard} at {floor}, after {lost.highest_number}")
+        history = lost.keys.history
+        if source_num is not None:
+            new.keys = deepcopy(self._frozen[shard, source_num], {id(history): history})
+        if (new.keys.revision, new.keys.locks) != (lost.keys.revision, lost.keys.locks) or lost.has_decided:
+            self.rolled_back.add(shard)
+        history.lose_after(new.keys.revision)
+        new.keys.history, history.kept_since = history, None
+        new.raise_numbers(floor, renumbers_uses=True)
+        self._shards[shard] = new
 
     def raise_revisions(self, revision: int, machine: Any, name: str) -> None:
         """A group continues the revisions of its shards from this number, where they are lower, with a new history."""
@@ -180,6 +210,11 @@ class ReferenceModel:
         """Check steps of two-phase commit at the first replica that applies them."""
         finished: set[int] = set()
         for step, outcome in zip(command.steps, outcomes, strict=True):
+            if isinstance(step, Decide | Conclude) and outcome == Done(True) and not self._forgotten:
+                if step.id in self._decided:
+                    self._report(DECIDED_ONCE, f"{name} decides transaction {step.id} again")
+                self._decided.add(step.id)
+                self._shard(step.id[0]).has_decided = True
             if isinstance(step, LockPart):
                 self._check_lock(step, outcome, machine, name)
             elif isinstance(step, Decide) and step.id[0] in machine.serving:
@@ -428,16 +463,23 @@ class _ShardModel:
 
     Attributes:
         begun: session and sequence of each open transaction over several groups → its request and its caller.
+        has_decided: whether such a transaction was decided since the shard was last frozen.
     """
 
     def __init__(self, sessions_max: int, results_max: int) -> None:
         self.keys = ModelKeys()
         self.begun: dict[tuple[int, ...], tuple[Request, str]] = {}
+        self.has_decided = False
         self._sessions_max = sessions_max
         self._results_max = results_max
         self._opened = 0
         self._uses = 0
         self._sessions: dict[int, _ModelSession] = {}
+
+    @property
+    def highest_number(self) -> int:
+        """The highest revision or session number so far."""
+        return max(self.keys.revision, self._opened)
 
     def skip_numbers(self, count: int) -> None:
         """Leave out numbers that may have been used."""
@@ -445,8 +487,9 @@ class _ShardModel:
         self.keys.revision += count
         self.keys.history.kept_since = None
 
-    def raise_numbers(self, lowest: int) -> None:
+    def raise_numbers(self, lowest: int, renumbers_uses: bool = False) -> None:
         """Continue from this number, unless it was reached already."""
+        self._uses = lowest if renumbers_uses else self._uses
         self._opened = max(self._opened, lowest)
         if self.keys.revision < lowest:
             self.keys.revision, self.keys.history.kept_since = lowest, None

@@ -144,6 +144,21 @@ class TransactionHistory:
         return found or _cycle(_dependencies(committed, orders, writers, adders))
 
 
+def repeated_or_failed_writes(history: TransactionHistory) -> Iterator[str]:
+    """Yield the anomalies that remain forbidden after writes were lost: repeated items, and items of failed writes."""
+    transactions = history._transactions
+    committed = [each for each in transactions if each.outcome == "committed"]
+    writers = {append: each for each in transactions for append in each._appends}
+    for each in committed:
+        yield from _impossible_reads([], each._reads, writers)
+    failed = {added for each in transactions if each.outcome == "failed" for added in each._added}
+    yield from (
+        f"{prefix!r} has the key {key!r} of a failed transaction"
+        for prefix, key in _scanned(committed)
+        if (prefix, key) in failed
+    )
+
+
 _Writers = Mapping[tuple[str, Hashable], RecordedTransaction]
 _Adders = Mapping[tuple[str, str], RecordedTransaction]
 _Orders = Mapping[str, tuple[Hashable, ...]]

@@ -65,7 +65,9 @@ class WatchedChanges:
 
     def add(self, change: Change) -> None:
         """Check the next change."""
-        if not change.resync:
+        if (change.revision, change.key) in self._model.history_of(shard_of_key(change.key, self._shards)).lost:
+            self._known[change.key] = change.revision  # it was on its way, and the watch must resync later
+        elif not change.resync:
             self._add_change(change)
         elif change.key:
             self._add_present(change)

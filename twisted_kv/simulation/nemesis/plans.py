@@ -304,7 +304,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 coordination=1.0,
                 self_changing=0.0,
                 spanning=True,
-                lost_phases=("",) * 5 + ("ordered", "copying", "frozen", "frozen", "serving"),
+                lost_phases=("",) * 4 + ("ordered", "copying", "frozen", "frozen") + ("serving",) * 4,
             ),
             consensus=MIXED,
         ),

@@ -140,7 +140,7 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         shape = msgspec.structs.replace(shape, lost_phase=phase, single_writer_clients=1, random_clients=1)
     if shape.old_directories or shape.lost_phase == "serving":
         # With lost deletions, the linearizability check would take too long.
-        simple = {"full_mix": False, "conditional": 0.0, "coordination": False}
+        simple = {"full_mix": False, "conditional": 0.0, "coordination": not shape.old_directories}
         shape = msgspec.structs.replace(shape, single_writer_clients=0, **simple)
     if hints.mistakes:
         shape = _with_mistake(random, shape, one_of(random, hints.mistakes))

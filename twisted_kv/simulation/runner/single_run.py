@@ -42,6 +42,7 @@ from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import check_exactly_once
 from twisted_kv.simulation.checkers.linearizability import Verdict, findings
 from twisted_kv.simulation.checkers.raft_kind import RAFT
+from twisted_kv.simulation.checkers.serializability import repeated_or_failed_writes
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import DISK_LOSSES, LOSING_DISKS, Plan
@@ -289,7 +290,10 @@ class SingleRun(ClusterRun):
                 self._late_events.append(Event(finding.at, CHECKER, f"event of a violation: {checker}", ()))
             yield Violation(checker, f"{finding.key}: {finding.reason}")
         yield from check_exactly_once(self._history, self._recovery.final_values)
-        if not self._cluster.checker.migrations.model.has_forgotten:  # lost entries can leave half a transaction
+        model = self._cluster.checker.migrations.model
+        if model.rolled_back:  # lost entries can leave half a transaction
+            yield from (Violation(SERIALIZABLE, text) for text in repeated_or_failed_writes(self._clients.transactions))
+        elif not model.has_forgotten:
             yield from (Violation(SERIALIZABLE, text) for text in self._clients.transactions.anomalies(total=0))
         failures = self._history.failed_count + self._history.unknown_count
         if failures and self._plan.has_no_faults:

@@ -1,6 +1,7 @@
 """A destination dies for good during a move, and an operator removes it later, while configurations keep changing.
 
-In between, the other faults pause. Each shard that does not depend on the dead group must stay available.
+In between, the other faults pause. Each shard that does not depend on the dead group must stay available. A
+destination that serves before it dies may also outlast a restore and the retirement of a source.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.admin.lost_groups import find_lost_member
+from twisted_kv.admin.restore import announce_revision, raise_revisions
 from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
@@ -43,6 +45,11 @@ LAST_REQUEST_SECONDS: Final = 0.3
 REMOVAL_DELAYS: Final = (0.0, 0.0, 0.0, NEW_OWNER_TIMEOUT_SECONDS)
 """The controllers wait some more seconds. A long outage shows that no source gives up and freezes its shards."""
 REMOVAL_SECONDS_MAX: Final = 90.0
+SERVING_SECONDS: Final = (0.0, 0.3, 1.0)
+RESTORED_BITS: Final = (20, 44, 48)
+"""A restore adds the age of its backup in microseconds: here a second, half a year or nine years."""
+REPORT_SECONDS: Final = 0.5
+"""Time for the groups to report an older tool's restore, or the end of a move."""
 
 
 class LostDestination:
@@ -68,8 +75,11 @@ class LostDestination:
         world.run_for(between(self._random, 0.0, 1.5))
         nemesis.calm()
         world.run_for(GRACE_SECONDS)
+        is_restored = self._restore()
         ensureDeferred(self._join())
         is_reached = world.run_until(self._has_reached_phase, PHASE_SECONDS_MAX)
+        if is_reached and self._phase == "serving":
+            self._serve(is_restored)
         for each in administrators:
             each.start()
         lost = cluster.checker.migrations.shards_held_by(self.gid)
@@ -100,6 +110,65 @@ class LostDestination:
     async def _join(self) -> None:
         with suppress(KVError):
             await self._admin.join({self.gid: self._cluster.endpoints(self.gid)}, timeout=PHASE_SECONDS_MAX)
+
+    def _serve(self, is_restored: bool) -> None:
+        """Let the group serve until it is lost. Its sources keep their frozen copies, delete them, or even retire."""
+        world, cluster = self._world, self._cluster
+        sources = [gid for gid in cluster.groups if gid not in (CONTROLLERS, self.gid)]
+        match one_of(self._random, ("keep", "keep", "delete", "retire")):
+            case "keep":
+                world.reach("destination lost while its sources kept copies")
+                for gid in sources:  # so they cannot get permission to delete a copy
+                    cluster.hub.partition(cluster.groups[gid], cluster.groups[CONTROLLERS])
+            case "retire":
+                self._retire(one_of(self._random, sources))
+                is_restored = self._restore() or is_restored
+            case _:
+                is_restored = self._restore() or is_restored
+        if is_restored:
+            world.reach("destination lost after a restore")
+        world.run_for(one_of(self._random, SERVING_SECONDS))
+        cluster.hub.heal()
+
+    def _restore(self) -> bool:
+        """In some runs, raise all revisions as ``twisted-kv restore`` does. Return whether that was attempted."""
+        if not chance(self._random, 0.4):
+            return False
+        world, cluster, is_older_tool = self._world, self._cluster, chance(self._random, 0.5)
+        highest = max(map(cluster.checker.migrations.model.revision_of, range(cluster.shards)))
+        revision = highest + (1 << one_of(self._random, RESTORED_BITS))
+        world.trace.record_notable("operator", "raises the revisions", revision=revision)
+
+        async def restore() -> None:
+            clerk = cluster.clerk(f"restore-{revision}")
+            router = clerk.router
+            with suppress(KVError):
+                if not is_older_tool:
+                    await announce_revision(self._admin, revision, CALL_SECONDS)
+                await raise_revisions(clerk, router.clock, router.network, revision, CALL_SECONDS, lambda _: None)
+            await clerk.close()
+
+        self._wait_for([restore()], REMOVAL_SECONDS_MAX)
+        world.run_for(REPORT_SECONDS if is_older_tool else 0.0)
+        return True
+
+    def _retire(self, gid: int) -> None:
+        """Remove a group, and shut it down permanently once no group needs it."""
+        world, cluster = self._world, self._cluster
+
+        def is_free() -> bool:
+            leaders = [cluster.leader(each) for each in cluster.groups if each != CONTROLLERS]
+            machines = [cluster.machine(name) for name in leaders if name]
+            is_moving = any(gid in each.configuration.groups or each.status()["migrations"] for each in machines)
+            return len(machines) == len(leaders) and not is_moving
+
+        self._admin.leave([gid], timeout=PHASE_SECONDS_MAX).addErrback(lambda failure: failure.trap(KVError))
+        if world.run_until(is_free, PHASE_SECONDS_MAX):
+            world.run_for(REPORT_SECONDS)
+            world.trace.record_notable("operator", "shuts down a retired group", gid=gid)
+            world.reach("destination lost after its source retired")
+            cluster.lose_group(gid)
+            cluster.forget_group(gid)
 
     def _lose(self, lost: Collection[int], administrators: Sequence[Administrator]) -> None:
         """Kill the group, which has the only data of these shards, and check the others until it is abandoned."""

@@ -169,6 +169,9 @@ MEMORY_EVENTS: Final[Mapping[str, str]] = {
 DESTINATION_EVENTS: Final[Mapping[str, str]] = {
     "destination lost without a whole shard": "A new group died for good before it had completed a move.",
     "destination lost with its own shards": "A new group died for good when it had begun to serve.",
+    "destination lost after a restore": "A group that had begun to serve was lost after revisions were raised.",
+    "destination lost after its source retired": "A group was lost whose source had left and was shut down.",
+    "destination lost while its sources kept copies": "A group served for a while, but could not release its sources.",
     "shard served for a lost destination": "The availability of a shard was checked whose destination was dead.",
     "frozen copy rescued": "A group received the copy that was frozen for an abandoned one.",
     "abandoned group returned": "The servers of an abandoned group were started again.",

@@ -21,7 +21,7 @@ from twisted_kv.state_machine import audit, claims, hosts
 from twisted_kv.state_machine.claims import LOST, Claims
 from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
-from twisted_kv.state_machine.controller import moves
+from twisted_kv.state_machine.controller import loss_records, moves
 from twisted_kv.state_machine.controller.config_changes import apply_change, readdress
 from twisted_kv.state_machine.controller.user_changes import apply_user_change
 from twisted_kv.state_machine.controller.view_service import end_epoch
@@ -48,10 +48,11 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
     RecordRestore,
     RemoveUser,
+    ReserveRevisions,
     RotateSecret,
     UserChange,
 )
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, MOVES_LEVEL, LevelState
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LOSSES_LEVEL, MOVES_LEVEL, LevelState
 from twisted_kv.state_machine.group.older_commands import (
     OLD_MARK,
     controller_rules,
@@ -176,6 +177,8 @@ class ControllerMachine:
             lacks_level=has_claim and self.level >= MOVES_LEVEL and not self._moves.is_asking(claimed_by),
             is_abandoned=self._moves.is_abandoned(query.identity),
             lacks_arrival=lacks_arrival,
+            revision_floor=self._losses.revision_floor if self.level >= LOSSES_LEVEL else 0,
+            finished=self._losses.finished(configuration, query.gid) if query.gid and query.users is None else (),
         )
 
     def tasks(self) -> Sequence[InitCluster]:
@@ -202,6 +205,7 @@ class ControllerMachine:
         self._history = [empty_configuration()]
         self._claims = Claims(self._store)
         self._moves = moves.Moves(self._claims, self._store)
+        self._losses = loss_records.LossRecords(self._store)
         self.hosts = hosts.HostTable(self._store)
         self.ever_joined: set[int] = set()
         self._sessions = Sessions()
@@ -273,6 +277,10 @@ class ControllerMachine:
         if self.level >= MOVES_LEVEL:
             self._moves.commit_all(self._newest)
 
+    def _record_loss(self) -> None:
+        if self.level >= LOSSES_LEVEL:
+            self._losses.add_loss(self._newest)
+
     def _create_cluster(self, command: CreateCluster) -> Done | Refused:
         if self._cluster:
             return Done(self._cluster)
@@ -328,6 +336,9 @@ class ControllerMachine:
             self._origins.add(change.origin)
             self._store(ORIGIN_SPACE, change.origin, "")
             return Done(self._newest.num)
+        if isinstance(change, ReserveRevisions):
+            self._losses.add_revision(change.revision)
+            return Done(self._newest.num)
         if isinstance(change, Abandon):
             return self._abandon(change)
         if command.disclaimed == LOST:
@@ -345,6 +356,8 @@ class ControllerMachine:
             has_changed = self._claims.replace(change.gid, command.disclaimed, command.claimant)
             if has_changed:
                 self._commit_all_moves()
+            if has_changed and command.claimant:
+                self._record_loss()
             if has_changed and command.claimant and self._newest is before:
                 # The groups compare the claim when they apply a configuration.
                 self._append(msgspec.structs.replace(before, num=before.num + 1))
@@ -364,6 +377,7 @@ class ControllerMachine:
             self._append(following)
             self._claims.claim(gid, present.joined, LOST)
         self._moves.abandon(gid, joined, self._newest.num)
+        self._record_loss()
         return Done(self._newest.num)
 
     def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | Refused:
@@ -448,6 +462,9 @@ class ControllerMachine:
             self._claims.report_voters(identity, claim.voters)
         if identity == claim.identity and controller_rules(self._levels).stores_committed:
             self._claims.report_committed(identity, claim.committed)
+        if self.level >= LOSSES_LEVEL and self._claims.has_claim(gid, claim.identity):
+            self._losses.add_revision(claim.revision)
+            self._losses.add_finished(claim.finished)
         if self.level >= MOVES_LEVEL:
             if claim.asks_after is not None and identity == claim.identity:
                 self._moves.report_asking(identity, claim.asks_after)
@@ -479,6 +496,7 @@ class ControllerMachine:
             yield CONFIGURATION_SPACE, _number_name(configuration.num), _to_json(configuration)
         yield from self.hosts.rows()
         yield from self._levels.rows()
+        yield from self._losses.rows()
         yield from self._moves.rows()
         for origin in sorted(self._origins):
             yield ORIGIN_SPACE, origin, ""
@@ -499,6 +517,8 @@ class ControllerMachine:
             self._claims.load(space, name, value)
         elif space in moves.SPACES:
             self._moves.load(space, name, value)
+        elif space == loss_records.SPACE:
+            self._losses.load(name, value)
         elif space in hosts.SPACES:
             self.hosts.load(space, name, value)
         elif space == CONFIGURATION_SPACE:

@@ -61,7 +61,7 @@ from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Rows
 from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
-from twisted_kv.state_machine.shards.migration import Handing, Leaving, is_frozen
+from twisted_kv.state_machine.shards.migration import Handing, Leaving, Pulling, is_frozen
 from twisted_kv.state_machine.shards.shard_table import ContentHashes, HeldShard, ShardTable
 from twisted_kv.state_machine.shards.status import (
     AccessDenied,
@@ -451,6 +451,16 @@ class GroupMachine:
         frozen = [copy.num for copy in self.shard_table if copy.shard == shard and isinstance(copy.state, Leaving)]
         return max([each for each in frozen if each < num], default=0)
 
+    def finished_moves(self) -> set[tuple[int, int]]:
+        """Return the shard and number of the newest complete copy of each moved shard that no source still keeps."""
+        kept, sources = {shard for shard, _ in self.group_state.pending_drops}, self.configuration.sources
+        complete = {copy.shard: copy.num for copy in self.shard_table if not isinstance(copy.state, Pulling)}
+        return {(shard, num) for shard, num in complete.items() if sources[shard] is not None and shard not in kept}
+
+    def highest_revision(self) -> int:
+        """Return the highest revision of any copy; 0 if there is none."""
+        return max([copy.contents.keys.revision for copy in self.shard_table], default=0)
+
     def shards_status(self) -> list[dict[str, Any]]:
         """Describe each shard copy in plain values (state_machine/shards/status)."""
         return shard_statuses(self.shard_table)
@@ -506,6 +516,7 @@ class GroupMachine:
     def _raise_revisions(self, command: RaiseRevisions) -> Done:
         for copy in self.shard_table.serving.values():
             copy.contents.raise_revision(command.revision)
+        self._moves.forget_tasks()  # so that the leader reports the revision
         return Done(sorted(self.shard_table.serving))
 
     def _set_full(self, command: SetFull) -> Done:

@@ -29,7 +29,7 @@ from twisted_kv.state_machine.leader_tasks import (
     Task,
 )
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
-from twisted_kv.state_machine.rows import BEGINNING, Batch
+from twisted_kv.state_machine.rows import BEGINNING, COPY_BITS, Batch
 from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import (
@@ -130,7 +130,7 @@ class ShardMoves:
         self.group_state.set_applied(applied, command.is_outdated)
         if was_waiting and not self.group_state.needs_claim and self.group_state.levels.has_begun:
             # The group may have been recovered from another directory before, and have served.
-            self.shard_table.begin_generation(following.num)
+            self.shard_table.begin_generation(max(following.num << COPY_BITS, command.revision_floor))
             self.group_state.set_claimed_num(following.num)
         self._on_event(ConfigurationApplied(following.num, following.shards.count(self._gid) if command.mine else 0))
         self._report_phases([(shard, successor) for shard, _, _, successor in turns])

@@ -15,7 +15,7 @@ import msgspec
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_order import KeyOrder
-from twisted_kv.state_machine.rows import COPY_BITS, RECOVERY_BITS, Batch, Place, Row, Rows, Value
+from twisted_kv.state_machine.rows import RECOVERY_BITS, Batch, Place, Row, Rows, Value
 from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, ContentHash
 from twisted_kv.state_machine.shards.migration import (
     COPY_ROWS,
@@ -81,11 +81,11 @@ class ShardTable:
         for contents in self._counting():
             contents.skip_numbers(recoveries)
 
-    def begin_generation(self, num: int) -> None:
-        """Continue revisions and sessions above all that any group has given out before configuration ``num``."""
+    def begin_generation(self, floor: int) -> None:
+        """Continue revisions and sessions from a number above all that lost servers have given out."""
         for contents in self._counting():
-            contents.sessions.raise_number(num << COPY_BITS)
-            contents.raise_revision(num << COPY_BITS)
+            contents.sessions.raise_number(floor)
+            contents.raise_revision(floor)
 
     def _counting(self) -> list[Shard]:
         """Return the shards that this group numbers. Frozen and received ones have the numbers of another group."""

@@ -1,0 +1,148 @@
+"""Abandoning a group loses only the writes that it had acknowledged (docs/internals/moving-shards.md)."""
+
+from unittest.mock import patch
+
+import pytest
+
+from tests.scenarios.joining_groups import joining_groups
+from twisted_kv import Increment, LockHeld, OutcomeUnknown
+from twisted_kv.admin.lost_groups import find_loss
+from twisted_kv.admin.restore import announce_revision, raise_revisions
+from twisted_kv.client.controller_clerk import query_group
+from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.replica import running_member
+from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+
+pytestmark = pytest.mark.slow
+SOURCE, HEALTHY, LOST = 100, 101, 102
+RESTORED = 1 << 48
+
+
+@pytest.fixture
+def store(tmp_path):
+    with joining_groups(tmp_path, [SOURCE, HEALTHY, LOST]) as opened:
+        opened.clerk = opened.cluster.clerk("clerk")
+        yield opened
+
+
+def restore(store, announces=True):
+    router = store.clerk.router
+    if announces:
+        store.run(announce_revision(store.admin, RESTORED, 10))
+    store.run(raise_revisions(store.clerk, router.clock, router.network, RESTORED, 10, pytest.fail))
+
+
+def lose(store, gid=LOST):
+    store.cluster.lose_group(gid)
+    store.cluster.hub.heal()
+    store.abandon(gid)
+
+
+def serve_beside_the_frozen_copy(store, shard):
+    """Move a shard from SOURCE to LOST, and keep the source from deleting its copy."""
+    store.move(shard, LOST)
+    store.wait_until(lambda: store.phases(LOST, shard) == ["serving"])
+    store.partition(SOURCE, LOST)
+    store.wait(0.1)
+    assert store.phases(SOURCE, shard) == ["leaving"]
+
+
+def write(store, key):
+    store.run(store.clerk.put(key, "", timeout=30))
+    return store.run(store.clerk.entry(key)).revision
+
+
+def test_a_lock_from_a_restored_cluster_keeps_its_holder(store):
+    shard = store.join(SOURCE, HEALTHY, LOST).shards.index(SOURCE)
+    restore(store)
+    held = store.clerk.lock(store.key(shard), ttl=300)
+    store.run(held.acquire())
+    serve_beside_the_frozen_copy(store, shard)
+    lose(store)
+    rival = store.cluster.clerk("rival").lock(store.key(shard), wait=20)
+    with pytest.raises(LockHeld):
+        store.run(rival.acquire())
+    token = held.token
+    store.run(held.release())
+    store.run(rival.acquire())
+    assert rival.token > token > RESTORED
+
+
+@pytest.mark.parametrize("reports", [True, False], ids=["older tool", "group without the controllers"])
+def test_revisions_continue_although_the_only_group_is_lost(store, reports):
+    store.join(LOST)
+    store.wait(1)
+    if not reports:
+        store.partition(LOST, 0)
+    restore(store, announces=not reports)
+    before = write(store, "key")
+    store.wait(0.5)
+    lose(store)
+    store.join(SOURCE)
+    again = write(store, "key")
+    lose(store, SOURCE)
+    store.join(HEALTHY)
+    assert write(store, "key") > again > before > RESTORED
+
+
+def test_revisions_continue_under_older_controllers(tmp_path, monkeypatch):
+    def make_raiser(replica, **named):
+        return LevelRaiser(replica, **named | ({} if named["log_fields"]["gid"] else {"understood": 4}))
+
+    monkeypatch.setattr(running_member, "LevelRaiser", make_raiser)
+    with joining_groups(tmp_path, [SOURCE, HEALTHY, LOST]) as store:
+        store.clerk = store.cluster.clerk("clerk")
+        shard = store.join(SOURCE, HEALTHY, LOST).shards.index(SOURCE)
+        restore(store)
+        serve_beside_the_frozen_copy(store, shard)
+        before = write(store, store.key(shard))
+        lose(store)
+        assert write(store, store.key(shard)) > before > RESTORED
+        assert store.run(query_group(store.admin, -1, 0, 10)).revision_floor == 0
+
+
+@pytest.mark.parametrize("begins", ["before the move", "after the move"])
+def test_a_transaction_that_the_lost_group_has_committed_does_not_run_again(store, begins):
+    """Its client never gets the response, and keeps retrying."""
+    shards = store.join(SOURCE, HEALTHY, LOST).shards
+    shard, payer, reader = shards.index(SOURCE), store.clerk, store.cluster.clerk("reader")
+    paying, paid = store.key(shard), store.key(shards.index(HEALTHY))
+    store.run(payer.put_many({paying: "0", paid: "0"}))
+    store.wait(1)
+    if begins == "before the move":
+        store.partition(SOURCE, HEALTHY)
+    else:
+        serve_beside_the_frozen_copy(store, shard)
+        store.run(payer.get(paying))
+    transfer = payer.transact((), [Increment(paying, -5), Increment(paid, 5)], timeout=120)
+    store.wait_until(lambda: store.machine(SOURCE if begins == "before the move" else LOST).spanning.homed())
+    store.cluster.hub.partition(["clerk"], store.cluster.groups[LOST])
+    if begins == "before the move":
+        serve_beside_the_frozen_copy(store, shard)
+    store.wait(1)
+    assert store.run(reader.get(paid)) == "5"
+    lose(store)
+    with pytest.raises(OutcomeUnknown):
+        store.run(transfer)
+    assert store.run(reader.get_many([paying, paid])) == {paying: "0", paid: "5"}
+    assert store.run(payer.transact((), [Increment(paying), Increment(paid)])).results == (1, 6)
+
+
+def test_a_retired_source_is_not_awaited(store):
+    store.join(SOURCE, HEALTHY, LOST)
+    store.wait(1)
+    shards = store.leave(SOURCE).shards
+    store.wait(2)
+    store.cluster.lose_group(SOURCE)
+    store.cluster.lose_group(LOST)
+
+    async def collect(_):
+        groups = {HEALTHY: [dict(store.machine(HEALTHY).status())]}
+        return from_plain(ClusterReport, {"controller": [], "groups": groups, "config": {}, "unreachable": []})
+
+    with patch.object(StatusCollector, "collect", collect):
+        loss = store.run(find_loss(store.admin, None, ["controller"], LOST, 10))
+    assert (loss.emptied, loss.unknown) == ([shard for shard, gid in enumerate(shards) if gid == LOST], {})
+    lose(store)
+    assert store.run(store.clerk.count()) == 0

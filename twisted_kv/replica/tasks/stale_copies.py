@@ -1,0 +1,75 @@
+"""Rewrites the chunks of a stale shard copy, which replaces the newer copy of lost servers.
+
+The lost servers may have served the shard, and clients and other groups remember what they did. The stale copy must not
+repeat any of it (docs/internals/moving-shards.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from twisted_kv.replica.tasks.old_owners import FetchConfiguration
+from twisted_kv.state_machine.commit_commands import Begun
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE
+from twisted_kv.state_machine.keys.lock_table import HOME_ROWS, HOME_SPACE
+from twisted_kv.state_machine.leader_tasks import Pull
+from twisted_kv.state_machine.move_commands import PullAnswer
+from twisted_kv.state_machine.rows import COPY_BITS, Batch
+from twisted_kv.state_machine.runs import Run, decode_run, encode_batch
+from twisted_kv.state_machine.session_rows import COUNTERS
+from twisted_kv.state_machine.sessions import COUNTER_ROW
+from twisted_kv.state_machine.shards.shard import SESSION_SPACE
+
+RESTORED_GAP: Final = 1 << 34
+"""More than the changes of a shard since a restore, yet small enough to be added once for each shard."""
+
+
+class StaleCopies:
+    """Prepares stale copies for one group."""
+
+    def __init__(self, machine: GroupMachine, configuration: FetchConfiguration) -> None:
+        self._machine = machine
+        self._configuration = configuration
+
+    async def rewrite(self, task: Pull, answer: PullAnswer) -> PullAnswer:
+        """Return a chunk without sessions and open transactions. The last chunk also sets new counters."""
+        runs = [*chain.from_iterable(map(_without_retries, answer.runs))]
+        if answer.last:
+            floor = await self._find_floor(task, runs)
+            for space, name, value in (
+                (SESSION_SPACE, COUNTER_ROW, COUNTERS.encode((floor, floor))),
+                (REVISION_SPACE, REVISION_ROW, str(floor)),
+            ):
+                runs += encode_batch(Batch(task.shard, task.num, space, {name: value}), 0)
+        return msgspec.structs.replace(answer, runs=tuple(runs))
+
+    async def _find_floor(self, task: Pull, runs: list[Run]) -> int:
+        """Return a number above all revisions and sessions that the lost servers can have used."""
+        recorded, usual = (await self._configuration(-1, 0)).revision_floor, (task.num + 1) << COPY_BITS
+        if recorded:
+            return max(recorded, usual)
+        # Older controllers record no restores. But a restore has raised all shards, probably also some of this group.
+        sent = [int(decode_run(run).values[REVISION_ROW] or 0) for run in runs if run.space == REVISION_SPACE]
+        highest = max([self._machine.highest_revision(), *sent])
+        return usual if highest < usual + RESTORED_GAP else highest + RESTORED_GAP
+
+
+def _without_retries(run: Run) -> Iterator[Run]:
+    """Remove the rows that would let a transaction run again after the lost servers have decided it.
+
+    The coordinator would resume an open transaction, and a session would accept a client's retry as a new request.
+    Without them, the transaction's remaining locks are released, and the client gets OutcomeUnknown.
+    """
+    if run.space == HOME_SPACE:
+        batch = decode_run(run)
+        rows = {
+            name: None if row and type(HOME_ROWS.decode(row)) is Begun else row for name, row in batch.values.items()
+        }
+        yield from encode_batch(batch._replace(values=rows), 0)
+    elif run.space != SESSION_SPACE:
+        yield run
