@@ -64,6 +64,7 @@ REDIS_PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1
 REDIS_PAGE_MARK: Final = "\uffff"
 REDIS_LISTENERS: Final = "{redis:listeners}"
 REDIS_REGISTER: Final = "{redis:paged}"
+ETCD_LISTENERS: Final = "{etcd-listeners}"
 
 # Consensus cores count time in ticks.
 TICK_SECONDS: Final = 0.05

@@ -83,7 +83,7 @@ def test_commands(start: Callable[..., int]) -> None:
     assert etcdctl("compaction 3") == "compacted revision 3\n"
     assert "has been compacted" in etcdctl("get job/1 --rev 2", status=1)
     assert f"http://{address}" in etcdctl("member list")
-    assert json.loads(etcdctl("endpoint status -w json"))[0]["Status"]["version"] == "3.5.13"
+    assert json.loads(etcdctl("endpoint status -w json"))[0]["Status"]["version"] == "3.6.14"
     assert json.loads(etcdctl("endpoint health -w json"))[0]["health"]
     assert json.loads(etcdctl("endpoint hashkv -w json"))[0]["HashKV"]["hash"]
     assert etcdctl("alarm list") == "" and "Finished" in etcdctl("defrag")

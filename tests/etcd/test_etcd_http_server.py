@@ -33,7 +33,7 @@ def connection(server: EtcdTestServer) -> Iterator[Connection]:
 
 def test_the_version_is_one_that_clients_know(connection: Connection) -> None:
     connection.send("/version", b"", method="GET")
-    assert connection.take().endswith(b'\r\n\r\n{"etcdserver":"3.5.13","etcdcluster":"3.5.13"}\n')
+    assert connection.take().endswith(b'\r\n\r\n{"etcdserver":"3.6.14","etcdcluster":"3.6.0","storage":"3.6.0"}\n')
 
 
 def test_health(server: EtcdTestServer, connection: Connection) -> None:

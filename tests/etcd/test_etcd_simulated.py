@@ -15,6 +15,7 @@ from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.errors import GroupFull
 from twisted_kv.etcd.errors import translated
 from twisted_kv.etcd.gateway import Asked, Gateway
+from twisted_kv.etcd.members import MemberList
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
@@ -34,7 +35,8 @@ def cluster(new_seed: int) -> Iterator[SimulatedCluster]:
 def listener(cluster: SimulatedCluster, name: str) -> Gateway:
     clerk = cluster.clerk(name)
     tokens = EtcdTokens(fake_access(cluster.clock, has_tls=False))
-    return Gateway(EtcdStore(Space("default"), cluster.clock, lambda caller: clerk), tokens, name)
+    members = MemberList(cluster.clock, "default", name)
+    return Gateway(EtcdStore(Space("default"), cluster.clock, lambda caller: clerk), tokens, members)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.cluster_vote import query_newest
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.codec import Malformed
-from twisted_kv.constants import REDIS_LISTENERS
+from twisted_kv.constants import ETCD_LISTENERS, REDIS_LISTENERS
 from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
 from twisted_kv.scheduling.waiting import wait_for_all
@@ -174,12 +174,12 @@ def total_content(configuration: Configuration, reports: Collection[Mapping[str,
 
 
 async def leave_out_listeners(found: dict[str, Any], clerk: Clerk, timeout: float) -> None:
-    """Subtract the keys of the listeners for Redis from the totals. They are no data, and no backup has them."""
+    """Subtract the keys of the etcd and Redis listeners from the totals. They are no data, and no backup has them."""
     if found["content"] is not None:
         with suppress(KVError):  # the members can also be compared without a leader
-            own = {
-                key: value async for key, value in clerk.items(REDIS_LISTENERS, timeout=min(timeout, ANSWER_SECONDS))
-            }
+            own: dict[str, Any] = {}
+            for prefix in (REDIS_LISTENERS, ETCD_LISTENERS):
+                own |= {key: value async for key, value in clerk.items(prefix, timeout=min(timeout, ANSWER_SECONDS))}
             found["keys"] -= len(own)
             found["content"] = format_hash((int(found["content"], 16) - hash_items(own)) & MASK)
 

@@ -6,7 +6,7 @@ import hashlib
 import secrets
 import zlib
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from functools import cache, partial
+from functools import lru_cache, partial
 from math import ceil
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -41,6 +41,7 @@ from twisted_kv.etcd.errors import (
 )
 from twisted_kv.etcd.leader_probe import PROBE_SECONDS
 from twisted_kv.etcd.lock_calls import WAITING_CALLS, LockCalls
+from twisted_kv.etcd.members import ClientRoute, MemberList
 from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, many, message, to_json
 from twisted_kv.etcd.operations import NOTHING_KEPT, EtcdOperation, Present, RangeRequest, if_unchanged
 from twisted_kv.etcd.ranges import read_pages, read_request
@@ -64,9 +65,11 @@ from twisted_kv.state_machine.users import ANONYMOUS, Users
 
 T = TypeVar("T")
 
-VERSION: Final = "3.5.13"
-"""The version of etcd whose calls these are. Clients choose paths and features by it: Kubernetes uses requests for
-progress only from this one on."""
+VERSION: Final = "3.6.14"
+"""The etcd version whose API this is. Kubernetes sends progress requests from 3.5.13 on, kubeadm 1.34 requires 3.5.24,
+and the Go client 3.7 with RejectOldCluster requires 3.6. Version 3.7 would promise the RangeStream call."""
+CLUSTER_VERSION: Final = "3.6.0"
+"""etcd reports its cluster and storage versions without the patch number."""
 TTL_SECONDS_MIN: Final = 2
 TTL_SECONDS_MAX: Final = 9_000_000_000
 """Of a request; what is granted can be less."""
@@ -87,13 +90,13 @@ class Asked(NamedTuple):
     Attributes:
         fields: of its message.
         login: the authenticated client.
-        url: of this server, as the client has reached it.
+        route: how the client has reached this server.
         place: the address of the client, for limits.
     """
 
     fields: Fields
     login: Login = NO_LOGIN
-    url: str = ""
+    route: ClientRoute = ClientRoute()
     place: str = ""
 
     @property
@@ -111,7 +114,7 @@ class Gateway:
     """The calls to one space.
 
     Args:
-        member: name of this server, different from those of all others.
+        members: the listeners of the space, including this one.
         admin_of: returns the ControllerClerk for a caller; None: this server may not change users.
 
     Attributes:
@@ -126,13 +129,13 @@ class Gateway:
         self,
         store: EtcdStore,
         tokens: EtcdTokens,
-        member: str,
+        members: MemberList,
         admin_of: Callable[[str], ControllerClerk] | None = None,
     ) -> None:
         self._store = store
         self._tokens = tokens
         self._access = tokens.access
-        self._member = member
+        self._members = members
         self.leader = store.leader
         self.calls: dict[str, Call] = {
             RANGE: self._range,
@@ -147,7 +150,8 @@ class Gateway:
             **dict.fromkeys(("/v3/lease/leases", "/v3/kv/lease/leases"), self._leases),
             "/v3/maintenance/alarm": self._alarm,
             "/v3/maintenance/defragment": self._defragment,
-            **dict.fromkeys(("/v3/maintenance/hash", "/v3/maintenance/hashkv"), self._hash),
+            "/v3/maintenance/hash": partial(self._hash, names_revision=False),
+            "/v3/maintenance/hashkv": partial(self._hash, names_revision=True),
         }
         self._locks = LockCalls(store, self._header)
         for path, call in self._locks.calls.items():
@@ -186,8 +190,11 @@ class Gateway:
         It has no term: clients refuse a server whose term is lower than one they have seen, and the terms of groups
         have nothing to do with each other.
         """
-        space = f"{self._store.cluster}/{self._store.space.prefix}"
-        return message(cluster_id=_number_of(space), member_id=_number_of(f"{space}/{self._member}"), revision=revision)
+        return message(cluster_id=self._id_of(), member_id=self._id_of(self._members.name), revision=revision)
+
+    def _id_of(self, *member: str) -> int:
+        """Return the ID of a member, or of the space if none is given."""
+        return _number_of("/".join((self._store.cluster, self._store.space.prefix, *member)))
 
     # ── calls that wait ────────────────────────────────────────────────────────────────────────────
 
@@ -356,13 +363,14 @@ class Gateway:
         return {"header": await self._known_header()} | message(enabled=enabled, authRevision=revision)
 
     async def _list_members(self, asked: Asked) -> dict[str, Any]:
-        """Return this server only: clients would replace the addresses that they were given by others."""
-        await self._store.describe()
-        header, urls = self._header(self._store.known_revision), [asked.url]
-        return {
-            "header": header,
-            "members": [message(ID=header["member_id"], name=NAME, peerURLs=urls, clientURLs=urls)],
-        }
+        reads: list[Coroutine[Any, Any, Any]] = [self._members.urls_for(asked.route), self._store.describe()]
+        listed, _ = await gather([*map(Deferred.fromCoroutine, reads)])
+        members = []
+        for name, urls in sorted(listed.items()):
+            number = self._id_of(name)
+            title = NAME if len(listed) == 1 else f"{NAME}-{number:x}"
+            members.append(message(ID=number, name=title, peerURLs=urls, clientURLs=urls))
+        return {"header": self._header(self._store.known_revision), "members": members}
 
     async def _status(self, asked: Asked) -> dict[str, Any]:
         space = await self._store.describe()
@@ -370,7 +378,8 @@ class Gateway:
         header = self._header(revision)
         size = max(1, 0 if space is None else space.bytes)  # etcdctl divides by it
         state = {"errors": [NO_LEADER[1]]} if space is None else {"leader": header["member_id"]}
-        return message(header=header, version=VERSION, dbSize=size, dbSizeInUse=size, raftIndex=revision, **state)
+        versions = {"version": VERSION, "storageVersion": CLUSTER_VERSION}
+        return message(header=header, dbSize=size, dbSizeInUse=size, raftIndex=revision, **versions, **state)
 
     async def _health(self, _: Asked) -> dict[str, Any]:
         try:
@@ -400,7 +409,7 @@ class Gateway:
         """Succeed: the servers reuse free space by themselves."""
         return {"header": await self._known_header()}
 
-    async def _hash(self, asked: Asked) -> dict[str, Any]:
+    async def _hash(self, asked: Asked, names_revision: bool) -> dict[str, Any]:
         """Return a checksum of all keys at a revision."""
         space, wanted = self._store.space, max(0, asked.fields.number("revision"))
         start, revision, checksum = space.prefix, wanted, 0
@@ -416,7 +425,8 @@ class Gateway:
             for entry in found.entries:
                 checksum = zlib.crc32(to_json(key_value(space.key_of(entry.key), entry)), checksum)
             if len(found.entries) < HASHED_KEYS:
-                return {"header": self._header(found.present)} | message(hash=checksum)
+                hashed = message(hash=checksum, hash_revision=found.revision if names_revision else 0)
+                return {"header": self._header(found.present)} | hashed
             start, revision = f"{found.entries[-1].key}\0", found.revision
 
     async def _call_with_header(
@@ -430,7 +440,7 @@ async def _call_as(call: Callable[[str, Fields], Awaitable[dict[str, Any]]], ask
     return await call(asked.caller, asked.fields)
 
 
-@cache
+@lru_cache(maxsize=1024)
 def _number_of(text: str) -> int:
     """Return a positive number of 63 bits for a text.
 

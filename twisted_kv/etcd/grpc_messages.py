@@ -68,9 +68,10 @@ _MESSAGES: Final = {
     # Servers.
     "Member": "ID:uint64 name:string peerURLs:*string clientURLs:*string",
     "Members": "header:Header members:*Member",
-    "Status": "header:Header version:string dbSize leader:uint64 raftIndex:uint64 errors:*string=8 dbSizeInUse=9",
+    "Status": "header:Header version:string dbSize leader:uint64 raftIndex:uint64 errors:*string=8 dbSizeInUse=9 "
+    "storageVersion:string=11",
     "Alarm": "action:GET|ACTIVATE|DEACTIVATE",
-    "Hash": "header:Header hash:uint32 compact_revision",
+    "Hash": "header:Header hash:uint32 compact_revision hash_revision",
     "Health": "status:UNKNOWN|SERVING|NOT_SERVING",
     # Users and roles.
     "Login": "name:string password:string options:UserOptions hashedPassword:string",

@@ -50,6 +50,7 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.gateway import NO_LOGIN, RANGE, WATCH_HEALTH, Asked, Gateway
 from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
+from twisted_kv.etcd.members import ClientRoute, make_url
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import in_turns
@@ -184,13 +185,13 @@ class GrpcConnection(protocol.Protocol):
         self._handler_count += change
         self.transport.is_idle = self._handler_count == 0
 
-    def url_for(self, authority: str) -> str:
-        """Return the address of this server for a client. Some send a text of their own as the authority."""
+    def route_for(self, authority: str) -> ClientRoute:
+        """Return how a client has reached this server. Some send a text of their own as the authority."""
+        local, is_secure = self.transport.getHost(), ISSLTransport.providedBy(self.transport)
+        host, port = getattr(local, "host", ""), getattr(local, "port", 0)
         if _AUTHORITY.fullmatch(authority) is None:
-            own = self.transport.getHost()
-            host = getattr(own, "host", "localhost")
-            authority = f"{f'[{host}]' if ':' in host else host}:{getattr(own, 'port', 0)}"
-        return f"{'https' if ISSLTransport.providedBy(self.transport) else 'http'}://{authority}"
+            return ClientRoute(make_url(is_secure, host or "localhost", port), host, port, is_exact=False)
+        return ClientRoute(f"{'https' if is_secure else 'http'}://{authority}", host, port, is_exact=False)
 
     def pauseProducing(self) -> None:
         """The client does not read fast enough. Its frames are not read either, since many need an answer."""
@@ -416,8 +417,8 @@ class GrpcCall:
             identify = connection.listener.login_of if is_public else connection.listener.admit
             login, self._is_known = identify(token, connection.transport), True
         self._admit(CALL_BYTES + sum(len(name) + len(value) for name, value in headers.items()))
-        url = connection.url_for(headers.get(b":authority", b"").decode("latin-1"))
-        return gateway, Asked(Fields({}), NO_LOGIN if is_public else login, url, connection.place)
+        route = connection.route_for(headers.get(b":authority", b"").decode("latin-1"))
+        return gateway, Asked(Fields({}), NO_LOGIN if is_public else login, route, connection.place)
 
     async def _handle(self, handler: Awaitable[Any]) -> Any:
         self._connection.count_handlers(1)

@@ -36,8 +36,9 @@ from twisted_kv.etcd.errors import (
     translated,
     unsupported,
 )
-from twisted_kv.etcd.gateway import KEEP_ALIVE, NO_LOGIN, RANGE, VERSION, Asked, Gateway, Stream
+from twisted_kv.etcd.gateway import CLUSTER_VERSION, KEEP_ALIVE, NO_LOGIN, RANGE, VERSION, Asked, Gateway, Stream
 from twisted_kv.etcd.leader_probe import LeaderProbe
+from twisted_kv.etcd.members import ClientRoute
 from twisted_kv.etcd.messages import append_json, parse
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import in_turns
@@ -250,7 +251,7 @@ class Calls(Resource):
             if request.method not in (b"GET", b"HEAD"):
                 return NOT_ALLOWED
             return (
-                _json_answer({"etcdserver": VERSION, "etcdcluster": VERSION})
+                _json_answer({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION, "storage": CLUSTER_VERSION})
                 if path == "/version"
                 else (await self._check_health(gateway))
             )
@@ -265,7 +266,9 @@ class Calls(Resource):
         return await self._find_call(request, path, gateway)
 
     async def _find_call(self, request: Request, path: str, gateway: Gateway) -> HttpAnswer | None:
-        asked = Asked(parse(_body_of(request)), NO_LOGIN, _url_of(request), client_network(request.getClientAddress()))
+        asked = Asked(
+            parse(_body_of(request)), NO_LOGIN, _route_of(request), client_network(request.getClientAddress())
+        )
         needs_leader = header_text(request, "grpc-metadata-hasleader") == "true"
         if needs_leader:
             gateway.leader.check()
@@ -392,8 +395,12 @@ def _body_of(request: Any) -> bytes:
     return body
 
 
-def _url_of(request: Request) -> str:
-    return f"{'https' if request.isSecure() else 'http'}://{header_text(request, 'host') or request.getHost().host}"
+def _route_of(request: Request) -> ClientRoute:
+    local = request.getHost()
+    host, port = getattr(local, "host", ""), getattr(local, "port", 0)
+    return ClientRoute(
+        f"{'https' if request.isSecure() else 'http'}://{header_text(request, 'host') or host}", host, port
+    )
 
 
 def _json_answer(answer: dict[str, Any], status: int = 200) -> HttpAnswer:

@@ -21,6 +21,7 @@ from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
 from twisted_kv.etcd.errors import INVALID_TOKEN, NO_LEADER, NO_USER, TOO_MANY_REQUESTS, EtcdError
 from twisted_kv.etcd.gateway import Gateway
 from twisted_kv.etcd.http_server import EtcdFactory
+from twisted_kv.etcd.members import MemberList
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.transport.endpoints import bind_option
@@ -76,16 +77,21 @@ class EtcdServer:
         return ensureDeferred(self._listen())
 
     def connect(
-        self, clerk_of: Callable[[str], Clerk], admin_of: Callable[[str], ControllerClerk] | None = None
+        self,
+        clerk_of: Callable[[str], Clerk],
+        admin_of: Callable[[str], ControllerClerk] | None = None,
+        members: MemberList | None = None,
     ) -> None:
         """Serve requests from now on.
 
         Args:
             clerk_of: returns a Clerk that acts for a caller (state_machine/users).
             admin_of: returns a ControllerClerk that acts for a caller; None: this server may not change users.
+            members: the listeners of the space; None: this is the only one.
         """
         store = EtcdStore(self._space, self._reactor, clerk_of, lambda: self.access.users())
-        self.gateway = Gateway(store, self._tokens, str(self._port.getHost()), admin_of)
+        members = members or MemberList(self._reactor, self._space.name, str(self._port.getHost()))
+        self.gateway = Gateway(store, self._tokens, members, admin_of)
 
     def disconnect(self) -> None:
         """Refuse new requests; those in progress get their answers."""

@@ -31,6 +31,7 @@ class Space:
     """
 
     def __init__(self, name: str) -> None:
+        self.name = name
         self.prefix = f"{{etcd:{name}}}"
         end = end_of_prefix(self.prefix)
         assert end is not None, "a prefix that ends with a brace has an end"

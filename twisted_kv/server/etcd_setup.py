@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
+from twisted_kv.etcd.members import MemberList, Registration, make_url
 from twisted_kv.etcd.server import EtcdServer
+from twisted_kv.scheduling.tasks import RunningTasks
+from twisted_kv.server.advertised_host import advertised_host
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.settings.server_settings import Settings
+from twisted_kv.transport.endpoints import TLS_SERVERS, host_name_in, is_loopback
 from twisted_kv.transport.network import ITlsContext
 
 
@@ -25,6 +29,10 @@ class EtcdSetup:
         # With certificates, the controllers refuse changes that a member of a group asks for.
         self._changes_users = settings.kind != "group" or security is None
         self._caches: list[ClientCache[Any]] = []
+        self._reactor, self._space = reactor, settings.etcd_space
+        self._is_secure = security is not None or settings.etcd.partition(":")[0].lower() in TLS_SERVERS
+        self._members: MemberList | None = None
+        self._tasks = RunningTasks()
         self.server = access.refusal_counters.etcd = EtcdServer(
             settings.etcd, reactor, security, settings.etcd_space, access, connections_max(settings)
         )
@@ -35,15 +43,29 @@ class EtcdSetup:
     def connect(self, clients: ServerClients, own_endpoint: str | None) -> None:
         clerks, admins = ClientCache(clients.clerk, _is_busy), ClientCache(clients.controller_clerk)
         self._caches = [clerks, admins]
-        self.server.connect(clerks.client, admins.client if self._changes_users else None)
+        bound = self.server.getHost()
+        # Listeners on different machines are often bound to the same address.
+        name = str(bound) if own_endpoint is None else f"{own_endpoint} {bound}"
+        self._members = members = MemberList(self._reactor, self._space, name)
+        self.server.connect(clerks.client, admins.client if self._changes_users else None, members)
+        if own_endpoint is not None and hasattr(bound, "port"):
+            self._tasks.start(self._register(members, clients, host_name_in(own_endpoint), bound))
 
     def drain(self) -> Deferred[None]:
-        return succeed(None)
+        """Leave the member list."""
+        self._tasks.cancel()
+        members, self._members = self._members, None
+        return succeed(None) if members is None else ensureDeferred(members.close())
 
     def close(self) -> Deferred[None]:
         """End all calls, so that their clients get answers, and then stop listening."""
         self.server.disconnect()
         return close_in_order(*[cache.close for cache in self._caches], self.server.close)
+
+    async def _register(self, members: MemberList, clients: ServerClients, name: str, bound: Any) -> None:
+        if host := await advertised_host(self._reactor, name, bound.host):
+            own = Registration(make_url(self._is_secure, host, bound.port), "" if is_loopback(name) else name)
+            members.register(own, clients.clerk)
 
 
 def _is_busy(clerk: Clerk) -> bool:

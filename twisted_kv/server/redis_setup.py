@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable
 from typing import Any
@@ -19,6 +18,7 @@ from twisted_kv.redis.execution.listeners import ListenerAddress
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.state import RedisListener
 from twisted_kv.redis.store import RedisStore
+from twisted_kv.server.advertised_host import advertised_host
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.open_files import connections_max
@@ -78,12 +78,9 @@ class RedisSetup:
         self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
 
     async def _announce(self, name: str, interface: str, port: int) -> None:
-        """Let the other listeners name this one to their clients.
-
-        The name of the server is preferred to its interface, since the certificate has that name.
-        """
-        is_named = interface in ("0.0.0.0", "::") or interface in await self._run_in_thread(lambda: _addresses_of(name))
-        if self._port is not None and (host := name if is_named else interface):
+        """Let the other listeners name this one to their clients."""
+        host = await advertised_host(self._reactor, name, interface)
+        if self._port is not None and host:
             self.listener.listeners.enter(ListenerAddress(host, port))
 
     def _run_in_thread(self, work: Callable[[], Any]) -> Deferred[Any]:
@@ -91,10 +88,3 @@ class RedisSetup:
 
     def _make_store(self, caller: str) -> RedisStore:
         return RedisStore(self._clients.clerk(caller), self._shared)
-
-
-def _addresses_of(name: str) -> list[object]:
-    try:
-        return [address[0] for *_, address in socket.getaddrinfo(name, None)]
-    except OSError:
-        return []

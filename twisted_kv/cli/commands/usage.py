@@ -20,6 +20,7 @@ _OWNERS: Final = {
     r"\{redis:([0-9]+)\}": r"Redis database \1",
     r"\{redis:[a-z]+\}": "Redis listeners",
     r"\{etcd:[^}]*\}": "etcd space",
+    r"\{etcd-listeners\}.*": "etcd listeners",
 }
 """A pattern for prefixes that the store adds to keys → their description."""
 
