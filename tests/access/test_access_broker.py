@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from twisted.internet.defer import succeed
+from twisted.internet.defer import maybeDeferred, succeed
 from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 
@@ -21,6 +22,7 @@ from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.move_commands import DROPS, Drop
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users
 from twisted_kv.transport import scram
+from twisted_kv.transport.password_login import Password, PasswordLogin
 from twisted_kv.transport.protocol import ANSWERS, RELAYS, Busy, Relay
 from twisted_kv.transport.rate_limit import TokenBuckets
 from twisted_kv.transport.scram import Challenge
@@ -380,3 +382,32 @@ def test_a_passed_on_request_counts_for_the_limit_of_its_user_at_the_leader(serv
     server.access._request_limits = TokenBuckets(server.clock, 1, 1)
     bob = server.connect(Identity("prod", "client", "bob"))
     assert isinstance(ANSWERS.decode(pass_on(server, bob, "kv_read", READ)), Busy)
+
+
+@pytest.mark.parametrize("has_worked", [False, True])
+def test_a_restored_password_is_accepted_without_backoff(
+    server: AuthServer, monkeypatch: pytest.MonkeyPatch, has_worked: bool
+) -> None:
+    """A generated password keeps the salt, so the salt does not show the change."""
+    monkeypatch.setattr(scram, "COST_MIN", COST)
+    login = PasswordLogin("bob", Password(SECRET, ""), False, lambda: None, server.clock.seconds, os.urandom)
+    names: list[str] = []
+
+    def is_accepted() -> bool:
+        client: Any = server.connect()
+
+        def call(name: str, *arguments: Any) -> Any:
+            names.append(name)
+            return maybeDeferred(client.plain_function(name), *arguments)
+
+        login.log_in(call, SimpleNamespace(getPeer=str)).addErrback(lambda failure: failure.trap(NotAuthorized))
+        return bool(client.is_authenticated)
+
+    assert not has_worked or is_accepted()
+    server.users = Users(2, (User("bob", verifier=scram.make_verifier("mistake", SALT, COST)),))
+    for _ in range(100):
+        server.clock.advance(1)
+        assert not is_accepted()
+    assert names.count(PROVE) <= 8
+    server.users = Users(3, (BOB,))
+    assert is_accepted()

@@ -44,6 +44,7 @@ if TYPE_CHECKING:  # it needs the extra tls
     from twisted_kv.transport.tls import Identity, TlsContext
 
 SECRET_CHARACTERS_MAX: Final = 1024
+PASSWORD_TAG_BYTES: Final = 8
 WAIT_SECONDS_MIN: Final = 0.001
 REMEMBERED_MAX: Final = 1 + PREVIOUS_SECRETS_MAX
 """The number of passwords of one user that a server remembers as accepted."""
@@ -145,6 +146,14 @@ class AccessControl:
             return user.verifier
         salt = hmac.digest(users.pepper or self._pepper, name.encode(), "sha256")[: scram.SALT_BYTES]
         return Verifier(salt, UNKNOWN_USER_COST, bytes(32), bytes(32))
+
+    def password_tag(self, name: str) -> bytes:
+        """Return the end of a challenge's nonce, which changes with the password (transport/password_login).
+
+        It is keyed, so it cannot be used to test guesses. Like the salt, it also exists for unknown users.
+        """
+        text = name.encode() + b"\0" + self.verifier_for(name).stored_key
+        return hmac.digest(self.users().pepper or self._pepper, text, "sha256")[:PASSWORD_TAG_BYTES]
 
     def check_proof(self, name: str, text: bytes, proof: bytes) -> Login | None:
         """Return the login of a client whose proof over a text shows that it knows a valid secret (transport/scram)."""

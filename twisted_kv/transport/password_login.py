@@ -3,7 +3,8 @@
 The password file is read again before each login. The password that last worked remains a fallback, since the file may
 be half-written, or a server may not know the new password yet. A rejected password is retried with backoff, because
 all programs of a user on one machine share a server's limit on failed logins. Asking for a challenge does not count
-against that limit, so a client notices immediately if the password was set again, with another salt.
+against that limit, and the challenge ends the backoff if it shows that the user's password has changed. It then has
+another salt or, since generated passwords keep the salt, another tag at the end of its nonce.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ class _Rejection(NamedTuple):
     """A server's last rejection of a password.
 
     Attributes:
-        salt: the salt in its challenge.
-        retries: the number of earlier rejections with this salt.
+        version: identifies the password that the server expected.
+        retries: the number of earlier rejections with this version.
         retry_at: the end of the backoff, on the login's clock.
     """
 
-    salt: bytes
+    version: bytes
     text: str
     retries: int
     retry_at: float
@@ -86,13 +87,13 @@ class PasswordLogin:
         nonce, server = self._random_bytes(scram.NONCE_BYTES), str(transport.getPeer())
         flag, binding = self._binding(transport)
         challenge = _challenge_in(await call(LOGIN, self._user, nonce, flag))
-        password = self._choose(server, challenge.salt)
+        password = self._choose(server, _version_in(challenge))
         salted = self._salted(password, challenge)
         transcript = scram.proof_data(self._user, nonce, challenge, flag, binding)
         try:
             answer = await call(PROVE, scram.client_proof(salted, transcript))
         except NotAuthorized as error:
-            raise self._on_rejected(server, password, challenge.salt, error) from None
+            raise self._on_rejected(server, password, challenge, error) from None
         if type(answer) is not bytes or not scram.check_server_proof(salted, transcript, answer):
             raise NotAuthorized(
                 "the server could not prove that it knows this user: check that the address is that of your cluster"
@@ -100,27 +101,32 @@ class PasswordLogin:
         self._accepted, self._accepted_salt = password, challenge.salt
         self._rejections.pop((server, password), None)
 
-    def _choose(self, server: str, salt: bytes) -> Password:
+    def _choose(self, server: str, version: bytes) -> Password:
         """Return the password to try. Raises the last rejection if each one is in its backoff."""
         self._newest = self._reread() or self._newest
         passwords = self._newest, self._accepted
-        self._rejections = {key: each for key, each in self._rejections.items() if key[1] in passwords}
+        oldest = self._now() - REJECTED_PASSWORD.longest  # the server of an older one is no longer in use
+        self._rejections = {
+            key: each for key, each in self._rejections.items() if key[1] in passwords and each.retry_at > oldest
+        }
         for password in passwords:
             last = self._rejections.get((server, password))
-            if last is None or last.salt != salt or last.retry_at <= self._now():
+            if last is None or last.version != version or last.retry_at <= self._now():
                 return password
         raise NotAuthorized(self._rejections[server, self._newest].text)
 
-    def _on_rejected(self, server: str, password: Password, salt: bytes, error: NotAuthorized) -> KVError:
+    def _on_rejected(
+        self, server: str, password: Password, challenge: scram.Challenge, error: NotAuthorized
+    ) -> KVError:
         """Start the backoff of a password, and return the error of the login."""
-        last = self._rejections.get((server, password))
-        retries = last.retries + 1 if last is not None and last.salt == salt else 0
+        last, version = self._rejections.get((server, password)), _version_in(challenge)
+        retries = last.retries + 1 if last is not None and last.version == version else 0
         # If it has worked with another salt, it was replaced, and the server cannot tell it from a guess.
-        is_replaced = password == self._accepted and self._accepted_salt not in (b"", salt)
+        is_replaced = password == self._accepted and self._accepted_salt not in (b"", challenge.salt)
         delay = REJECTED_PASSWORD.longest if is_replaced else REJECTED_PASSWORD.delay(retries, None)
         delay *= 1 - self._random_bytes(1)[0] / 512  # jitter, as in Backoff
-        self._rejections[server, password] = _Rejection(salt, error.text, retries, self._now() + delay)
-        self._choose(server, salt)  # raises the rejection if there is no other password
+        self._rejections[server, password] = _Rejection(version, error.text, retries, self._now() + delay)
+        self._choose(server, version)  # raises the rejection if there is no other password
         return Unavailable("the server has rejected one password, and the next login tries another one")
 
     def _binding(self, transport: Any) -> tuple[str, bytes]:
@@ -150,6 +156,11 @@ class PasswordLogin:
 def _hash_once(secret: str, salt: bytes, cost: int) -> bytes:
     """All Clerks of a process share the hash, since it blocks their reactor for tens of milliseconds."""
     return scram.hash_secret(secret, salt, cost)
+
+
+def _version_in(challenge: scram.Challenge) -> bytes:
+    """Return the salt and the tag. Servers before version 0.5 send no tag."""
+    return challenge.salt + challenge.nonce[scram.NONCE_BYTES :]
 
 
 def _challenge_in(answer: Any) -> scram.Challenge:
