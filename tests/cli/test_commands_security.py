@@ -6,9 +6,11 @@ import json
 from pathlib import Path
 
 import pytest
+from twisted.internet.defer import succeed
 
 from tests.cli.fake_command_line import CommandLine
 from tests.support.certificates import Certificates
+from twisted_kv.admin import passwords
 from twisted_kv.admin.app_permissions import app_prefixes
 from twisted_kv.settings.client_environment import CredentialsFile
 from twisted_kv.state_machine.audit import Record, encode_record, record_hash
@@ -20,6 +22,11 @@ from twisted_kv.transport import scram
 @pytest.fixture(autouse=True)
 def cheap_logins(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scram, "COST", 2)
+
+
+@pytest.fixture(autouse=True)
+def current_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "wait_for_servers", lambda *_: succeed(True))
 
 
 def user_call(command_line: CommandLine) -> dict[str, object]:
@@ -175,6 +182,21 @@ def test_a_rotation_does_not_replace_the_file_of_another_user(command_line: Comm
     status, _, errors = command_line.run("user", "rotate", "bob", "--out", str(file))
     assert status == 1 and "belongs to another user" in errors and file.read_text() == text
     assert [call[0] for call in command_line.calls] == ["_users"]
+
+
+def test_user_set_waits_for_the_servers_after_it_has_written_the_password(
+    command_line: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A program that starts right afterward would otherwise be rejected by a group that lags."""
+    seen = []
+
+    async def wait_in_vain(*_: object) -> bool:
+        seen.append((command_line.calls[-1][0], bool(command_line.capture.readouterr().out)))
+        return False
+
+    monkeypatch.setattr(passwords, "wait_for_servers", wait_in_vain)
+    status, _, errors = command_line.run("user", "set", "bob", "--new-secret")
+    assert seen == [("set_user", True)] and status == 0 and "may not know this change yet" in errors
 
 
 def test_list_users(command_line: CommandLine) -> None:

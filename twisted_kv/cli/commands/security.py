@@ -218,6 +218,8 @@ def set_user(
         if before is not None and (lost := _lost_rights(before, User(name, **rights))):
             _warn(f"{name} has only the rights given here, and no longer {shlex.join(lost)}")
         _print_secret(options, name, out, secret if generates else None)
+        if not await passwords.wait_for_servers(admin, clients.network, clients.reactor, timeout):
+            _warn("some servers may not know this change yet: check twisted-kv status")
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
