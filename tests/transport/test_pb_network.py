@@ -2,9 +2,10 @@
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, fail, gatherResults, succeed
-from twisted.internet.error import ConnectionDone, ConnectionLost
+from twisted.internet.error import ConnectionDone, ConnectionLost, ConnectionRefusedError
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import MemoryReactorClock
+from twisted.python.failure import Failure
 from twisted.spread import pb
 
 from tests.transport.pb_testing import (
@@ -17,11 +18,14 @@ from tests.transport.pb_testing import (
     turns,
     until,
 )
-from twisted_kv.constants import MIB
+from twisted_kv.constants import MIB, WATCH_HELD_SECONDS
 from twisted_kv.errors import KeyTooLong, StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.transport.broker import LIMITS
 from twisted_kv.transport.connection import TIMEOUTS
+from twisted_kv.transport.held_polls import POLLS_MAX, HeldPolls
 from twisted_kv.transport.network import PBNetwork
+from twisted_kv.transport.protocol import HELD_SECONDS, KV_WAIT, KV_WATCH
 
 
 async def error_of(deferred):
@@ -355,3 +359,57 @@ async def test_all_calls_end_when_the_server_stops():
         results = await DeferredList(calls, consumeErrors=True)
         assert {failure.type for ok, failure in results} <= {LostAnswer, NotSent}
         assert not any(ok for ok, _ in results)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("verb", "count", "size", "is_canceled"),
+    [
+        (KV_WATCH, LIMITS.calls_max + 100, 1, False),
+        (KV_WATCH, LIMITS.calls_max + 100, 1, True),
+        (KV_WATCH, LIMITS.call_bytes_max // 15_000, 16_000, False),
+        (KV_WAIT, LIMITS.calls_max + 100, 1, False),
+    ],
+)
+@reactor_test()
+async def test_long_polls_do_not_use_up_the_limits_of_other_calls(monkeypatch, verb, count, size, is_canceled):
+    monkeypatch.setitem(HELD_SECONDS, verb, 600.0)
+    held = []
+    handlers = {"echo": echo, verb: lambda body: held.append(Deferred()) or held[-1]}
+    async with LoopbackServer(handlers) as served:
+        polls = []
+        while len(polls) < count:
+            polls.extend(served.call(verb, bytes(size)) for _ in range(50))
+            await until(lambda: len(held) == len(polls) or polls[-1].called)
+            assert len(held) == len(polls)
+            for poll in polls[-50:] if is_canceled else ():
+                poll.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+            polls.append(served.call(verb, b""))
+        assert await served.call("echo", b"x") == b"x"
+        await until(lambda: len(held) == len(polls))
+        for answer in held:
+            answer.callback(b"")
+        await gatherResults(polls)
+
+
+def test_a_poll_counts_until_its_answer_or_if_canceled_until_its_time_is_up():
+    clock = MemoryReactorClock()
+    held = HeldPolls(clock)
+    polls = [held.add(Deferred(), 1, WATCH_HELD_SECONDS).addErrback(lambda _: None) for _ in range(POLLS_MAX)]
+    polls[0].cancel()
+    assert held.is_full()
+    polls[1].callback(b"")
+    assert not held.is_full()
+    held.add(Deferred(), 1, WATCH_HELD_SECONDS)
+    clock.advance(WATCH_HELD_SECONDS + 1)
+    assert not held.is_full()
+
+
+def test_the_connections_of_servers_that_are_gone_are_forgotten():
+    reactor = MemoryReactorClock()
+    network = PBNetwork(reactor)
+    for port in range(1, 11):
+        reactor.advance(TIMEOUTS.idle + 1)
+        network.call(f"tcp:127.0.0.1:{port}", "echo", b"", 1).addErrback(lambda failure: failure.trap(NotSent))
+        reactor.tcpClients[-1][2].clientConnectionFailed(None, Failure(ConnectionRefusedError()))
+    assert len(network._connections) == 1 and not network._retiring

@@ -74,6 +74,7 @@ class Connection:
         random: the source of jitter; None: no jitter.
     """
 
+    # Used through the class. Twisted buffers the last events, and one from an instance would keep its client alive.
     log: ClassVar[Logger] = Logger()
 
     def __init__(
@@ -140,6 +141,12 @@ class Connection:
     def backlog(self) -> int:
         """Bytes that were accepted and not yet passed to the transport."""
         return self._held_bytes + (self._broker.queued_bytes if self._broker is not None else 0)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether it has no socket and no timer, and has not been used for as long as an idle one stays open."""
+        unused_since = max(self._used_at, self._kept_at, self._attempted_at)
+        return not (self._open or self._pause.is_running) and unused_since + self._timeouts.idle < self._clock.seconds()
 
     @property
     def handshake_due(self) -> float:
@@ -425,7 +432,7 @@ class Connection:
         self._connected_at = self._clock.seconds()
         self._pinged_at, self._is_dormant = None, False
         self._timer.start(CHECK_SECONDS if self._large_calls else self._timeouts.ping_after, self._check)
-        self.log.info("link to {endpoint} is up", event="link_up", endpoint=self._name)
+        Connection.log.info("link to {endpoint} is up", event="link_up", endpoint=self._name)
         outbox, self._outbox = self._outbox, []
         for verb, body in outbox:
             self._held_bytes -= len(body)
@@ -438,9 +445,13 @@ class Connection:
         self._last_error = reason
         stood = self._root is not None
         if stood and self._is_closing:
-            self.log.info("link to {endpoint} {reason}", event="link_down", endpoint=self._name, reason="was closed")
+            Connection.log.info(
+                "link to {endpoint} {reason}", event="link_down", endpoint=self._name, reason="was closed"
+            )
         elif stood:
-            self.log.info("link to {endpoint} is down: {reason}", event="link_down", endpoint=self._name, reason=reason)
+            Connection.log.info(
+                "link to {endpoint} is down: {reason}", event="link_down", endpoint=self._name, reason=reason
+            )
         if stood and now - self._connected_at >= self._timeouts.stable:
             self._failures = 0
         else:
@@ -465,7 +476,7 @@ class Connection:
         lasted = now - self._missing_since
         if lasted >= self._missing_seconds and not self._is_closing:
             self._missing_seconds = 10 * lasted
-            self.log.warn(
+            Connection.log.warn(
                 "{endpoint} has not been reached for {seconds} s: {reason}",
                 event="link_missing",
                 endpoint=self._name,

@@ -2,6 +2,7 @@
 
 All requests to an endpoint share one connection, except that the messages of consensus have another one. So the calls
 that a server makes for its clients cannot use up the limits of the connection on which its group depends.
+For the same reason, thousands of long polls overflow into further connections (held_polls).
 """
 
 from __future__ import annotations
@@ -22,13 +23,16 @@ from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunct
 from twisted_kv.transport.endpoints import IServerTls, ITlsClient, client_endpoint, server_endpoint
 from twisted_kv.transport.forwarded_node import ForwardedNode
 from twisted_kv.transport.handshake import Login, Timeouts
+from twisted_kv.transport.held_polls import POLL_BYTES_MIN, HeldPolls
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
-from twisted_kv.transport.protocol import CONSENSUS_VERBS, CTL_QUERY
+from twisted_kv.transport.protocol import CONSENSUS_VERBS, CTL_QUERY, HELD_SECONDS, KV_WAIT, KV_WATCH
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
 
 CONSENSUS_HANDSHAKE_SECONDS: Final = 5.0
 """Members retry all the time, and a stuck handshake would keep one of them out of its group."""
+_MAIN, _CONSENSUS = 0, 1
+"""The numbers of an endpoint's connections. Higher ones carry only long polls."""
 
 
 class ITlsContext(ITlsClient, IServerTls, Protocol):
@@ -69,8 +73,9 @@ class PBNetwork:
         self._login = login
         self._resolver = shared_resolver(reactor)
         self._logger = RateLimitedLogger(reactor)
-        # The keys are the endpoint, and whether the connection is that of consensus.
-        self._connections: dict[tuple[str, bool], Connection] = {}
+        # The keys are the endpoint, and the number of the connection.
+        self._connections: dict[tuple[str, int], Connection] = {}
+        self._held_polls: dict[Connection, HeldPolls] = {}
         self._watchers: dict[str, list[Callable[[], None]]] = {}
         self._retiring: set[Connection] = set()
         self._node = ForwardedNode()
@@ -93,17 +98,17 @@ class PBNetwork:
 
     def handshake_due(self, endpoint: str) -> float:
         """As in ``IConnections``."""
-        link = self._connections.get((self._node.resolve(endpoint), False))
+        link = self._connections.get((self._node.resolve(endpoint), _MAIN))
         return -inf if link is None else link.handshake_due
 
     def ping_due(self, endpoint: str) -> float:
         """As in ``IConnections``."""
-        link = self._connections.get((self._node.resolve(endpoint), False))
+        link = self._connections.get((self._node.resolve(endpoint), _MAIN))
         return inf if link is None else link.ping_due
 
     def transferred_at(self, endpoint: str) -> float:
         """As in ``IConnections``."""
-        link = self._connections.get((self._node.resolve(endpoint), False))
+        link = self._connections.get((self._node.resolve(endpoint), _MAIN))
         return -inf if link is None else link.transferred_at
 
     def send(self, endpoint: str, verb: str, body: bytes) -> Deferred[None] | None:
@@ -124,6 +129,9 @@ class PBNetwork:
         in part), with LostAnswer if it may have been.
         """
         try:
+            # A large write stays on the main connection, where the leader monitor sees its progress.
+            if verb == KV_WATCH or (verb == KV_WAIT and len(body) <= POLL_BYTES_MIN):
+                return self._poll(endpoint, verb, body, timeout, seconds_max)
             answer = self._connection(endpoint, verb).call(verb, body, timeout, seconds_max)
         except NotSent as error:
             return fail(error)
@@ -184,10 +192,20 @@ class PBNetwork:
         links = [*self._connections.values(), *self._retiring]
         return gather([link.close() for link in links]).addCallback(lambda _: None)
 
-    def _connection(self, endpoint: str, verb: str) -> Connection:
+    def _poll(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float) -> Deferred[bytes]:
+        """Send a long poll on the first connection that has capacity for it."""
+        number = _MAIN
+        while True:
+            link = self._connection(endpoint, verb, number)
+            held = self._held_polls.get(link) or self._held_polls.setdefault(link, HeldPolls(self._reactor))
+            if not held.is_full():
+                return held.add(link.call(verb, body, timeout, seconds_max), len(body), HELD_SECONDS[verb])
+            number = max(number, _CONSENSUS) + 1
+
+    def _connection(self, endpoint: str, verb: str, number: int = _MAIN) -> Connection:
         if verb != CTL_QUERY:
             endpoint = self._node.resolve(endpoint)
-        key = endpoint, verb in CONSENSUS_VERBS
+        key = endpoint, _CONSENSUS if verb in CONSENSUS_VERBS else number
         link = self._connections.get(key)
         if link is not None:
             return link
@@ -198,7 +216,9 @@ class PBNetwork:
         except ValueError as error:
             raise NotSent(str(error)) from None
         trouble_with = None if self.security is None else self.security.problem_with
-        timeouts = self._timeouts._replace(handshake_max=CONSENSUS_HANDSHAKE_SECONDS) if key[1] else self._timeouts
+        timeouts = self._timeouts
+        if key[1] == _CONSENSUS:
+            timeouts = timeouts._replace(handshake_max=CONSENSUS_HANDSHAKE_SECONDS)
         link = Connection(
             self._reactor,
             endpoint,
@@ -211,15 +231,18 @@ class PBNetwork:
             trouble_with,
             self._random,
         )
+        for abandoned in [each for each in self._connections.values() if each.is_abandoned]:
+            self._on_idle(abandoned)  # its server is gone, so it has no timer that would retire it
         self._connections[key] = link
         return link
 
-    def _on_lost(self, endpoint: str, is_consensus: bool) -> None:
-        for lost in self._watchers.get(endpoint, ()) if is_consensus else ():
+    def _on_lost(self, endpoint: str, number: int) -> None:
+        for lost in self._watchers.get(endpoint, ()) if number == _CONSENSUS else ():
             lost()
 
     def _on_idle(self, link: Connection) -> None:
         """An idle connection was closed; the next use of its endpoint makes a new one."""
         self._connections = {key: other for key, other in self._connections.items() if other is not link}
+        self._held_polls.pop(link, None)
         self._retiring.add(link)
         link.close().addCallback(lambda _: self._retiring.discard(link))

@@ -1,0 +1,52 @@
+"""Counts the long polls that a server holds for one connection: those of watches, and of waits for a lock or a turn.
+
+A server rejects all calls of a connection that has too many pending ones, and it keeps a canceled poll until its time
+is up. So polls may use only a part of that limit, and further ones go to another connection.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.constants import KIB
+from twisted_kv.transport.broker import LIMITS
+
+POLLS_MAX: Final = LIMITS.calls_max // 2
+POLL_BYTES_MIN: Final = 2 * KIB
+"""A smaller request counts as this size, so that one limit covers both the number of polls and their bytes."""
+
+assert LIMITS.call_bytes_max // 8 >= POLLS_MAX * POLL_BYTES_MIN, "large writes need the rest"
+
+
+class HeldPolls:
+    """The polls of one connection."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        # Poll → its size, and the time by which the server has answered it; oldest first.
+        self._polls: OrderedDict[object, tuple[int, float]] = OrderedDict()
+        self._bytes = 0
+
+    def is_full(self) -> bool:
+        """Return whether the next poll needs another connection."""
+        now = self._clock.seconds()
+        while self._polls and next(iter(self._polls.values()))[1] < now:
+            self._bytes -= self._polls.popitem(last=False)[1][0]
+        return self._bytes >= POLLS_MAX * POLL_BYTES_MIN
+
+    def add(self, answer: Deferred[bytes], size: int, held_seconds: float) -> Deferred[bytes]:
+        """Count a poll until the server no longer holds it, and return its Deferred."""
+        poll, size = object(), max(size, POLL_BYTES_MIN)
+        self._polls[poll] = size, self._clock.seconds() + held_seconds
+        self._bytes += size
+        return answer.addBoth(self._on_result, poll)
+
+    def _on_result(self, result: Any, poll: object) -> Any:
+        if poll in self._polls and not (isinstance(result, Failure) and result.type is CancelledError):
+            self._bytes -= self._polls.pop(poll)[0]
+        return result
