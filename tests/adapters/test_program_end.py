@@ -138,3 +138,55 @@ used.close()
 unused.close()
 """
     assert run(program, node) == "blue blue\n" + "0 blue\n" * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clerk", ["shared", "Clerk(sys.argv[1])"])
+@pytest.mark.parametrize("runner", ["asyncio.run", "run_and_close"])
+def test_an_asyncio_clerk_leaves_no_socket_when_its_loop_is_closed(
+    run: Any, node: str, clerk: str, runner: str
+) -> None:
+    """A WSGI worker runs each async view in a new loop, and rarely collects garbage if it has many objects."""
+    program = f"""
+import asyncio, gc, socket, sys
+from twisted_kv.asyncio import Clerk
+
+def run_and_close(work):
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(work)
+    loop.close()
+
+async def view():
+    await {clerk}.put("viewed", "1")
+
+gc.disable()
+shared = Clerk(sys.argv[1])
+for _ in range(3):
+    {runner}(view())
+    print(sum(isinstance(each, socket.socket) and each.fileno() >= 0 for each in gc.get_objects()))
+gc.collect()
+gc.collect()
+print(sum(isinstance(each, asyncio.AbstractEventLoop) for each in gc.get_objects()) <= 1)
+"""
+    assert run(program, node).split() == ["0", "0", "0", "True"]
+
+
+@pytest.mark.slow
+def test_a_generator_can_use_its_clerk_while_the_loop_ends(run: Any, node: str) -> None:
+    program = """
+import asyncio, sys
+from twisted_kv.asyncio import Clerk
+
+async def generate(clerk):
+    try:
+        yield await clerk.put("generator", "open")
+    finally:
+        await asyncio.sleep(0.1)
+        print(await clerk.get("generator"))
+
+kept = generate(Clerk(sys.argv[1]))
+async def main():
+    await anext(kept)
+asyncio.run(main())
+"""
+    assert run(program, node) == "open\n"

@@ -14,7 +14,7 @@ import socket
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Any, Final, Generic, Protocol, TypeVar
-from weakref import finalize
+from weakref import finalize, ref
 
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import ReactorBase
@@ -34,6 +34,7 @@ from twisted_kv.transport.resolver import Resolver
 
 LEASES_CHECK_SECONDS: Final = 1.0
 """Interval between checks whether a client that the program has dropped still has leases."""
+NEVER_SECONDS: Final = 1e9
 
 
 class DeferredClient(Protocol):
@@ -63,8 +64,10 @@ class LoopClient(Generic[C_co]):
         if client in clients_without_controllers:
             clients_without_controllers[client] = loop
         self._closing: Deferred[None] | None = None
-        if not is_own_loop and isinstance(client, Clerk):
-            self._reactor.call_at_end(client.router.finish_before_exit)
+        if not is_own_loop:
+            self._reactor.close_sockets_with_loop()
+            if isinstance(client, Clerk):
+                self._reactor.call_at_end(client.router.finish_before_exit)
         self._when_dropped = finalize(self, _close_dropped, loop, self.wrapped, self._reactor, os.getpid())
         self._when_dropped.atexit = False
 
@@ -87,10 +90,7 @@ class LoopClient(Generic[C_co]):
 
         Nothing else may be changed: parent and child share the loop's selector.
         """
-        reactor: Any = self._reactor
-        for selectable in {*reactor.getReaders(), *reactor.getWriters()}:
-            if isinstance(connection := getattr(selectable, "socket", None), socket.socket):
-                connection.close()
+        self._reactor.close_sockets()
 
 
 def _close_reactor(result: Any, reactor: LoopReactor, loop: asyncio.AbstractEventLoop) -> Deferred[Any]:
@@ -123,6 +123,22 @@ def _close_dropped(loop: asyncio.AbstractEventLoop, client: Any, reactor: LoopRe
             loop.call_soon_threadsafe(close)
 
 
+class _LoopCloseHook:
+    """Calls a function when a loop is closed.
+
+    A loop has no such hook, but it drops its timers then, and one of them holds the only reference to this object. The
+    hook of ``call_at_end`` comes too early: other generators may still make calls, and not every program runs it.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
+        self._loop = loop
+        self._function = function
+
+    def __del__(self) -> None:
+        if self._loop.is_closed():
+            self._function()
+
+
 class LoopReactor(AsyncioSelectorReactor):
     """Reactor of one client on a running event loop.
 
@@ -135,6 +151,7 @@ class LoopReactor(AsyncioSelectorReactor):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._until_end: Any = None
+        self._hook_timer: Callable[[], asyncio.TimerHandle | None] = lambda: None
         super().__init__(loop)
         self._resolver = Resolver(self)
         self.installNameResolver(self._resolver)
@@ -188,8 +205,21 @@ class LoopReactor(AsyncioSelectorReactor):
         """Stop the reactor, but not the loop, which belongs to the program."""
         ReactorBase.crash(self)
 
+    def close_sockets_with_loop(self) -> None:
+        """Close all sockets if the loop is closed before this reactor. Garbage collection would be too late."""
+        self._hook_timer = ref(self._loop.call_later(NEVER_SECONDS, id, _LoopCloseHook(self._loop, self.close_sockets)))
+
+    def close_sockets(self) -> None:
+        """Close all sockets without using the loop, and without notifying their protocols."""
+        reactor: Any = self
+        for selectable in {*reactor.getReaders(), *reactor.getWriters()}:
+            if isinstance(connection := getattr(selectable, "socket", None), socket.socket):
+                connection.close()
+
     def close(self) -> None:
         """Remove everything of this reactor from the loop."""
+        if (timer := self._hook_timer()) is not None:
+            timer.cancel()
         self._advance_generator()
         self.fireSystemEvent("shutdown")
         self._resolver.close()
