@@ -26,6 +26,7 @@ from weakref import WeakSet
 from twisted.logger import Logger
 
 from twisted_kv.adapters import client_log
+from twisted_kv.adapters.thread_queues import is_patched, make_queue
 
 LOG_SECONDS_MAX: Final = 5.0
 """How long the end of the process waits for the handlers of log records."""
@@ -59,12 +60,16 @@ class _Worker:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._functions: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._is_greenlet = is_patched()
+        self._functions: SimpleQueue[Callable[[], object] | None] = make_queue(self._is_greenlet)
         self._thread: threading.Thread | None = None
 
     def run(self, function: Callable[[], object]) -> None:
         """Run a function after all earlier ones."""
         if self._thread is None:
+            if is_patched() and not self._is_greenlet:  # a greenlet would never run in the loop's native thread
+                function()
+                return
             thread = threading.Thread(target=self._run_all, name=self._name, daemon=True)
             thread.start()
             self._thread = thread
@@ -83,11 +88,18 @@ class _Worker:
 
 
 class LoopThread:
-    """The thread and its event loop."""
+    """The thread and its event loop.
+
+    Attributes:
+        is_greenlet: whether gevent had patched ``threading`` when it started.
+    """
 
     log = Logger()
 
     def __init__(self) -> None:
+        self.is_greenlet = is_patched()
+        if is_patched("select") and not self.is_greenlet:
+            raise RuntimeError("gevent has patched select but not threading: call patch_all() without thread=False")
         self._process = os.getpid()
         self._users: WeakSet[LoopUser] = WeakSet()  # A client that was deleted without ``close`` does not count.
         self._has_ended = False
@@ -236,7 +248,7 @@ def _on_exit() -> None:
     # After Ctrl-C, others would wait for a lock or a job until its time to live is over.
     process = _this_process()
     if (thread := process.thread) is not None:
-        ended: SimpleQueue[object] = SimpleQueue()
+        ended: SimpleQueue[object] = make_queue(thread.is_greenlet)
         clients = [*thread._users]
         for client in clients:
             client._before_exit(ended.put)

@@ -26,6 +26,7 @@ from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
+from twisted_kv.adapters.thread_queues import is_patched, make_queue
 from twisted_kv.client.calls import optimistic
 from twisted_kv.client.calls.key_scans import KeyIterator, PageRequest
 from twisted_kv.client.calls.leases import Seconds
@@ -69,7 +70,7 @@ class BlockingClient(ClientBase[C_co]):
         self._closed = True
         if thread is None or thread.belongs_to_parent or sys.is_finalizing():
             return
-        done: SimpleQueue[None] = SimpleQueue()
+        done: SimpleQueue[None] = make_queue(thread.is_greenlet)
         if thread.run(partial(self._close_client, thread, done.put)):
             done.get()
         background_loop.release(self, thread)
@@ -79,6 +80,8 @@ class BlockingClient(ClientBase[C_co]):
         future: Future[T] = Future()
         running = _Running(self, call, partial(self._settle, future))
         try:
+            if is_patched() and not self._usable_thread().is_greenlet:  # a greenlet could not wait for the Future
+                raise RuntimeError("gevent patched threading while a Clerk was in use: call patch_all() earlier")
             self._begin(running)
         except Closed as error:  # the thread that delivers results may have ended
             future.set_exception(error)
@@ -93,7 +96,7 @@ class BlockingClient(ClientBase[C_co]):
         """
         if self._thread is not None:
             self._thread.check_caller()
-        results: SimpleQueue[T | Failure] = SimpleQueue()
+        results: SimpleQueue[T | Failure] = make_queue(self._usable_thread().is_greenlet)
         running = _Running(self, call, results.put)
         try:
             self._begin(running)
@@ -108,10 +111,16 @@ class BlockingClient(ClientBase[C_co]):
 
     def _begin(self, running: _Running[Any]) -> None:
         """Begin a call in the background thread. Raises Closed if that is impossible."""
+        if not self._usable_thread().run(running.begin):
+            raise closed_error()
+
+    def _usable_thread(self) -> background_loop.LoopThread:
+        """Return the background thread. Raises Closed if no call can be made."""
         if sys.is_finalizing():  # the background thread does not run any more, and no other one can start
             raise Closed("Python is ending: call the store earlier, for example in atexit")
-        if self._closed or not self._acquire_thread().run(running.begin):
+        if self._closed:
             raise closed_error()
+        return self._acquire_thread()
 
     def _settle(self, future: Future[T], result: T | Failure) -> None:
         """Give a Future its result, in another thread: the one that waits for it may hold its lock."""

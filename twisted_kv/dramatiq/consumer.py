@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 
 import dramatiq
 
+from twisted_kv.adapters.thread_queues import is_patched, make_queue
 from twisted_kv.blocking import Clerk, Job, JobQueue, KVError, LeaseLost
 from twisted_kv.dramatiq.delivery import JobDelivery, is_temporary, log
 from twisted_kv.dramatiq.stored_messages import StoredMessage
@@ -53,7 +54,7 @@ class JobConsumer(dramatiq.Consumer):
         self._too_late: dict[str, JobDelivery] = {}
         self._to_finish: list[JobDelivery] = []
         # What other threads leave to the consumer's thread.
-        self._events: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._events: SimpleQueue[Callable[[], object]] = make_queue(is_patched())
 
     def __next__(self) -> dramatiq.MessageProxy | None:
         if not self._end_wait() and not self._taken:

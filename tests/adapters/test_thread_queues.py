@@ -1,0 +1,44 @@
+"""The blocking Clerk under gevent, whenever the program applies its patches."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib.util import find_spec
+
+import pytest
+
+pytestmark = [pytest.mark.process, pytest.mark.skipif(find_spec("gevent") is None, reason="needs gevent")]
+
+IMPORT = "from twisted_kv.blocking import Clerk\n"
+PATCH = "from gevent import monkey; monkey.patch_all({})\n"
+USE = """
+import gevent
+with Clerk(sys.argv[1]) as clerk:
+    clerk.put("gevent", "0")
+    gevent.joinall([gevent.spawn(clerk.increment, "gevent") for _ in range(3)], raise_error=True)
+    print(clerk.futures.get("gevent").result())
+"""
+
+
+def run_program(program: str, node: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", "import sys\n" + program, node.replace("127.0.0.1", "localhost")]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+@pytest.mark.parametrize("options", ["", "queue=False"])
+@pytest.mark.parametrize("order", [PATCH + IMPORT, IMPORT + PATCH], ids=["patch first", "import first"])
+def test_a_clerk_works_if_the_patch_precedes_its_first_call(node: str, order: str, options: str) -> None:
+    ended = run_program(order.format(options) + USE, node)
+    assert (ended.returncode, ended.stdout) == (0, "3\n"), ended.stderr
+
+
+def test_after_a_late_patch_calls_work_and_futures_name_the_cause(node: str) -> None:
+    program = IMPORT + "used = Clerk(sys.argv[1]); used.put('gevent', 'a')\n" + PATCH.format("")
+    ended = run_program(program + "print(used.get('gevent')); used.futures.get('gevent').result()", node)
+    assert ended.stdout == "a\n" and "RuntimeError: gevent patched threading" in ended.stderr
+
+
+def test_a_patch_without_threads_is_named_as_the_cause(node: str) -> None:
+    ended = run_program(PATCH.format("thread=False") + IMPORT + USE, node)
+    assert ended.returncode == 1 and "RuntimeError: gevent has patched select but not threading" in ended.stderr
