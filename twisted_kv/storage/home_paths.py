@@ -10,12 +10,18 @@ def expand_home(path: str) -> str:
 
     Earlier releases made a directory named ``~`` instead. What is in it must not be replaced by an empty store.
 
+    A name that the locale cannot encode is passed to the system as UTF-8, the encoding of configuration files.
+
     Raises:
         ValueError: there is no such user; or only the path in the directory ``~`` exists. One line that names both.
 
     >>> expand_home("/data/~"), expand_home("kv")
     ('/data/~', 'kv')
     """
+    try:
+        os.fsencode(path)
+    except UnicodeEncodeError:
+        path = os.fsdecode(path.encode())
     if not path.startswith("~"):
         return path
     home = os.path.expanduser(path)

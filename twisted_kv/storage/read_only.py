@@ -78,7 +78,7 @@ def open_read_only(
 
     with reading(path):
         connection = sqlite3.connect(
-            f"file://{quote(os.path.abspath(path))}?{how}",
+            f"file://{quote(os.fsencode(os.path.abspath(path)))}?{how}",
             uri=True,
             timeout=_LOCK_SECONDS,
             isolation_level=None,

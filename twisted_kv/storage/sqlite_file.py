@@ -397,7 +397,7 @@ def reading(path: str) -> Iterator[None]:
 def connect(path: str, mode: str) -> sqlite3.Connection:
     """Open an existing file; ``mode``: "ro" or "rw"."""
     connection = sqlite3.connect(
-        f"file://{quote(os.path.abspath(path))}?mode={mode}",
+        f"file://{quote(os.fsencode(os.path.abspath(path)))}?mode={mode}",
         uri=True,
         timeout=_LOCK_SECONDS,
         isolation_level=None,
