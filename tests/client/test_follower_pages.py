@@ -100,3 +100,12 @@ def test_close_ends_all_reads() -> None:
     env.pages.close()
     assert waiting == [None]
     assert env.read() == [None] and len(env.asked) == 1
+
+
+def test_servers_that_are_gone_are_forgotten() -> None:
+    env, leader = Env(), FakeLeader()
+    for number in range(10):
+        leader.endpoints, env.answers[str(number)] = (str(number),), NotSent("down")  # type: ignore[assignment]
+        env.clock.advance(SILENT_PAUSE_SECONDS)
+        env.read(leader)
+    assert [*env.pages._retry_at] == ["9"]

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from tests.client import fake_cluster as fake
 from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached
-from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.client.routing.leader_client import ADDED_ENDPOINTS_MAX, LeaderClient
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
@@ -433,3 +433,11 @@ def test_a_large_request_is_relayed_although_the_silent_servers_cannot_be_told_a
     clock.pump([0.01] * 250)
     assert RELAY in verbs
     client.close()
+
+
+def test_replaced_servers_are_forgotten(cluster: FakeCluster, client: LeaderClient):
+    given = client.endpoints
+    for number in range(100):
+        client.add_endpoints(["kept", f"server-{number}"])
+    assert client.endpoints == (*given, "kept", *[f"server-{n}" for n in range(101 - ADDED_ENDPOINTS_MAX, 100)])
+    assert {each.endpoint for each in client.monitor.servers} == {*client.endpoints}

@@ -26,6 +26,8 @@ CHECK_SECONDS: Final = 1.0
 CHECKING_SHARE: Final = 0.1
 """A Clerk looks less often if it would otherwise read for more than this share of the time, while producers wait."""
 PAGE_JOBS: Final = 200
+UNREADABLE_MAX: Final = 1000
+"""The number of queues for which a Clerk remembers that its user may not read them."""
 
 Request = Callable[[str, Transaction, float], Deferred[TransactionResult]]
 
@@ -40,7 +42,7 @@ class DueJobs:
         self._checking: dict[str, Occurrence] = {}
         # The time of the next check, for the queues in the order of their last one.
         self._next_checks: OrderedDict[str, float] = OrderedDict()
-        self._unreadable: set[str] = set()
+        self._unreadable: dict[str, None] = {}
 
     async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
         """Return when jobs can be added to these queues. That takes at most half of the time that is left."""
@@ -63,7 +65,9 @@ class DueJobs:
         try:
             await self.let_wait(prefix, began + CHECK_SECONDS, answered_at.append)
         except NotAuthorized:
-            self._unreadable.add(prefix)
+            self._unreadable[prefix] = None
+            if len(self._unreadable) > UNREADABLE_MAX:
+                del self._unreadable[next(iter(self._unreadable))]
         except KVError:
             pass  # the order is not worth an error
         # The wait for the first answer does not count, since a stall is no reason to look less often.

@@ -59,7 +59,8 @@ class FollowerPages:
             return None
         if isinstance(answer, RangePage):
             return answer
-        self._retry_at[endpoint] = self._clock.seconds() + pause
+        now = self._clock.seconds()
+        self._retry_at = {each: at for each, at in self._retry_at.items() if at > now} | {endpoint: now + pause}
         return None
 
     def close(self) -> None:

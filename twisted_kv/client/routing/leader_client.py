@@ -70,6 +70,8 @@ from twisted_kv.transport.protocol import (
 
 DEADLINE_MARGIN_SECONDS: Final = 0.01
 """No attempt begins this close to a deadline. A batch ends this early, since its answer decides the calls' errors."""
+ADDED_ENDPOINTS_MAX: Final = 16
+"""Beyond this, added servers that are no longer listed are forgotten, oldest first. Each would slow down a search."""
 _LONG_POLL_SECONDS: Final = {verb: held for verb, held in HELD_SECONDS.items() if verb not in (KV_WAIT, SHARD_LOCK)}
 """Silence is normal for this long. Waits for locks are monitored, since their transactions would be aborted first."""
 
@@ -122,6 +124,7 @@ class LeaderClient:
     ) -> None:
         assert endpoints, "no endpoints"
         self.endpoints = tuple(endpoints)
+        self._given_count = len(self.endpoints)
         self.gid = gid
         self.is_retired = False
         self.feature_level = 0
@@ -284,11 +287,16 @@ class LeaderClient:
             if endpoint not in self.endpoints and not self._closed:
                 self.endpoints += (endpoint,)
                 self.monitor.add(endpoint)
+        added = self.endpoints[self._given_count :]
+        unlisted = [each for each in added if each not in endpoints and each != self.server]
+        for endpoint in unlisted[: max(0, len(added) - ADDED_ENDPOINTS_MAX)]:
+            self.endpoints = tuple([each for each in self.endpoints if each != endpoint])
+            self.monitor.remove(endpoint)
 
     def replace_endpoints(self, endpoints: Sequence[str]) -> None:
         """Use other servers from now on."""
         if not self._closed:
-            self.endpoints = tuple(endpoints)
+            self.endpoints, self._given_count = tuple(endpoints), len(endpoints)
             self.monitor.use(self.endpoints)
 
     def interrupt(self, reason: str) -> None:

@@ -192,6 +192,15 @@ class LeaderMonitor:
         self.servers[-1].is_candidate = False
         self._update_soon()
 
+    def remove(self, endpoint: str) -> None:
+        """Forget a server that is not the route."""
+        for server in [each for each in self.servers if each.endpoint == endpoint]:
+            self.servers.remove(server)
+            server.cancel_probe()
+            if self._relay is not None and self._relay.server is server:
+                self._relay = None
+        self._update_soon()
+
     def prefer(self, endpoint: str) -> None:
         """Use a server that has just answered, unless the route is confirmed."""
         for server in self.servers:
