@@ -28,6 +28,7 @@ from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
 from twisted_kv.admin.import_formats import read_lines
 from twisted_kv.admin.key_pages import encode_page
+from twisted_kv.admin.passwords import wait_for_servers
 from twisted_kv.admin.redis_copy import RedisCopy
 from twisted_kv.admin.restore import (
     RestoreCounts,
@@ -471,6 +472,8 @@ class _Restore:
             )
             replaces = self.mode in ("overwrite", "replace")
             users = None if self.users is None else await restore_users(admin, self.users, replaces, timeout)
+            if users and users.written and not await wait_for_servers(admin, clients.network, reactor, timeout):
+                write_error("warning: some servers may not know the restored users yet: check twisted-kv status")
             for other in await delete_marks(clerk, self._marks, self._selection.prefixes, timeout):
                 write_error(f"warning: {other}")
         if manifest.cluster not in ("", clerk.cluster) and is_all:
