@@ -56,3 +56,4 @@ async def test_a_listener_detects_a_vanished_client(tmp_path: Path, kind: str, s
             idle, interval, probes, no_delay = (option(socket.IPPROTO_TCP, name) for name in names)
             assert option(socket.SOL_SOCKET, socket.SO_KEEPALIVE) and no_delay
             assert idle + probes * interval == seconds
+            assert option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 1000 * seconds, "with unacknowledged data"

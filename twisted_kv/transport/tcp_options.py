@@ -16,7 +16,10 @@ PROBE_SECONDS: Final = 30
 
 
 def set_tcp_options(transport: Any, vanished_seconds: int = VANISHED_SECONDS) -> None:
-    """Send small messages immediately, and close an idle connection ``vanished_seconds`` after its peer has vanished.
+    """Send small messages immediately, and close a connection whose peer has not responded for ``vanished_seconds``.
+
+    Keepalive covers only idle connections. TCP_USER_TIMEOUT covers those with unacknowledged data, counting from its
+    first transmission. Linux also applies it to a peer whose receive buffer stays full.
 
     The transport may be wrapped, for example by TLS. A transport that is not TCP is left unchanged.
     """
@@ -25,6 +28,7 @@ def set_tcp_options(transport: Any, vanished_seconds: int = VANISHED_SECONDS) ->
     idle = vanished_seconds - PROBES * PROBE_SECONDS
     # TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
     options = {"TCP_KEEPIDLE": idle, "TCP_KEEPALIVE": idle, "TCP_KEEPINTVL": PROBE_SECONDS, "TCP_KEEPCNT": PROBES}
+    options["TCP_USER_TIMEOUT"] = 1000 * vanished_seconds
     is_socket = ITCPTransport.providedBy(transport)
     with suppress(OSError):  # a Unix socket, or a connection that the peer has already reset
         for switch in ("setTcpNoDelay", "setTcpKeepAlive"):
