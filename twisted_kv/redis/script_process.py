@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from twisted_kv.redis.commands.process_commands import ProcessCommands
 
 MEMORY_FACTOR: Final = 16
-"""The whole process may have so many times the memory of Lua, since the libraries make copies in Python."""
+"""The process may grow by this many times the memory of Lua, since the libraries make copies in Python."""
 PROGRESS_CALLS: Final = 1000
 """After so many commands the listener gets a message, and gives the script more time (redis/lua/processes)."""
 IDLE_BYTES_MAX: Final = 32 << 20
@@ -205,12 +205,20 @@ class _Sandboxes:
             gc.collect()
 
 
+def limit_growth(size: int) -> None:
+    """Let the address space grow by at most ``size`` bytes. A free-threaded Python reserves a gigabyte at its start."""
+    current = 0
+    with suppress(OSError), open("/proc/self/statm") as pages:  # only Linux has it
+        current = int(pages.read().split()[0]) * resource.getpagesize()
+    with suppress(ValueError, OSError):  # not every system can limit it
+        resource.setrlimit(resource.RLIMIT_AS, (current + size,) * 2)
+
+
 def main(memory_bytes: int) -> None:
     """Answer the messages of the listener."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the listener ends this process
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
-    with suppress(ValueError, OSError):  # not every system can limit it
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_FACTOR * max(memory_bytes, 1 << 25),) * 2)
+    limit_growth(MEMORY_FACTOR * max(memory_bytes, 1 << 25))
     sys.setrecursionlimit(RECURSION_MAX)
     listener = _Parent()
     sandboxes = _Sandboxes(memory_bytes)
