@@ -23,3 +23,25 @@ def test_replies_can_be_left_out(client: Connection) -> None:
     assert client.ask_all("CLIENT REPLY OFF", "INCR a", "CLIENT REPLY SKIP", "INCR a", "INCR a") == []
     assert client.ask_all("CLIENT REPLY ON", "GET a") == ["OK", b"5"]
     assert client.ask_all("CLIENT REPLY OFF", "SUBSCRIBE news") == [[b"subscribe", b"news", 1]]
+
+
+def test_client_info_has_all_fields_of_redis(server: SimulatedRedis, client: Connection) -> None:
+    """valkey-py requires the numbers, and go-redis rejects unknown fields."""
+
+    def parse(line: bytes) -> dict[str, str]:
+        return dict(word.split("=") for word in line.decode().split())
+
+    other = server.connect()
+    id_ = other.ask("CLIENT ID")
+    server.cluster.pass_time(3)
+    other.ask_all("HELLO 3", "SUBSCRIBE a", "PSUBSCRIBE b*", "PSUBSCRIBE c*", "MULTI", "GET k")
+    server.cluster.pass_time(2)
+    own, listed = parse(client.ask("CLIENT INFO")), parse(client.ask(f"CLIENT LIST ID {id_}"))
+    numbers = (
+        "id fd age idle db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem rbs rbp obl oll omem tot-mem redir"
+    )
+    assert own.keys() == {*f"{numbers} resp addr laddr name flags events cmd user lib-name lib-ver".split()}
+    assert all(own[name].removeprefix("-").isdecimal() for name in numbers.split())
+    assert (own["cmd"], own["multi"], own["idle"]) == ("client|info", "-1", "0")
+    assert [listed[name] for name in ("sub", "psub", "ssub", "multi")] == ["1", "2", "0", "1"]
+    assert int(listed["age"]) - 3 >= int(listed["idle"]) >= 2 and int(listed["tot-mem"]) > 0

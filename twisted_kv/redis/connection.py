@@ -34,7 +34,7 @@ from twisted_kv.redis.execution.jobs import is_long
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, Shaped, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
-from twisted_kv.redis.state import RedisClient, RedisListener
+from twisted_kv.redis.state import ConnectionActivity, RedisClient, RedisListener
 from twisted_kv.scheduling.twisted_internals import early_writer
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.listener import log_connections_exceeded
@@ -84,7 +84,7 @@ class RedisConnection(Protocol):
         self._is_reading = True
         self._unread_bytes = 0
         self._serving: Deferred[None] | None = None
-        self._active_at = 0.0
+        self._made_at = self._active_at = self._listener.clock.seconds()
         self._giving_up: IDelayedCall | None = None
         self._writable: Deferred[None] | None = None
         self.size = 0
@@ -107,7 +107,9 @@ class RedisConnection(Protocol):
         listener, transport = self._listener, self.transport
         listener.accepted += 1
         addresses = transport.getPeer(), transport.getHost()
-        self.client = RedisClient(listener, listener.accepted, *addresses, self._push, self.cut, self._update_reading)
+        self.client = RedisClient(
+            listener, listener.accepted, *addresses, self._push, self.cut, self._update_reading, self._activity
+        )
         if not listener.access.is_enabled:
             self.client.login = self.client.certified = listener.access.certified(transport)
         self._write = early_writer(transport)
@@ -192,6 +194,10 @@ class RedisConnection(Protocol):
             self._listener.shared.waiters.interrupt(client.waiter, CancelledError())
         elif not self.is_serving:
             self._leave()
+
+    def _activity(self) -> ConnectionActivity:
+        now, unread = self._listener.clock.seconds(), self._unread_bytes + self._connections.unread_by(self)
+        return ConnectionActivity(int(now - self._made_at), int(now - self._active_at), self._parser.size, unread)
 
     def _push(self, reply: Reply) -> None:
         if self.client.is_leaving:
@@ -395,6 +401,10 @@ class RedisFactory(Factory):
         finally:
             del self._unread[connection]
             self.unread_bytes -= size
+
+    def unread_by(self, connection: RedisConnection) -> int:
+        """Return the size of the replies that wait until this connection's client reads."""
+        return self._unread.get(connection, (0.0, 0))[1]
 
     async def wait_for_readers(self) -> None:
         """Wait while the unread replies need too much memory, and cut the clients that are too slow."""

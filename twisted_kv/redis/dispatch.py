@@ -58,7 +58,8 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
     """
     count = len(requests)
     try:
-        command = COMMANDS.get(requests[0][0].lower())
+        command = COMMANDS.get(name := requests[0][0].lower())
+        client.command = name if command is not None or name in OTHER_COMMANDS else b"NULL"
         if command is None or client.login is None or client.multi is not None or _only_listens(client):
             return await _execute_others(client, requests)
         with client.using_store() as store:
@@ -247,6 +248,7 @@ def _run_subcommand(name: bytes, client: RedisClient, subcommand: bytes, *words:
         served = ", ".join(map(shown, SUBCOMMANDS[name])).upper()
         raise RedisError(f"ERR unknown subcommand '{shown(subcommand)}'. twisted-kv has {shown(name).upper()} {served}")
     run, arity = SUBCOMMANDS[name][subcommand.lower()]
+    client.command = b"%b|%b" % (name, subcommand.lower())
     check_arity([b"%b|%b" % (name, subcommand), subcommand, *words], arity)
     return run(client, *words)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -76,6 +77,15 @@ class Multi:
     is_refused: bool = False
 
 
+class ConnectionActivity(NamedTuple):
+    """The times and buffer sizes of a connection, for CLIENT INFO."""
+
+    age_seconds: int = 0
+    idle_seconds: int = 0
+    request_bytes: int = 0
+    unread_bytes: int = 0
+
+
 @dataclass(eq=False)
 class RedisClient:
     """The state of a connection.
@@ -84,6 +94,8 @@ class RedisClient:
         peer, host: the addresses of the client and of the server (Twisted's IAddress).
         push, cut: as in ISubscriber (redis/execution/channels).
         on_waiting: called when it has got a waiter.
+        activity: returns the state of its connection.
+        command: the name of its latest command, or of the first one in its latest batch.
         certified: the login that it has without a secret.
         login: None: it must authenticate.
         protocol: the version of RESP.
@@ -107,6 +119,8 @@ class RedisClient:
     push: Callable[[Reply], None]
     cut: Callable[[], None]
     on_waiting: Callable[[], None] = lambda: None
+    activity: Callable[[], ConnectionActivity] = ConnectionActivity
+    command: bytes = b"NULL"
     certified: Login | None = None
     login: Login | None = None
     database: int = 0

@@ -8,9 +8,12 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from twisted_kv.redis.arguments import integer
+from twisted_kv.redis.execution.channels import PATTERN, PLAIN, SHARDED
 from twisted_kv.redis.replies import NO_ARRAY, OK, SYNTAX, RedisError, Reply, Text, shown
 from twisted_kv.redis.state import RedisClient
 
+DEFAULT_USER: Final = b"default"
+"""The user of a client that sends only a password, or needs none."""
 _NAME: Final = re.compile(rb"[!-~]{0,256}")
 _TYPES: Final = (b"normal", b"pubsub", b"master", b"replica", b"slave")
 
@@ -87,6 +90,11 @@ def set_no_evict(client: RedisClient, mode: bytes) -> Reply:
     return OK
 
 
+def user_name(client: RedisClient) -> bytes:
+    """ACL WHOAMI"""
+    return client.caller.partition(":")[2].encode() or DEFAULT_USER
+
+
 def host_and_port(address: object) -> tuple[bytes, int]:
     """Return the parts of an address of Twisted; a UNIX socket has none."""
     return getattr(address, "host", "").encode(), getattr(address, "port", 0)
@@ -108,12 +116,32 @@ def _filtered(clients: list[RedisClient], name: bytes, wanted: bytes) -> list[Re
 
 
 def _facts_of(client: RedisClient) -> dict[bytes, bytes]:
+    """Return all fields of Redis, since clients require them. The sizes of buffers that do not exist here are 0."""
+    activity, multi = client.activity(), client.multi
+    multi_bytes = 0 if multi is None else multi.size
+    numbers = {
+        b"fd": -1,
+        b"age": activity.age_seconds,
+        b"idle": activity.idle_seconds,
+        **{kind.encode() + b"sub": len(client.subscriptions.get(kind, ())) for kind in (PLAIN, PATTERN, SHARDED)},
+        b"multi": -1 if multi is None else len(multi.jobs),
+        b"qbuf": activity.request_bytes,
+        **dict.fromkeys((b"qbuf-free", b"argv-mem", b"rbs", b"rbp", b"obl", b"oll"), 0),
+        b"multi-mem": multi_bytes,
+        b"omem": activity.unread_bytes,
+        b"tot-mem": activity.request_bytes + multi_bytes + activity.unread_bytes,
+        b"redir": -1,
+    }
     return {
         b"id": b"%d" % client.id,
         b"addr": b"%b:%d" % host_and_port(client.peer),
         b"laddr": b"%b:%d" % host_and_port(client.host),
+        **{field: b"%d" % number for field, number in numbers.items()},
+        b"events": b"rw" if activity.unread_bytes else b"r",
+        b"cmd": client.command,
+        b"user": user_name(client),
         **{field: client.names.get(field, b"") for field in (b"name", b"lib-name", b"lib-ver")},
-        b"flags": b"b" if client.waiter else b"P" if client.subscriptions else b"N",
+        b"flags": b"b" if client.waiter else b"P" if client.subscriptions else b"N" if multi is None else b"x",
         b"db": b"%d" % client.database,
         b"resp": b"%d" % client.protocol,
     }

@@ -9,6 +9,7 @@ from typing import Final
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.commands import client_commands, discovery_commands
+from twisted_kv.redis.commands.client_commands import DEFAULT_USER, user_name
 from twisted_kv.redis.commands.info_commands import VERSION, get_settings
 from twisted_kv.redis.commands.key_commands import database_of
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, shown
@@ -16,8 +17,6 @@ from twisted_kv.redis.state import RedisClient
 from twisted_kv.transport.rate_limit import client_network
 
 WRONG_SECRET: Final = "WRONGPASS invalid username-password pair or user is disabled."
-DEFAULT_USER: Final = b"default"
-"""The user of a client that sends only a secret."""
 _NO_SECRET: Final = (
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
@@ -99,11 +98,6 @@ def wait(client: RedisClient, replicas: bytes, timeout: bytes) -> Reply:
     return 0
 
 
-def who_am_i(client: RedisClient) -> Reply:
-    """ACL WHOAMI"""
-    return client.caller.partition(":")[2].encode() or DEFAULT_USER
-
-
 def make_password(client: RedisClient, *words: bytes) -> Reply:
     """ACL GENPASS [bits]"""
     bits = integer(b" ".join(words)) if words else 256
@@ -114,7 +108,7 @@ def make_password(client: RedisClient, *words: bytes) -> Reply:
 
 SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int]]]] = {
     b"client": client_commands.SUBCOMMANDS,
-    b"acl": {b"whoami": (who_am_i, 2), b"genpass": (make_password, -2)},
+    b"acl": {b"whoami": (user_name, 2), b"genpass": (make_password, -2)},
     b"config": {b"get": (get_settings, -3)},
     **discovery_commands.SUBCOMMANDS,
     b"function": {b"flush": (lambda client, *_: OK, -2)},

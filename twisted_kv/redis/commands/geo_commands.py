@@ -77,6 +77,7 @@ class _Search:
     order: bytes = b""
     count: int = 0
     destination: bytes | None = None
+    allows_repeats: bool = True
 
 
 def geosearch(client: RedisClient, view: View, name: bytes, *words: bytes) -> Reply:
@@ -93,13 +94,18 @@ def georadius(origin: bytes, may_store: bool, client: RedisClient, view: View, n
     """GEORADIUS and GEORADIUSBYMEMBER key center radius unit option… [STORE key | STOREDIST key]"""
     length = 2 if origin == b"FROMLONLAT" else 1
     words = (origin, *words[:length], b"BYRADIUS", *words[length:])
-    return _search(client, view, name, words, _Search(), (b"STORE", b"STOREDIST") if may_store else ())
+    return _search(
+        client, view, name, words, _Search(allows_repeats=False), (b"STORE", b"STOREDIST") if may_store else ()
+    )
 
 
 def _parse(words: Sequence[bytes], search: _Search, storing_options: Sequence[bytes]) -> _Search:
-    place = 0
+    place, chosen = 0, set[bytes]()
     while place < len(words):
         name, rest, used = words[place].upper(), words[place + 1 : place + 4], 0
+        # GEOSEARCH accepts a repeated center or shape of the same kind, and uses the last. go-redis sends each twice.
+        is_repeated = name in chosen and search.allows_repeats
+        chosen.add(name)
         if name in storing_options and rest:
             search.destination, search.flags, used = rest[0], search.flags - {b"STOREDIST"} | {name}, 1
         elif name in _FLAGS or (name == b"STOREDIST" and search.destination is not None):
@@ -110,11 +116,13 @@ def _parse(words: Sequence[bytes], search: _Search, storing_options: Sequence[by
             search.count, used = integer(rest[0]), 1
             if search.count < 1:
                 raise RedisError("ERR COUNT must be > 0")
-        elif name == b"FROMMEMBER" and rest and search.center is None:
+        elif name == b"FROMMEMBER" and rest and (search.center is None or is_repeated):
             search.center, used = rest[0], 1
-        elif name == b"FROMLONLAT" and len(rest) > 1 and search.center is None:
+        elif name == b"FROMLONLAT" and len(rest) > 1 and (search.center is None or is_repeated):
             search.center, used = _place(*rest[:2]), 2
-        elif len(rest) >= (used := {b"BYRADIUS": 2, b"BYBOX": 3}.get(name, len(words))) and not search.size:
+        elif len(rest) >= (used := {b"BYRADIUS": 2, b"BYBOX": 3}.get(name, len(words))) and (
+            not search.size or is_repeated
+        ):
             what = "radius" if used == 2 else "height or width"
             sizes = [double(word, "ERR need numeric radius" if used == 2 else NOT_FLOAT) for word in rest[: used - 1]]
             if min(sizes) < 0:
