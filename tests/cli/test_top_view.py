@@ -9,6 +9,7 @@ from rich.console import Console
 from twisted.internet.defer import CancelledError
 
 from twisted_kv.cli.top_view import HEADER, draw_frame, open_view, write_frame
+from twisted_kv.state_machine.users import ANONYMOUS, INTERNAL
 
 MEMBER = {
     "node": 2, "endpoint": "tcp:a:1", "role": "leader", "term": 3, "voter": True, "lag": 0, "keys": 12345,
@@ -99,3 +100,9 @@ def test_keys_and_users_are_plain_text(capfd: pytest.CaptureFixture[str], is_dra
     assert f"hot key 0.5 120 100 {shown} reads/s writes/s user 0.5 120 {shown} at" in output
     assert output.endswith(f"6000 100 transaction, unfinished {shown} a locked key {shown}")
     assert "no hot keys or slow calls from group 7" in output
+
+
+def test_the_work_of_listeners_is_named_internal(capfd: pytest.CaptureFixture[str]) -> None:
+    rates = {"reads_per_second": 0.0, "writes_per_second": 1.0}
+    write_frame(FRAME | {"users": [rates | {"user": user} for user in (INTERNAL, ANONYMOUS)]}, [], "")
+    assert "0 1.0 (internal) 0 1.0 (anonymous)" in " ".join(capfd.readouterr().out.split())

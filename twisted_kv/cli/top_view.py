@@ -11,7 +11,7 @@ from typing import Any, Final
 from twisted_kv.cli.render import columns, write_line
 from twisted_kv.cluster_status.activity import RATES
 from twisted_kv.cluster_status.number_ranges import counted
-from twisted_kv.state_machine.users import USER_PREFIX
+from twisted_kv.state_machine.users import INTERNAL, USER_PREFIX
 
 HEADER: Final = (
     "", "node", "role", "term", "lag", "keys", "bytes", "shards", "ops/s", "stall ms", "pending", "endpoint"
@@ -89,7 +89,7 @@ def _rates(row: Mapping[str, Any]) -> list[str]:
 
 
 def _user(row: Mapping[str, Any]) -> str:
-    return row["user"].removeprefix(USER_PREFIX) or "(anonymous)"
+    return "(internal)" if row["user"] == INTERNAL else row["user"].removeprefix(USER_PREFIX) or "(anonymous)"
 
 
 def _slow_row(call: Mapping[str, Any]) -> list[Any]:

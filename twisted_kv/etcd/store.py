@@ -39,7 +39,7 @@ from twisted_kv.state_machine.transactions import (
     Transaction,
     TransactionResult,
 )
-from twisted_kv.state_machine.users import ANONYMOUS, Users, missing_right_text
+from twisted_kv.state_machine.users import INTERNAL, Users, missing_right_text
 
 READ_BYTES_MAX: Final = 32 * KIB
 """A longer transaction is executed through the log, even if it only reads."""
@@ -73,9 +73,9 @@ class EtcdStore:
         self.clock = clock
         self._clerk_of = clerk_of
         self._users = users
-        self._history = HistoryKeeper(lambda: clerk_of(ANONYMOUS).router, clock, space.prefix)
+        self._history = HistoryKeeper(lambda: clerk_of(INTERNAL).router, clock, space.prefix)
         self.leader = LeaderProbe(
-            lambda timeout: clerk_of(ANONYMOUS).router.read_steps(space.prefix, Transaction(), timeout), clock
+            lambda timeout: clerk_of(INTERNAL).router.read_steps(space.prefix, Transaction(), timeout), clock
         )
         self._known_revision = ("", 0)
         self._compacted = ("", 0)
@@ -83,7 +83,7 @@ class EtcdStore:
     @property
     def cluster(self) -> str:
         """The id of the cluster; "" before the first call."""
-        return self._clerk_of(ANONYMOUS).cluster
+        return self._clerk_of(INTERNAL).cluster
 
     @property
     def known_revision(self) -> int:
@@ -144,13 +144,13 @@ class EtcdStore:
         """Return a page without keys, for the revisions and the size of the space; None if there is no leader."""
         if self.leader.is_lost:
             return None
-        reading = Deferred.fromCoroutine(self.read_at(ANONYMOUS, ReadAt(self.space.prefix, self.space.prefix)))
+        reading = Deferred.fromCoroutine(self.read_at(INTERNAL, ReadAt(self.space.prefix, self.space.prefix)))
         try:
             return await reading.addTimeout(NO_LEADER_SECONDS, self.clock)
         except (TimeoutError, Unavailable):
             return None
 
-    async def read_revision(self, caller: str = ANONYMOUS, bounds: KeyRange | None = None) -> int:
+    async def read_revision(self, caller: str = INTERNAL, bounds: KeyRange | None = None) -> int:
         """Return the present revision. With ``bounds`` the caller must have the right to read these keys."""
         steps = () if bounds is None else (Step(READ_STEP, bounds[0], end=bounds[1], keys_max=0),)
         return (await self.read(caller, *steps)).revision

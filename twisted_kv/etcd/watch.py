@@ -15,7 +15,7 @@ from twisted_kv.etcd.errors import COMPACTED, INVALID, PERMISSION_DENIED, TOO_MA
 from twisted_kv.etcd.messages import Fields, Many, Receive, Send, key_value, message
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt, ShardChange
-from twisted_kv.state_machine.users import ANONYMOUS
+from twisted_kv.state_machine.users import INTERNAL
 
 WATCHES_MAX: Final = 10_000
 """In one stream."""
@@ -98,7 +98,7 @@ class EtcdWatch:
                 await self.send(self._revision - 1, canceled=True, cancel_reason=NOT_PERMITTED)
                 return False
             if page.lost:
-                space = await self._store.read_at(ANONYMOUS, ReadAt(self._bounds[0], self._bounds[0]))
+                space = await self._store.read_at(INTERNAL, ReadAt(self._bounds[0], self._bounds[0]))
                 # Clients continue with this revision.
                 await self.send(space.present, canceled=True, compact_revision=space.oldest + 1)
                 return False

@@ -17,6 +17,7 @@ from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.settings.server_settings import Settings
+from twisted_kv.state_machine.users import INTERNAL
 from twisted_kv.transport.endpoints import TLS_SERVERS, host_name_in, is_loopback
 from twisted_kv.transport.network import ITlsContext
 
@@ -65,7 +66,7 @@ class EtcdSetup:
     async def _register(self, members: MemberList, clients: ServerClients, name: str, bound: Any) -> None:
         if host := await advertised_host(self._reactor, name, bound.host):
             own = Registration(make_url(self._is_secure, host, bound.port), "" if is_loopback(name) else name)
-            members.register(own, clients.clerk)
+            members.register(own, lambda: clients.clerk(INTERNAL))
 
 
 def _is_busy(clerk: Clerk) -> bool:

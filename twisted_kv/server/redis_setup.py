@@ -23,6 +23,7 @@ from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.settings.server_settings import Settings
+from twisted_kv.state_machine.users import INTERNAL
 from twisted_kv.transport.endpoints import bind_option, host_name_in
 from twisted_kv.transport.network import PBNetwork
 
@@ -43,7 +44,7 @@ class RedisSetup:
         self._security = network.security
         self._clients = ServerClients(reactor, network, lambda: ())
         tasks = ListenerTasks(
-            reactor, lambda: time.time_ns() // 1_000_000, lambda: self._clients.clerk(), self._run_in_thread
+            reactor, lambda: time.time_ns() // 1_000_000, lambda: self._clients.clerk(INTERNAL), self._run_in_thread
         )
         self._shared = SharedParts(tasks)
         self._stores = ClientCache(self._make_store, lambda store: store.user_count > 0)

@@ -39,6 +39,8 @@ NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 ANONYMOUS: Final = ""
 ADMIN_PREFIX: Final = "admin:"
 USER_PREFIX: Final = "user:"
+INTERNAL: Final = ADMIN_PREFIX + "(internal)"
+"""The caller of a listener's own work. Every version treats it as an administrator, and no real one has this name."""
 
 
 class Verifier(msgspec.Struct, frozen=True, array_like=True):

@@ -81,7 +81,7 @@ export function formatMs(ms) {
 }
 
 export function formatUser(caller) {
-  return caller.replace(/^user:/, "") || "(anonymous)";
+  return caller.replace(/^(user:|admin:(?=\(internal\)$))/, "") || "(anonymous)";
 }
 
 export function ownerName(gid) {
