@@ -13,9 +13,9 @@ from twisted_kv.cluster_status.memory import fill_warning
 from twisted_kv.cluster_status.read_check import find_failed_reads
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.constants import MIB
+from twisted_kv.scheduling.waiting import gather
 from twisted_kv.storage.disk_space import DiskReading
 
-pytestmark = pytest.mark.slow
 VALUE = b"x" * 200_000
 
 
@@ -47,11 +47,14 @@ def fill(cluster):
     return written
 
 
+@pytest.mark.slow
 def test_a_group_rejects_new_data_before_its_disk_is_full_until_keys_are_deleted():
     with limited_cluster(groups=1) as cluster:
         [name], clerk = cluster.groups[100], cluster.clerk()
         volume = Volume(cluster, name, 64 * MIB)
         keys = fill(cluster)
+        volume.other_bytes = MIB  # write-ahead logs vary in size, so a group at its limit can have room at times
+        cluster.pass_time(REPORT_SECONDS)
         assert len(keys) * len(VALUE) > 24 * MIB
         assert "disks are almost out" in fill_warning(100, [from_plain(MemberStatus, cluster.status(name))])
         assert cluster.run(clerk.get(keys[0])) == VALUE
@@ -61,15 +64,17 @@ def test_a_group_rejects_new_data_before_its_disk_is_full_until_keys_are_deleted
         assert volume.lowest_free_bytes > 8 * MIB
 
 
+@pytest.mark.long
 def test_overwrites_do_not_fill_the_disk_of_a_full_group():
     with limited_cluster(groups=1) as cluster:
         volume, clerk = Volume(cluster, cluster.groups[100][0], 64 * MIB), cluster.clerk()
-        for key in fill(cluster):
-            cluster.run(clerk.put(key, VALUE))
-            cluster.pass_time(0.1)
+        keys = fill(cluster)
+        for first in range(0, len(keys), 50):
+            cluster.run(gather([clerk.put(key, VALUE, timeout=120) for key in keys[first : first + 50]]), 300)
         assert volume.lowest_free_bytes > 4 * MIB
 
 
+@pytest.mark.slow
 def test_a_majority_of_the_disks_decides_and_a_small_store_needs_little_space(consensus):
     with limited_cluster(groups=1, members=3, consensus=consensus) as cluster:
         size, clerk = 1 << 40, cluster.clerk()
@@ -89,6 +94,7 @@ def test_a_majority_of_the_disks_decides_and_a_small_store_needs_little_space(co
         cluster.run(clerk.put("second", "v"))
 
 
+@pytest.mark.slow
 def test_shards_do_not_move_to_a_group_without_disk_space():
     with limited_cluster() as cluster:
         Volume(cluster, cluster.groups[101][0], 1 << 40, (1 << 40) - 20 * MIB)
@@ -98,6 +104,7 @@ def test_shards_do_not_move_to_a_group_without_disk_space():
             cluster.run(cluster.controller_clerk().leave([100]))
 
 
+@pytest.mark.slow
 def test_the_read_check_finds_the_shards_of_a_group_that_is_down():
     with limited_cluster() as cluster:
         clerk = cluster.clerk()

@@ -25,6 +25,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.checkpoints import Checkpoints
+from twisted_kv.replica.log.disk_pressure import DiskPressure
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.space_reclaimer import SpaceReclaimer
 from twisted_kv.replica.member_parts import MemberParts
@@ -106,6 +107,9 @@ class RunningMember:
             self._expiry_clock = ExpiryClock(replica, self._group, parts.clock)
             self._background.append(self._expiry_clock)
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
+            pressure = DiskPressure(parts, self._group, self.checkpoints, replica.check_write)
+            replica.check_write = pressure.check_write
+            self._background.append(pressure)
         self._raiser: LevelRaiser | None = None
         if parts.raises_level:
             self._raiser = LevelRaiser(

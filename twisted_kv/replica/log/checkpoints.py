@@ -61,6 +61,7 @@ class Checkpoints:
 
     Attributes:
         catch_up: must be told of the snapshots that are sent.
+        has_unfinished_merge: whether the last merge or compaction gave way to a checkpoint, or ran out of space.
     """
 
     def __init__(
@@ -86,9 +87,9 @@ class Checkpoints:
         self._last: tuple[int, int] = (0, 0)
         self._unwritten = Changes([], ChangedRows())
         self._checkpoint_positions: deque[tuple[int, int]] = deque()
-        self._kept_bytes = 0
+        self._kept_bytes = self._writing_bytes = 0
         self._busy: Deferred[None] | None = None
-        self._is_maintaining = False
+        self._is_maintaining = self.has_unfinished_merge = False
         self._next_snapshot: tuple[SnapshotSource, str] | None = None
         self._stopped = False
         self._disk_full_logged = False
@@ -105,8 +106,14 @@ class Checkpoints:
         return self._busy is not None
 
     @property
-    def _log_bytes_max(self) -> int:
+    def log_bytes_max(self) -> int:
+        """The number of applied bytes after which a checkpoint is due, or NEVER."""
         return self._disk_space.fit_log(self._configured_bytes_max)
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """The size of the applied entries that no finished checkpoint contains."""
+        return self._bytes + self._writing_bytes
 
     @property
     def fetched_bytes(self) -> int:
@@ -126,7 +133,7 @@ class Checkpoints:
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
         """Count the size of applied entries, and start a checkpoint when it is due."""
         self._last = (entries[-1].index, entries[-1].term)
-        if self._log_bytes_max == NEVER:
+        if self.log_bytes_max == NEVER:
             return
         size = 0
         for entry in entries:
@@ -134,7 +141,7 @@ class Checkpoints:
         self._bytes += size
         self.catch_up.applied_bytes += size
         self._disk_space.on_logged(size)
-        if self._bytes > self._log_bytes_max:
+        if self._bytes > self.log_bytes_max:
             self._begin_checkpoint()
 
     def install_snapshot(self, source: SnapshotSource, endpoint: str) -> None:
@@ -201,7 +208,7 @@ class Checkpoints:
         Returns:
             a Deferred that fires with False if it must be tried again: the disk is full, or the replica stops.
         """
-        if self._stopped or self._log_bytes_max == NEVER:
+        if self._stopped or self.log_bytes_max == NEVER:
             return succeed(not self._stopped)
         compacted: list[bool] = []
 
@@ -234,10 +241,13 @@ class Checkpoints:
     async def _write(self) -> bool:
         """Write a checkpoint and compact the log. Return False if the disk is full: the next one has the changes."""
         self._kept_bytes += self._bytes
-        self._bytes = 0
+        self._writing_bytes, self._bytes = self._bytes, 0
         begun = self._clock.seconds()
         try:
-            index, term = await self._write_all()
+            try:
+                index, term = await self._write_all()
+            finally:
+                self._writing_bytes = 0
             self._disk_full_logged = False
             self._written += 1
             self._written_rows, self._written_seconds = len(self._unwritten.rows), self._clock.seconds() - begun
@@ -263,7 +273,7 @@ class Checkpoints:
                     **self._log_fields,
                 )
             self._disk_full_logged = True
-            self._bytes += self._log_bytes_max // 2
+            self._bytes += self.log_bytes_max // 2
             return False
         return True
 
@@ -307,20 +317,22 @@ class Checkpoints:
     async def _compact_files(self, copies: Collection[tuple[int, int]], data_bytes: int) -> None:
         await self._carry_out(await self._data_disk.run(partial(self._data_store.compaction, copies)))
         # Otherwise a snapshot would cost a follower more than the entries that are kept for it.
-        if data_bytes < 2 * self._log_bytes_max:
+        if data_bytes < 2 * self.log_bytes_max:
             await deferLater(self._clock, FOLLOWERS_SECONDS)
             await self._drop_entries(spared=0)
             await self._log_disk.run(self._log_store.shrink)
 
     async def _carry_out(self, work: IMaintenance) -> None:
-        self._is_maintaining = True
-        bytes_max = self._bytes + max(0, self._log_bytes_max)
+        self._is_maintaining, self.has_unfinished_merge = True, False
+        bytes_max = self._bytes + max(0, self.log_bytes_max)
         try:
             while await self._data_disk.run(work.step):
                 if self._bytes > bytes_max:
                     work.end_soon()
+                    self.has_unfinished_merge = True
                 await self._next_turn()
         except (SaveRefused, CancelledError):
+            self.has_unfinished_merge = True
             self._abort(work)
             if self._stopped:
                 raise
@@ -332,14 +344,14 @@ class Checkpoints:
 
     def _pace(self) -> int:
         """Return how many times its usual size the next slice has."""
-        return min(PACE_MAX, 1 + PACE_PER_LOG * self._bytes // max(self._log_bytes_max, MIB))
+        return min(PACE_MAX, 1 + PACE_PER_LOG * self._bytes // max(self.log_bytes_max, MIB))
 
     async def _compact_log(self, index: int, term: int) -> None:
         """Compact the log up to the previous checkpoint; up to this one if too much would be kept otherwise."""
-        if self._log_bytes_max == NEVER and not self._checkpoint_positions:
+        if self.log_bytes_max == NEVER and not self._checkpoint_positions:
             return  # the checkpoint was for a backup: the log is never compacted
         self._checkpoint_positions.append((index, term))
-        if self._kept_bytes > LOG_KEPT_TIMES_MAX * self._log_bytes_max:
+        if self._kept_bytes > LOG_KEPT_TIMES_MAX * self.log_bytes_max:
             await self._next_turn()  # with an inline disk, the core has not yet advanced to this index
             await self._drop_entries(spared=0)
         elif len(self._checkpoint_positions) > 1:
@@ -393,7 +405,7 @@ class Checkpoints:
         if self._next_snapshot is not None:
             (source, endpoint), self._next_snapshot = self._next_snapshot, None
             self._run(self._install(source, endpoint))
-        elif self._log_bytes_max != NEVER and self._bytes > self._log_bytes_max:
+        elif self.log_bytes_max != NEVER and self._bytes > self.log_bytes_max:
             self._begin_checkpoint()
 
     def _wait_until_idle(self) -> Deferred[None]:
