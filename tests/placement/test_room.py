@@ -60,7 +60,7 @@ def test_no_group_leaves_if_the_others_cannot_hold_its_shards():
     [row] = cluster.rows.values()
     cluster.commit(replace(row, places=1))
     [note] = cluster.settle()
-    assert "would have 120 MiB of data, and its memory can hold 100 MiB" in note.text
+    assert "would have 120 MiB of data, and its disks and its memory can hold 100 MiB" in note.text
     cluster.needs = dict.fromkeys(cluster.needs, MIB)
     assert cluster.settle() == [] and len(cluster.configuration.groups) == 1
 

@@ -100,7 +100,7 @@ def test_shards_do_not_move_to_a_group_without_disk_space():
         Volume(cluster, cluster.groups[101][0], 1 << 40, (1 << 40) - 20 * MIB)
         cluster.run(cluster.clerk().put(next(cluster.keys_in(100)), VALUE))
         cluster.pass_time(REPORT_SECONDS)
-        with pytest.raises(BadRequest, match="group 101 would have"):
+        with pytest.raises(BadRequest, match=r"group 101 would have .* its disks"):
             cluster.run(cluster.controller_clerk().leave([100]))
 
 

@@ -14,7 +14,7 @@ from twisted_kv.constants import MIB
 
 KEY_BYTES: Final = 250
 """Memory that a key needs beside its name and its value, if its server sends no estimate."""
-OVERFLOW_ADVICE: Final = "first delete keys, add a group, or give its servers more memory (--memory-max)"
+OVERFLOW_ADVICE: Final = "first delete keys, add a group, or give its servers more disk space or memory (--memory-max)"
 
 
 class GroupRoom(NamedTuple):
@@ -38,7 +38,7 @@ def find_overflow(before: Sequence[int], after: Sequence[int], rooms: Mapping[in
 
     >>> rooms = {1: GroupRoom(100 * MIB, {0: 60 * MIB}), 2: GroupRoom(100 * MIB, {1: 50 * MIB})}
     >>> find_overflow([1, 2], [1, 1], rooms)
-    'group 1 would have 110 MiB of data, and its memory can hold 100 MiB'
+    'group 1 would have 110 MiB of data, and its disks and its memory can hold 100 MiB'
     """
     # A shard that is still moving is in two groups, and the receiver has only a part of it.
     sizes = dict(sorted([need for room in rooms.values() for need in room.needs.items()]))
@@ -50,5 +50,7 @@ def find_overflow(before: Sequence[int], after: Sequence[int], rooms: Mapping[in
         # A group still has the shards that are moving away, so canceling these moves needs no memory.
         if capacity and totals[gid] > max(capacity, totals_before[gid], sum(needs.values())):
             has, holds = totals[gid] / MIB, capacity / MIB
-            return f"group {gid} would have {has:,.0f} MiB of data, and its memory can hold {holds:,.0f} MiB"
+            return (
+                f"group {gid} would have {has:,.0f} MiB of data, and its disks and its memory can hold {holds:,.0f} MiB"
+            )
     return ""
