@@ -32,6 +32,7 @@ from twisted_kv.replica.tasks import coordinator
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
+from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.key_shards import shard_of
@@ -528,12 +529,14 @@ def test_large_values_that_have_waited_for_a_lock_need_a_permit_again():
 
 
 @pytest.mark.parametrize("size", [100, 10_000])
-def test_a_put_that_waits_for_a_lock_soon_notices_a_broken_link(size):
+@pytest.mark.parametrize("silence", [1.0, 0.0], ids=["silent", "reset"])
+def test_a_put_that_waits_for_a_lock_soon_notices_a_broken_link(size, silence):
     with opened_bank(members=3) as bank:
         cluster, clerk = bank.cluster, bank.cluster.clerk("cut-off")
         cluster.pass_time(5)
         cluster.run(clerk.put(bank.ann, "10"))
         lock_ann(bank)
+        cluster._open_cluster.hub.set_conditions("cut-off", cluster.leader(100), Conditions(silence=silence))
         began, put = cluster.now, clerk.put(bank.ann, "1" * size, timeout=2.5)
         cluster.pass_time(0.1)
         cluster._open_cluster.hub.partition(["cut-off"], [cluster.leader(100)])
