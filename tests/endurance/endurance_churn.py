@@ -15,8 +15,9 @@ from twisted_kv.admin.passwords import salted_verifier
 from twisted_kv.blocking import Clerk, ControllerClerk
 
 EXPIRING_PREFIX = "expiring:"
-COLLECTION = {f"field{number}": "x" * 1000 for number in range(200)}
-"""Large enough for pages, which have no time to live."""
+COLLECTION = {f"field{number}": "x" * 50 for number in range(200)}
+"""Large enough for pages, which have no time to live. A much larger one would displace the whole history that moves
+with its shard, so the watch of the run would resync."""
 WATCHES_PER_STEP = 20
 
 

@@ -248,7 +248,7 @@ def main(rate: float, fills: int, host_directory: str) -> None:
             "etcdctl": (etcd.lock, 10),
             "redis": (registers["redis"].step, 1),
             "celery": (send_task, 2),
-            "collection": (churn.expire_collection, 1),
+            "collection": (churn.expire_collection, 0.5),
             "scan": (churn.scan, 2),
             "new watches": (churn.watch, 4),
             "user": (churn.replace_user, 2),
