@@ -4,12 +4,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from tests.support.fake_access import fake_access
 from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.access import client_cache
+from twisted_kv.etcd.members import MemberList, Registration
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.server_clients import ServerClients
@@ -27,8 +29,11 @@ class FakeServer:
         self.events.append("listen")
         return succeed(None) if self.error is None else fail(self.error)
 
-    def connect(self, clerk_of: Any, admin_of: Any) -> None:
-        self.clerk_of, self.admin_of = clerk_of, admin_of
+    def connect(self, clerk_of: Any, admin_of: Any, members: Any) -> None:
+        self.clerk_of, self.admin_of, self.members = clerk_of, admin_of, members
+
+    def getHost(self) -> IPv4Address:
+        return IPv4Address("TCP", "0.0.0.0", 2379)
 
     def disconnect(self) -> None:
         self.events.append("disconnect")
@@ -38,11 +43,13 @@ class FakeServer:
         return succeed(None)
 
 
-def connected(path: Path, server: FakeServer, kind: Any = "group", security: Any = None) -> EtcdSetup:
+def connected(
+    path: Path, server: FakeServer, kind: Any = "group", security: Any = None, own: str | None = None
+) -> EtcdSetup:
     settings = Settings(kind, path, "tcp:0", etcd="tcp:0")
     setup = EtcdSetup(settings, Clock(), security, fake_access(Clock(), has_tls=False))
     setup.server = server  # type: ignore[assignment]
-    setup.connect(ServerClients(Clock(), ScriptedNetwork(), lambda: ("tcp:c:1",)), None)  # type: ignore[arg-type]
+    setup.connect(ServerClients(Clock(), ScriptedNetwork(), lambda: ("tcp:c:1",)), own)  # type: ignore[arg-type]
     return setup
 
 
@@ -84,9 +91,23 @@ def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeyp
     setup.close()
 
 
-def test_several_listeners_start_and_stop_together() -> None:
+def test_listeners_on_all_interfaces_register_the_names_of_their_servers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registered: dict[str, Registration] = {}
+    monkeypatch.setattr(MemberList, "register", lambda members, own, _: registered.update({members.name: own}))
+    for own, security in ((None, None), ("tcp:kv1:7000", None), ("tls:kv2:7000", object()), ("tcp:[::1]:7000", None)):
+        connected(tmp_path, FakeServer([]), "group", security, own)
+    assert [*registered.values()] == [
+        Registration("http://kv1:2379", "kv1"),
+        Registration("https://kv2:2379", "kv2"),
+        Registration("http://[::1]:2379"),
+    ]
+
+
+def test_several_listeners_start_and_stop_together(tmp_path: Path) -> None:
     events: list[str] = []
-    listeners = CommonSetup.__new__(CommonSetup)
+    listeners = CommonSetup(Settings("group", tmp_path, "tcp:0"), Clock(), lambda failure: None)
     listeners.web = FakeServer(events, OSError("in use"))
     listeners.front_ends = [FakeServer(events), FakeServer(events)]
     failures: list[Any] = []
