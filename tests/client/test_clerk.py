@@ -77,7 +77,7 @@ def test_a_subclass_may_override_each_step_of_a_call(cluster: FakeCluster):
     used.clear()
     cluster.result(clerk.get_many(["k"]))
     assert set(used) == {"get", "begin", "_check", "route"}
-    clerk.router.due_jobs._unreadable.add("queue/{name}/")  # this cluster executes no transactions
+    clerk.router.due_jobs._unreadable["queue/{name}/"] = None  # this cluster executes no transactions
     for name, call in (
         ("entry", lambda: clerk.update("k", str)),
         ("lease", clerk.lock("name").acquire),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import sys
 from contextlib import closing
@@ -69,6 +70,13 @@ def test_other_ends_do_not_count(how):
 def test_nobody_is_told_to_move_a_directory_of_a_host(words):
     error = ended(1, words=words).state.error
     assert "away" not in error and error.endswith("twisted-kv host replace group-1-2")
+
+
+def test_a_server_receives_a_path_that_the_locale_cannot_decode():
+    clock, options = Clock(), {"data": "d\udcc3\udca4ta", "listen": ""}
+    clock.spawnProcess = Mock()
+    _ServerProcess(ServerRow(1, 2, 2), clock, Mock()).update(options)
+    assert json.loads(clock.spawnProcess().write.call_args.args[0]) == options
 
 
 real = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has more than one address of loopback")

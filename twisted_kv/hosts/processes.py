@@ -8,6 +8,7 @@ and its state to a second pipe. An empty line asks for its metrics, which it wri
 
 from __future__ import annotations
 
+import json  # unlike msgspec, it accepts the surrogates in a path that the locale cannot decode
 import os
 import re
 import shutil
@@ -18,7 +19,6 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.error import ProcessDone, ProcessExitedAlready
 from twisted.internet.protocol import ProcessProtocol
@@ -219,7 +219,7 @@ class _ServerProcess(ProcessProtocol):
         elif options["listen"] != before["listen"]:
             self.stop()
         elif options != before and self._process is not None:
-            self._process.write(msgspec.json.encode(options) + b"\n")
+            self._process.write(json.dumps(options).encode() + b"\n")
 
     def check(self, is_paused: bool) -> None:
         self._silent_checks += 1
@@ -255,7 +255,7 @@ class _ServerProcess(ProcessProtocol):
         except OSError as error:  # no memory, or too many processes
             self._on_ended(str(error))
         else:
-            self._process.write(msgspec.json.encode(self._options) + b"\n")
+            self._process.write(json.dumps(self._options).encode() + b"\n")
 
     def _signal(self, process: Any, name: str) -> None:
         with suppress(ProcessExitedAlready):
@@ -265,11 +265,11 @@ class _ServerProcess(ProcessProtocol):
         *lines, self._unread[childFD] = (self._unread.get(childFD, b"") + data).split(b"\n")
         for line in [each.decode(errors="replace") for each in lines]:
             if childFD == METRICS_FD:
-                self._scraped.happen(msgspec.json.decode(line).encode())
+                self._scraped.happen(json.loads(line).encode())
             elif childFD != REPORT_FD:
                 self._last_words = line
             elif line.startswith("{"):
-                self._pass_on(msgspec.json.decode(line))
+                self._pass_on(json.loads(line))
             elif line.startswith(PROBLEM_PREFIX):
                 self._reported_problem = line.removeprefix(PROBLEM_PREFIX)
             elif line == DIFFERS_LINE:
