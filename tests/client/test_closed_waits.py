@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -66,3 +67,16 @@ def test_a_wait_has_ended_when_its_clerk_is_closed(
     cluster.run(clerk.close())
     cluster.heal()
     assert {kind: ended.get(kind) for kind in waiting} == dict.fromkeys(waiting, Closed)
+
+
+@pytest.mark.slow
+def test_a_watch_can_be_closed_after_the_garbage_collector_has_closed_its_request() -> None:
+    """The coroutines of a discarded Clerk are closed in any order, and one that waits for a lock closes its watch."""
+    with SimulatedCluster() as cluster:
+        watch = cluster.clerk().watch("k")
+        cluster.run(watch.started)
+        cluster.pass_time(1)
+        for waiting in watch._waits.values():
+            waiting.request._polling.close()
+        watch.close()
+        gc.collect()  # an unhandled error is logged only now

@@ -236,6 +236,7 @@ class _Request:
         # While it is under way.
         self._ranges: Sequence[KeyRange] = ()
         self._page: Deferred[ChangesPage] | None = None
+        self._polling: Any = None  # the coroutine behind ``_page``
 
     @property
     def is_under_way(self) -> bool:
@@ -287,7 +288,8 @@ class _Request:
         """End the request, without an answer."""
         self._owner.forget(self)
         page, self._page = self._page, None
-        if page is not None:
+        # The garbage collector closes the coroutines of a discarded Clerk in any order, and a closed one cannot resume.
+        if page is not None and self._polling.cr_frame is not None:
             page.cancel()
         self._timer.stop()
 
@@ -309,8 +311,8 @@ class _Request:
         # A live dictionary waits to learn that a revision is complete, also if no further change concerns it.
         is_urgent = _is_within_revision(self.positions) and self.positions != self._asked
         self._asked, seconds = self.positions, AT_ONCE_SECONDS if is_urgent else owner.held_seconds()
-        page = next_changes(owner.router, owner.clock, bounds, positions, needed, seconds, expectation)
-        self._page = ensureDeferred(page)
+        self._polling = next_changes(owner.router, owner.clock, bounds, positions, needed, seconds, expectation)
+        self._page = ensureDeferred(self._polling)
         self._page.addCallbacks(self._on_page, self._on_failed)
 
     def _on_failed(self, failure: Failure) -> None:
