@@ -368,7 +368,9 @@ class Model:
         if is_rescue and self.scenario.has_losses:
             has_session = self.without == "rescue-drops-sessions" and received.phase != ""
             is_kept = self.without == "rescue-drops-open-transactions" if data.transaction == "open" else has_session
-            data = Data(max(state.floor, GAP * (pulling.num + 1)), data.transaction * is_kept, has_session)
+            data = Data(
+                max(state.floor, GAP * (pulling.num + 1), data.revision), data.transaction * is_kept, has_session
+            )
         data = data._replace(revision=data.revision + self.scenario.has_losses)
         assert data.revision > state.highest or not self.scenario.has_losses, "a revision is used again"
         after = with_copy(state, gid, pulling, phase="serving", other=None, version=received.version + 1, data=data)

@@ -89,6 +89,9 @@ class FakeMachine:
     def find_blocking(self, following, mine):
         return [(task.shard, task.num) for task in self.tasks() if isinstance(task, Pull | HandOver)]
 
+    def revision_of_copy(self, shard, num):
+        return 0
+
     def highest_revision(self):
         return 0
 

@@ -13,6 +13,7 @@ from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.state_machine.controller.moves import Moves
 
 pytestmark = pytest.mark.slow
 SOURCE, HEALTHY, LOST = 100, 101, 102
@@ -84,6 +85,25 @@ def test_revisions_continue_although_the_only_group_is_lost(store, reports):
     lose(store, SOURCE)
     store.join(HEALTHY)
     assert write(store, "key") > again > before > RESTORED
+
+
+def test_a_shard_that_is_rescued_twice_after_one_loss_repeats_no_revision(store, monkeypatch):
+    """It was to return to the lost group, in a move that cannot be canceled."""
+    monkeypatch.setattr(Moves, "is_open", lambda *_: False)
+    shard = store.join(SOURCE, HEALTHY, LOST).shards.index(LOST)
+    store.wait(1)
+    store.cluster.lose_group(LOST)
+    store.partition(HEALTHY, 0)
+    store.move(shard, SOURCE)
+    store.wait(1)
+    store.move(shard, LOST)
+    store.move(shard, HEALTHY)
+    store.abandon(LOST)
+    store.wait_until(lambda: shard in store.machine(SOURCE).serving)
+    before = store.machine(SOURCE).revisions([shard])
+    store.cluster.hub.heal()
+    store.wait_until(lambda: shard in store.machine(HEALTHY).serving)
+    assert store.machine(HEALTHY).revisions([shard]) > before
 
 
 def test_revisions_continue_under_older_controllers(tmp_path, monkeypatch):

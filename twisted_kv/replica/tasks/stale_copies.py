@@ -25,8 +25,8 @@ from twisted_kv.state_machine.session_rows import COUNTERS
 from twisted_kv.state_machine.sessions import COUNTER_ROW
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE
 
-RESTORED_GAP: Final = 1 << 34
-"""More than the changes of a shard since a restore, yet small enough to be added once for each shard."""
+SMALL_GAP: Final = 1 << 34
+"""More than a shard's changes and sessions since its last jump, yet small enough to be added once for each shard."""
 
 
 class StaleCopies:
@@ -51,12 +51,12 @@ class StaleCopies:
     async def _find_floor(self, task: Pull, runs: list[Run]) -> int:
         """Return a number above all revisions and sessions that the lost servers can have used."""
         recorded, usual = (await self._configuration(-1, 0)).revision_floor, (task.num + 1) << COPY_BITS
-        if recorded:
-            return max(recorded, usual)
-        # Older controllers record no restores. But a restore has raised all shards, probably also some of this group.
         sent = [int(decode_run(run).values[REVISION_ROW] or 0) for run in runs if run.space == REVISION_SPACE]
-        highest = max([self._machine.highest_revision(), *sent])
-        return usual if highest < usual + RESTORED_GAP else highest + RESTORED_GAP
+        # The copy may have been rescued after the same loss, and then has already used the recorded floor.
+        known = max([self._machine.revision_of_copy(task.shard, task.num), *sent])
+        if not recorded and (highest := self._machine.highest_revision()) >= usual + SMALL_GAP:
+            known = max(known, highest)  # older controllers record no restores, but a restore has raised all shards
+        return max(recorded, usual, known + SMALL_GAP)
 
 
 def _without_retries(run: Run) -> Iterator[Run]:

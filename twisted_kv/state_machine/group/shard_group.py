@@ -457,6 +457,11 @@ class GroupMachine:
         complete = {copy.shard: copy.num for copy in self.shard_table if not isinstance(copy.state, Pulling)}
         return {(shard, num) for shard, num in complete.items() if sources[shard] is not None and shard not in kept}
 
+    def revision_of_copy(self, shard: int, num: int) -> int:
+        """Return the revision of a copy in any phase; 0 if there is no such copy."""
+        copy = self.shard_table.find(shard, num)
+        return 0 if copy is None else copy.contents.keys.revision
+
     def highest_revision(self) -> int:
         """Return the highest revision of any copy; 0 if there is none."""
         return max([copy.contents.keys.revision for copy in self.shard_table], default=0)
