@@ -16,7 +16,7 @@ async def advertised_host(reactor: Any, name: str, interface: str) -> str:
     """
     if interface in ("0.0.0.0", "::"):
         return name
-    addresses = await deferToThreadPool(reactor, reactor.getThreadPool(), _addresses_of, name)
+    addresses = await deferToThreadPool(reactor, reactor.getThreadPool(), lambda: _addresses_of(name))
     return name if interface in addresses else interface
 
 

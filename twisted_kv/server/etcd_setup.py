@@ -46,8 +46,7 @@ class EtcdSetup:
         self._caches = [clerks, admins]
         bound = self.server.getHost()
         # Listeners on different machines are often bound to the same address.
-        name = str(bound) if own_endpoint is None else f"{own_endpoint} {bound}"
-        self._members = members = MemberList(self._reactor, self._space, name)
+        self._members = members = MemberList(self._reactor, self._space, own_endpoint or str(bound))
         self.server.connect(clerks.client, admins.client if self._changes_users else None, members)
         if own_endpoint is not None and hasattr(bound, "port"):
             self._tasks.start(self._register(members, clients, host_name_in(own_endpoint), bound))
