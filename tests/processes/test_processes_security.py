@@ -182,7 +182,7 @@ async def test_plaintext_and_old_tls_versions_are_refused(harness):
 
 
 @process_test
-async def test_invalid_server_certificates_are_refused(harness, logged_errors):
+async def test_invalid_server_certificates_are_refused(harness):
     """A Clerk sends nothing to a false server: self-signed, for another host, with a client's certificate, or of
     another cluster."""
     us, theirs = Identity(LABEL, "controller", "1"), Identity("test", "controller", "1")
@@ -246,8 +246,6 @@ async def test_invalid_server_certificates_are_refused(harness, logged_errors):
     for description, error_text, impostor in zip(impostors, texts, impostors.values(), strict=True):
         assert impostor[-1] in error_text, description
     assert received == []
-    # Twisted logs an error for a certificate without a host name.
-    logged_errors[:] = [event for event in logged_errors if event["log_format"] != "while verifying certificate"]
 
 
 # ── internal calls ─────────────────────────────────────────────────────────────────────────────────

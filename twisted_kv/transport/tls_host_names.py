@@ -14,7 +14,7 @@ from typing import Any
 
 from cryptography import x509
 from OpenSSL.crypto import X509
-from OpenSSL.SSL import VERIFY_FAIL_IF_NO_PEER_CERT, VERIFY_PEER, Connection
+from OpenSSL.SSL import VERIFY_FAIL_IF_NO_PEER_CERT, VERIFY_PEER, Connection, X509VerificationCodes
 from service_identity.exceptions import CertificateError, VerificationError
 from service_identity.hazmat import DNS_ID, DNSPattern, IPAddress_ID, IPAddressPattern, verify_service_identity
 from twisted.internet.abstract import isIPAddress, isIPv6Address
@@ -59,7 +59,8 @@ class HostCheckingEndpoint:
 
     def _verify(self, pending: list[Any], _: Connection, certificate: X509, code: int, depth: int, ok: int) -> bool:
         """OpenSSL calls this for each certificate of the chain, and last for the server's own."""
-        if depth:
+        # OpenSSL's own errors take precedence, except for a client's certificate, which names no hosts.
+        if depth or not (ok or code == X509VerificationCodes.ERR_INVALID_PURPOSE):
             return bool(ok)
         tls = pending.pop() if pending else None  # a reference cycle would delay freeing the connection
         with suppress(Exception):
