@@ -28,6 +28,7 @@ from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import HostDirectory, InitRequest
 from twisted_kv.hosts.messages import Assignment
 from twisted_kv.hosts.supervisor import HostRecord
+from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
 from twisted_kv.simulation.runner import campaign
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings, ServerRow
 from twisted_kv.state_machine.members import MEMBERSHIP_FACT, Membership, formed_members
@@ -104,6 +105,19 @@ def test_directories_that_a_recovery_has_left_out_are_never_deleted(tmp_path, cu
     directory.delete_kept()
     directory.empty_trash()
     assert len([*tmp_path.glob("*.kept/log.sqlite3")]) == 3 * is_kept and directory.find_replicas() == []
+
+
+def test_a_directory_that_a_recovery_has_left_out_is_kept_even_if_it_cannot_be_opened(tmp_path):
+    directory = HostDirectory(tmp_path)
+    with closing(open_directory(str(tmp_path / SERVER.name), synchronous="OFF", ballast_bytes=0)) as locked:
+        locked.log.bind({EXCLUDED_FACT: "recovered"})
+        directory.delete_server(SERVER)
+    make_replica(tmp_path / SERVER.name)
+    directory.mark_differed(SERVER)
+    directory.delete_server(SERVER)
+    assert len(directory.kept_paths()) == 2
+    directory.delete_kept()
+    assert directory.kept_paths() == [tmp_path / "group-1-2.kept"]
 
 
 def test_the_files_of_an_interrupted_backup_are_deleted(tmp_path):

@@ -14,8 +14,9 @@ import os
 import re
 import secrets
 import shutil
+import time
 from collections.abc import Collection, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
@@ -32,9 +33,11 @@ from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS, read_membership
 from twisted_kv.storage.directory import delete_directory, lock_directory, open_directory, refuse_world_writable
+from twisted_kv.storage.errors import Damaged
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.nested_stores import holds_replica
-from twisted_kv.storage.read_only import process_with_lock
+from twisted_kv.storage.read_only import TookTooLong, open_read_only, process_with_lock
+from twisted_kv.storage.schema import LOG
 
 T = TypeVar("T")
 
@@ -47,6 +50,8 @@ KEPT_SUFFIX: Final = ".kept"
 EXCLUDED_FILE: Final = "excluded"
 """Marks a kept directory whose group was recovered without it. Only the operator deletes such a directory."""
 SERVER_NAME: Final = r"(controller|group-\d+)-\d+"
+READ_SECONDS: Final = 10.0
+_KEPT_NAME: Final = re.compile(rf"{SERVER_NAME}(\.[0-9a-f]{{8}})?\{KEPT_SUFFIX}")
 _TRASH_NAME: Final = re.compile(rf"{SERVER_NAME}\.[0-9a-f]{{8}}\{TRASH_SUFFIX}")
 _STAGING_NAME: Final = re.compile(r"backup\.[0-9a-f]{8}\.unfinished")
 START_ADVICE: Final = "start one with twistd -n kv-host --data DIR, and name the same directory here"
@@ -218,39 +223,51 @@ class HostDirectory:
 
     def _is_excluded(self, server: ServerRow) -> bool:
         """Return whether a group was recovered without this server, which may have the only copy of some writes."""
+        log_file = self.path / server.name / LOG.file
         try:
-            with closing(open_directory(str(self.path / server.name), create=False, ballast_bytes=0)) as directory:
-                facts = directory.log.identity()
+            if not log_file.exists():
+                return False
+            # This needs no lock, no free space and no intact data file.
+            with open_read_only(str(log_file), True, time.monotonic, READ_SECONDS) as connection:
+                facts = dict(connection.execute("SELECT name, value FROM identity"))
             stored, record = read_membership(facts), self.load()
-        except (StartRefused, Malformed, OSError):  # it is missing or damaged
+        except (Damaged, Malformed):
             return False
+        except (StartRefused, TookTooLong, OSError):
+            return True
         current = record.assignment.identities.get(server.gid, "") if record is not None else ""
         return bool(facts.get(EXCLUDED_FACT)) or (stored is not None and current not in ("", stored.members.identity))
 
     def _keep_excluded(self, path: Path) -> None:
-        kept = path.with_suffix(KEPT_SUFFIX)
-        try:
+        name = path.name
+        with suppress(OSError):  # a mount point stays where it is
             (path / EXCLUDED_FILE).touch()
-            # A recovered group can use the same node number again.
-            path = path.rename(path.with_suffix(f".{secrets.token_hex(4)}{KEPT_SUFFIX}") if kept.exists() else kept)
-            sync_directory(self.path)
-        except OSError:  # a mount point, which stays where it is
-            pass
+            path = self._rename_to_kept(path)
         text = "{server} may have writes that its recovered group lacks, so its directory is kept in {path}"
-        self.log.warn(text, event="directory_kept", server=kept.stem, path=str(path))
+        self.log.warn(text, event="directory_kept", server=name, path=str(path))
 
     def _keep(self, path: Path) -> None:
         if path.exists():
             self.delete_kept()
-            kept = path.rename(path.with_suffix(KEPT_SUFFIX))
-            sync_directory(self.path)
+            kept = self._rename_to_kept(path)
             text = "The data of {server} has differed from that of its group, and is kept in {path}"
             self.log.warn(text, event="directory_kept", server=path.name, path=str(kept))
 
+    def _rename_to_kept(self, path: Path) -> Path:
+        kept = path.with_suffix(KEPT_SUFFIX)
+        # A recovered group can use the same node number again.
+        kept = path.rename(path.with_suffix(f".{secrets.token_hex(4)}{KEPT_SUFFIX}") if kept.exists() else kept)
+        sync_directory(self.path)
+        return kept
+
+    def kept_paths(self) -> list[Path]:
+        """Return the directories of servers that were kept instead of deleted."""
+        return sorted([path for path in self.path.iterdir() if _KEPT_NAME.fullmatch(path.name)])
+
     def delete_kept(self) -> None:
         """Delete the directory that was kept because its data differed. This blocks."""
-        for path in self.path.glob(f"*{KEPT_SUFFIX}"):
-            if re.fullmatch(SERVER_NAME, path.stem) and not (path / EXCLUDED_FILE).exists():
+        for path in self.kept_paths():
+            if not (path / EXCLUDED_FILE).exists():
                 self._delete(path)
 
     def empty_trash(self) -> None:

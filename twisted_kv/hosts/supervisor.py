@@ -382,7 +382,7 @@ class Supervisor:
 
     def _on_deleted(self, _: None, server: ServerRow) -> None:
         self._deleted[server.id] = True
-        self.log.info("{server} is no longer needed, and was deleted", event="server_deleted", server=server.name)
+        self.log.info("{server} is no longer needed, and was removed", event="server_deleted", server=server.name)
 
     def _is_busy(self) -> bool:
         return not all(self._deleted.values()) or any(

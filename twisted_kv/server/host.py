@@ -154,7 +154,9 @@ class HostServer:
         if certificates is not None:
             certificates.delete()
         text = "This host was removed from its cluster, and has deleted its data. The machine may be switched off"
-        self.log.info(text, event="host_removed")
+        if kept := self._directory.kept_paths():
+            text = "This host was removed from its cluster. It has kept {paths}, which may have writes that were lost"
+        self.log.info(text, event="host_removed", paths=", ".join(map(str, kept)))
         self._reactor.stop()
 
     async def _become_member(self) -> Supervisor:
