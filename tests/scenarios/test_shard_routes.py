@@ -115,6 +115,21 @@ def test_the_source_stays_reachable(tmp_path, prepare, shards):
         assert shard in store.machine(SOURCE).serving
 
 
+def test_a_coordinator_with_an_old_configuration_follows_the_hints_to_the_source(tmp_path):
+    with joining_groups(tmp_path, [HOME, SOURCE, DESTINATION, 103]) as store:
+        owners = store.join(HOME, SOURCE, DESTINATION, 103).shards
+        shard = owners.index(103)
+        store.wait(3)
+        store.partition(HOME, 0)
+        store.partition(SOURCE, DESTINATION)
+        for gid in (SOURCE, DESTINATION):
+            store.wait(3)
+            store.move(shard, gid)
+        store.wait(3)
+        steps = [Increment(store.key(owners.index(HOME))), Increment(store.key(shard))]
+        assert store.run(store.cluster.clerk("clerk").transact((), steps)).succeeded
+
+
 def test_a_transaction_on_untagged_keys_of_one_shard_reaches_the_source(tmp_path):
     with joining_groups(tmp_path, [HOME, SOURCE, DESTINATION]) as store:
         shard = without_configuration(store)

@@ -38,8 +38,13 @@ def source_addresses(configuration: Configuration, shard: int) -> list[Address]:
 def sources_to_ask(configuration: Configuration, shards: Iterable[int]) -> dict[Address, list[int]]:
     """Return the addresses that may still serve some of these shards for their owners, with the shards of each."""
     found: dict[Address, list[int]] = {}
+    known: dict[tuple[int, int, int], list[Address]] = {}  # many shards move between the same two groups
     for shard in sorted(shards):
-        for address in source_addresses(configuration, shard):
+        if (source := configuration.sources[shard]) is None:
+            continue
+        if (move := (source.gid, source.joined, configuration.shards[shard])) not in known:
+            known[move] = source_addresses(configuration, shard)
+        for address in known[move]:
             found.setdefault(address, []).append(shard)
     return found
 

@@ -12,7 +12,6 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from twisted_kv.client.routing.leader_client import is_unconfigured
 from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_HELD_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
@@ -158,8 +157,9 @@ class StepSender:
         steps = tuple([step for step, _, _ in batch])
         command = CommitSteps(steps, self._machine.cluster, seconds, is_probe, explains=True, age=age)
         answer = await self._call(gid, command)
-        # A group without a configuration does not even know the number of shards.
-        outcomes = answer.outcomes if isinstance(answer, Outcomes) and not is_unconfigured(answer) else ()
+        outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
+        if all(type(each) is WrongGroup and each.num == 0 for each in outcomes):
+            outcomes = ()  # a group without a configuration does not even know the number of shards
         self.silent.discard(gid)
         if not outcomes:
             self.silent.add(gid)
@@ -200,6 +200,9 @@ class StepSender:
         self._hints.pop(answer.shard, None)
         if 0 <= answer.shard < len(configuration.shards):
             found = next_addresses(configuration, answer.shard, self._address_of(gid), answer)
+            # Until this group reaches the controllers, only other groups can name a later holder.
+            if answer.num > configuration.num and (named := address_of(configuration, answer.gid)):
+                found = [named]
             if hinted := min(map(self._name_of, found), key=self.silent.__contains__, default=0):
                 self._hints[answer.shard] = (hinted, configuration.num)
         if answer.num != self._configuration.num or not answer.gid:
