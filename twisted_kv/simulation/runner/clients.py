@@ -204,7 +204,10 @@ class RunClients:
         # Two wait, so that one of them can leave the queue before the other.
         for number in range(holders_max + 2):
             yield LockClient(self._context(f"holder-{number}"), "shared", resource)
-        records = JobRecords(partial(ProtectedResource, self._world.clock, 1, ahead * max(TTL_SECONDS)))
+        records = JobRecords(
+            partial(ProtectedResource, self._world.clock, 1, ahead * max(TTL_SECONDS)),
+            lambda: shard_of(SHARED_TAG, SHARDS) in model.rolled_back,
+        )
         for number in range(2):
             yield QueueClient(self._context(f"worker-{number}"), SHARED_TAG, LEASED_TAGS[1], records)
 

@@ -18,6 +18,7 @@ from twisted_kv.admin.lost_groups import find_lost_member
 from twisted_kv.admin.restore import announce_revision, raise_revisions
 from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.errors import CommandRefused, KVError
+from twisted_kv.replica.handlers.move_commits import COMMIT_SECONDS
 from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
 from twisted_kv.simulation.checkers.checkers import CALLS_RETURN, UNFROZEN_AVAILABLE
 from twisted_kv.simulation.checkers.history import CallHistory
@@ -128,7 +129,6 @@ class LostDestination:
         if is_restored:
             world.reach("destination lost after a restore")
         world.run_for(one_of(self._random, SERVING_SECONDS))
-        cluster.hub.heal()
 
     def _restore(self) -> bool:
         """In some runs, raise all revisions as ``twisted-kv restore`` does. Return whether that was attempted."""
@@ -179,7 +179,10 @@ class LostDestination:
         self._history.lose(lambda key: shard_of_key(key, cluster.shards) in lost, lambda call: True)
         for each in administrators:
             each.keeps_a_group = True
-        world.run_for(LAST_REQUEST_SECONDS)
+        # A source that was cut off may still be trying to commit a move.
+        seconds = LAST_REQUEST_SECONDS + (COMMIT_SECONDS if cluster.hub.cuts else 0.0)
+        cluster.hub.heal()
+        world.run_for(seconds)
         probes = [self._probe(shard) for shard in range(cluster.shards) if self._is_independent(shard)]
         self._wait_for([*probes, self._remove(one_of(self._random, REMOVAL_DELAYS))], REMOVAL_SECONDS_MAX)
         for each in administrators:

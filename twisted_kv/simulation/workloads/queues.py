@@ -40,12 +40,16 @@ ATTEMPTS_MAX: Final = (None, None, 2)
 class JobRecords:
     """What the workers of a queue have seen.
 
+    Args:
+        has_lost_writes: returns whether the queue's shard has lost writes, so that finished jobs can return.
+
     Attributes:
         resources: by the value of a job, which the job protects like a lock.
         finished: value of a finished job → the token of its last worker.
     """
 
-    def __init__(self, make_resource: Callable[[], ProtectedResource]) -> None:
+    def __init__(self, make_resource: Callable[[], ProtectedResource], has_lost_writes: Callable[[], bool]) -> None:
+        self.has_lost_writes = has_lost_writes
         self.resources: defaultdict[str, ProtectedResource] = defaultdict(self._make)
         self.finished: dict[str, int] = {}
         self.violations: list[str] = []
@@ -99,7 +103,7 @@ class QueueClient(ClerkOwner):
         job: Any = await self._for_a_while(clerk.queue(self._queue, ttl=ttl, attempts_max=attempts_max).next())
         if job.attempt > (attempts_max or inf):
             self.violations.append(f"the job {job.value} begins although it has used its {attempts_max} attempts")
-        if job.token > self._records.finished.get(job.value, inf):
+        if job.token > self._records.finished.get(job.value, inf) and not self._records.has_lost_writes():
             self.violations.append(f"the job {job.value} begins again after it was finished")
         resource = self._records.resources[job.value]
         resource.enter(job)
