@@ -183,6 +183,7 @@ def test_abandon_needs_a_confirmation(command_line, monkeypatch, options, typed,
     group, abandoned = GroupEntry(7, 1, ("tcp:a:1",)), []
     loss = lost_groups.ShardLosses(group, {}, {100: [1]}, {}, [2, 3])
     monkeypatch.setattr(lost_groups, "find_loss", lambda *_: succeed(loss))
+    monkeypatch.setattr(lost_groups, "overflow_warning", lambda *_: succeed(""))
     monkeypatch.setattr(groups, "abandon_group", lambda _, member, timeout: succeed(abandoned.append(member)))
     monkeypatch.setattr(sys, "stdin", io.StringIO(typed))
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)

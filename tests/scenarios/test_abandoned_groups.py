@@ -6,9 +6,10 @@ import pytest
 
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv import Increment, LockHeld, OutcomeUnknown
-from twisted_kv.admin.lost_groups import find_loss
+from twisted_kv.admin.lost_groups import find_loss, overflow_warning
 from twisted_kv.admin.restore import announce_revision, raise_revisions
 from twisted_kv.client.controller_clerk import query_group
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.replica import running_member
@@ -147,6 +148,21 @@ def test_a_transaction_that_the_lost_group_has_committed_does_not_run_again(stor
         store.run(transfer)
     assert store.run(reader.get_many([paying, paid])) == {paying: "0", paid: "5"}
     assert store.run(payer.transact((), [Increment(paying), Increment(paid)])).results == (1, 6)
+
+
+def test_a_frozen_copy_that_will_not_fit_is_announced(tmp_path):
+    with joining_groups(tmp_path, [SOURCE, HEALTHY, LOST], limits_memory=True) as store:
+        store.cluster.capacities.update(dict.fromkeys(store.cluster.groups[HEALTHY], 1 << 20))
+        store.join(SOURCE, HEALTHY, LOST)
+        clerk = store.cluster.clerk("clerk")
+        call_leader = LeaderPool(clerk.router.clock, clerk.router.random, clerk.router.network)
+        for shard in range(store.shards):
+            store.move(shard, SOURCE)
+        store.wait(3)
+        assert store.run(overflow_warning(store.admin, call_leader, LOST, 10)) == ""
+        store.run(clerk.put_many({store.key(shard): "x" * 1_000_000 for shard in range(store.shards)}))
+        store.cluster.lose_group(LOST)
+        assert f"group {HEALTHY} would have" in store.run(overflow_warning(store.admin, call_leader, LOST, 10))
 
 
 def test_a_retired_source_is_not_awaited(store):

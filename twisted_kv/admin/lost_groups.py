@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from twisted_kv.admin.group_changes import check_memory
 from twisted_kv.client.controller_clerk import ControllerClerk, claim_of, query_group
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.query import QUERY_SECONDS
 from twisted_kv.cluster_status.report import NO_MEMBER, ClusterReport, representative_member
-from twisted_kv.errors import CommandRefused
+from twisted_kv.errors import BadRequest, CommandRefused
+from twisted_kv.interfaces import LeaderCall
 from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, Leave
 
 
 class ShardLosses(NamedTuple):
@@ -35,7 +37,11 @@ class ShardLosses(NamedTuple):
     def lines(self) -> list[str]:
         """Return the consequences for people."""
         gid = self.group.gid
-        lines = [f"{_name(shards)}: still served by group {at}; nothing is lost" for at, shards in self.served.items()]
+        lines = [
+            f"{_name(shards)}: still served by group {at}; nothing is lost, but a write in flight can fail with "
+            "OutcomeUnknown"
+            for at, shards in self.served.items()
+        ]
         lines += [
             f"{_name(shards)}: the copy that group {at} has frozen will be served again. Any writes that group {gid} "
             "has acknowledged since then are LOST, including the locks that it has granted"
@@ -97,6 +103,16 @@ async def find_loss(
         if owner is not None:
             _classify(loss, report, shard, await source_of(shard, owner), silent)
     return loss
+
+
+async def overflow_warning(admin: ControllerClerk, call_leader: LeaderCall, gid: int, timeout: float) -> str:
+    """Return a warning if the copies that replace a lost group's shards do not fit in their new groups; else ""."""
+    newest = await admin.query(timeout=timeout)
+    try:
+        await check_memory(call_leader, newest, Leave((gid,)))
+    except BadRequest as error:
+        return f"warning: a frozen shard moves even if it does not fit, and {error.text}"
+    return ""
 
 
 async def find_lost_member(admin: ControllerClerk, newest: Configuration, gid: int, timeout: float) -> GroupEntry:

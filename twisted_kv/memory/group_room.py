@@ -1,7 +1,7 @@
 """Checks beforehand that a change of the configuration keeps the shards of each group within its memory.
 
-A group never receives a shard that does not fit (replica/tasks/memory_watch). The move would then wait until it is
-cancelled, so such a change is not made in the first place.
+A group does not begin to copy a shard that does not fit (replica/tasks/memory_watch). The move would then wait until it
+is cancelled, so such a change is not made in the first place.
 """
 
 from __future__ import annotations

@@ -211,6 +211,9 @@ async def abandon(options: ConnectionOptions, clients: CommandClients, gid: int,
     if not options.as_json:
         for line in loss.lines():
             render.write_line(line)
+    call_leader = LeaderPool(clients.reactor, Random(), clients.network)
+    if warning := await lost_groups.overflow_warning(clients.admin, call_leader, gid, timeout):
+        write_error(warning)
     is_confirmed = yes or (not options.as_json and ask_for(str(gid), "to abandon this group"))
     if is_confirmed:
         await abandon_group(clients.admin, loss.group, options.timeout or group_changes.CLAIM_SECONDS)
