@@ -29,8 +29,8 @@ LOSE_A_TASK = ("kill_host", "freeze_host", "freeze_lasting_host", "kill_clients"
 FAULT_MARGIN_SECONDS = 10
 MIB = 2**20
 MEMORY_MARGIN_MIB = 2
-SHORT_MEMORY_MARGIN_MIB = 6
-"""For a short run, whose caches are still filling."""
+SHORT_MEMORY_MARGIN_MIB = 10
+"""For a short run, whose caches and histories still grow by up to half of this per quarter."""
 
 
 @dataclass(frozen=True)

@@ -11,18 +11,21 @@ import time
 from contextlib import ExitStack
 from itertools import islice
 
-from twisted_kv.admin.passwords import salted_verifier
 from twisted_kv.blocking import Clerk, ControllerClerk
+from twisted_kv.redis.execution.caches import PAGE_BYTES_MAX
+from twisted_kv.transport import scram
 
 EXPIRING_PREFIX = "expiring:"
 COLLECTION = {f"field{number}": "x" * 50 for number in range(200)}
 """Large enough for pages, which have no time to live. A much larger one would displace the whole history that moves
 with its shard, so the watch of the run would resync."""
 WATCHES_PER_STEP = 20
+HASH_COST = 16
+"""The usual cost takes 16 MiB, which the heap keeps or returns unpredictably. That would hide a leak, or fake one."""
 
 
 class Churn:
-    """Each public method is the step of one client.
+    """Each public method but ``fill_page_cache`` is the step of one client.
 
     Args:
         login: the arguments of a Redis client for the first host.
@@ -31,6 +34,15 @@ class Churn:
     def __init__(self, clerk: Clerk, admin: ControllerClerk, login: dict[str, object]) -> None:
         self._clerk, self._admin, self._login = clerk, admin, login
         self._redis = self._connect()
+
+    def fill_page_cache(self) -> None:
+        """Fill the listener's cache of pages, which would otherwise grow for minutes. No watch may be open yet."""
+        fields = dict.fromkeys(COLLECTION, "x" * 1000)
+        for number in range(2 + PAGE_BYTES_MAX // (1000 * len(fields))):
+            key = f"{EXPIRING_PREFIX}filler{number}"
+            self._redis.pipeline().hset(key, mapping=fields).expire(key, 1).execute()
+        while next(self._clerk.keys(f"redis:{EXPIRING_PREFIX}"), None):
+            time.sleep(0.5)
 
     def expire_collection(self, number: int) -> None:
         """Write a collection that expires without being read again."""
@@ -57,7 +69,8 @@ class Churn:
     def replace_user(self, number: int) -> None:
         """Create a user who logs in and runs a new script, and remove that user."""
         name, password = f"guest{number}", secrets.token_hex(16)
-        self._admin.set_user(name, reads=["redis:"], verifier=salted_verifier(password))
+        verifier = scram.make_verifier(password, secrets.token_bytes(scram.SALT_BYTES), HASH_COST)
+        self._admin.set_user(name, reads=["redis:"], verifier=verifier)
         try:
             time.sleep(1)  # servers receive the user table in the background
             with self._connect(username=name, password=password) as redis:

@@ -225,8 +225,11 @@ def main(rate: float, fills: int, host_directory: str) -> None:
 
     controllers, credentials = read_access(host_directory)
     admin = ControllerClerk(controllers, credentials=credentials, timeout=LIMIT_SECONDS)
+    clerk, (host, port) = Clerk(timeout=LIMIT_SECONDS), kv_hosts.HOSTS[0]
+    churn = Churn(clerk, admin, {"host": host, "port": port, **kv_hosts.DISCOVERY})
+    insist(churn.fill_page_cache)
     # The watch also makes all shards keep their histories throughout the run.
-    with admin, Clerk(timeout=LIMIT_SECONDS) as clerk, clerk.watch(WatchedKeys.PREFIX) as watch:
+    with admin, clerk, clerk.watch(WatchedKeys.PREFIX) as watch:
         watched = WatchedKeys(watch, clerk.put)
         etcd, redis = Etcd([address for address, _ in kv_hosts.HOSTS], kv_hosts.PASSWORD), kv_hosts.connect()
         registers = {
@@ -237,8 +240,6 @@ def main(rate: float, fills: int, host_directory: str) -> None:
         accounts, stopping = Accounts(clerk), threading.Event()
         for name in ["native"] * fills + ["etcd", "redis"]:
             insist(partial(registers[name].fill, 50 if name == "native" else 1))
-        host, port = kv_hosts.HOSTS[0]
-        churn = Churn(clerk, admin, {"host": host, "port": port, **kv_hosts.DISCOVERY})
         steps = {
             "native": (registers["native"].step, 0.2),
             "transaction": (accounts.step, 2),

@@ -93,7 +93,7 @@ def test_each_damage_is_the_only_problem(expected):
 
 def test_a_short_run_notices_a_large_leak():
     records = sound_run()
-    in_server("memory", lambda _: 87 * MIB)(records)
+    in_server("memory", lambda _: 91 * MIB)(records)
     assert judge(records, with_levels=False)[1] == [f"not level: memory of {SERVER}, MiB"]
 
 
