@@ -18,6 +18,7 @@ from twisted_kv.access.broker import LOGIN_FAILED, REFUSALS_AT_ONCE, Authenticat
 from twisted_kv.access.login_throttle import LOGINS_AT_ONCE
 from twisted_kv.credentials import LOGIN, PROVE
 from twisted_kv.errors import BadRequest, NotAuthorized, Overloaded, Unavailable
+from twisted_kv.scheduling.backoff import REJECTED_PASSWORD
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.move_commands import DROPS, Drop
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users
@@ -384,30 +385,73 @@ def test_a_passed_on_request_counts_for_the_limit_of_its_user_at_the_leader(serv
     assert isinstance(ANSWERS.decode(pass_on(server, bob, "kv_read", READ)), Busy)
 
 
+class PasswordClient:
+    """Logs in as bob, and counts the proofs that it sends."""
+
+    def __init__(self, server: AuthServer, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(scram, "COST_MIN", COST)
+        self.server, self.proofs = server, 0
+        self.login = PasswordLogin("bob", Password(SECRET, ""), False, lambda: None, server.clock.seconds, os.urandom)
+
+    def is_accepted(self, peer: str = "") -> bool:
+        client: Any = self.server.connect()
+
+        def call(name: str, *arguments: Any) -> Any:
+            self.proofs += name == PROVE
+            return maybeDeferred(client.plain_function(name), *arguments)
+
+        logged_in = self.login.log_in(call, SimpleNamespace(getPeer=lambda: peer))
+        logged_in.addErrback(lambda failure: failure.trap(NotAuthorized))
+        return bool(client.is_authenticated)
+
+
+def user_with(name: str, secret: str, salt: bytes = SALT) -> User:
+    return User(name, verifier=scram.make_verifier(secret, salt, COST))
+
+
 @pytest.mark.parametrize("has_worked", [False, True])
 def test_a_restored_password_is_accepted_without_backoff(
     server: AuthServer, monkeypatch: pytest.MonkeyPatch, has_worked: bool
 ) -> None:
     """A generated password keeps the salt, so the salt does not show the change."""
-    monkeypatch.setattr(scram, "COST_MIN", COST)
-    login = PasswordLogin("bob", Password(SECRET, ""), False, lambda: None, server.clock.seconds, os.urandom)
-    names: list[str] = []
-
-    def is_accepted() -> bool:
-        client: Any = server.connect()
-
-        def call(name: str, *arguments: Any) -> Any:
-            names.append(name)
-            return maybeDeferred(client.plain_function(name), *arguments)
-
-        login.log_in(call, SimpleNamespace(getPeer=str)).addErrback(lambda failure: failure.trap(NotAuthorized))
-        return bool(client.is_authenticated)
-
-    assert not has_worked or is_accepted()
-    server.users = Users(2, (User("bob", verifier=scram.make_verifier("mistake", SALT, COST)),))
+    client = PasswordClient(server, monkeypatch)
+    assert not has_worked or client.is_accepted()
+    server.users = Users(2, (user_with("bob", "mistake"),))
     for _ in range(100):
         server.clock.advance(1)
-        assert not is_accepted()
-    assert names.count(PROVE) <= 8
+        assert not client.is_accepted()
+    assert client.proofs <= 8
     server.users = Users(3, (BOB,))
-    assert is_accepted()
+    assert client.is_accepted()
+
+
+def test_a_rotation_does_not_show_which_users_exist(server: AuthServer) -> None:
+    def fixed_parts(name: str) -> tuple[bytes, bytes]:
+        client: Any = server.connect()
+        nonce, salt, _ = client.plain_function(LOGIN)(name, b"nonce")
+        return nonce[scram.NONCE_BYTES :], salt
+
+    before = {name: fixed_parts(name) for name in ("bob", "dave", "nobody")}
+    server.users = Users(2, (user_with("bob", "rotated"), DAVE))
+    assert {fixed_parts(name) == parts for name, parts in before.items()} == {False}
+
+
+def test_other_users_do_not_end_the_backoff_of_a_replaced_password(
+    server: AuthServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each proof would count as a guess, and lock out the programs that have the new password."""
+    client = PasswordClient(server, monkeypatch)
+    assert client.is_accepted()
+    for number in range(10):
+        server.users = Users(2 + number, (user_with("bob", "chosen", b"t" * 16), user_with("dave", str(number))))
+        assert not client.is_accepted()
+    assert client.proofs == 2
+
+
+def test_rejections_by_former_servers_are_forgotten(server: AuthServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = PasswordClient(server, monkeypatch)
+    server.users = Users(2, (user_with("bob", "other"),))
+    for number in range(20):
+        server.clock.advance(REJECTED_PASSWORD.longest / 2)
+        assert not client.is_accepted(f"server {number}")
+    assert [peer for peer, _ in client.login._rejections] == ["server 17", "server 18", "server 19"]

@@ -225,7 +225,7 @@ class ConnectionPermissions:
         self._count_login(user)
         self._access.throttle.forgive(self._place, user)
         verifier = self._access.verifier_for(user)
-        own_nonce = os.urandom(scram.NONCE_BYTES) + self._access.password_tag(user)
+        own_nonce = os.urandom(scram.NONCE_BYTES) + self._access.password_tag()
         challenge = scram.Challenge(own_nonce, verifier.salt, verifier.cost)
         self._started_login = user, scram.proof_data(user, nonce, challenge, flag, binding), self._access.users()
         return challenge.nonce, challenge.salt, challenge.cost

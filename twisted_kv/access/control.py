@@ -147,13 +147,14 @@ class AccessControl:
         salt = hmac.digest(users.pepper or self._pepper, name.encode(), "sha256")[: scram.SALT_BYTES]
         return Verifier(salt, UNKNOWN_USER_COST, bytes(32), bytes(32))
 
-    def password_tag(self, name: str) -> bytes:
-        """Return the end of a challenge's nonce, which changes with the password (transport/password_login).
+    def password_tag(self) -> bytes:
+        """Return the end of a challenge's nonce, which changes with any user's password (transport/password_login).
 
-        It is keyed, so it cannot be used to test guesses. Like the salt, it also exists for unknown users.
+        It is keyed, so it cannot be used to test guesses. A tag for each name would change only if that user exists.
         """
-        text = name.encode() + b"\0" + self.verifier_for(name).stored_key
-        return hmac.digest(self.users().pepper or self._pepper, text, "sha256")[:PASSWORD_TAG_BYTES]
+        users = self.users()
+        keys = b"".join([user.verifier.stored_key for user in users.users if user.verifier is not None])
+        return hmac.digest(users.pepper or self._pepper, b"\0" + keys, "sha256")[:PASSWORD_TAG_BYTES]
 
     def check_proof(self, name: str, text: bytes, proof: bytes) -> Login | None:
         """Return the login of a client whose proof over a text shows that it knows a valid secret (transport/scram)."""

@@ -3,8 +3,8 @@
 The password file is read again before each login. The password that last worked remains a fallback, since the file may
 be half-written, or a server may not know the new password yet. A rejected password is retried with backoff, because
 all programs of a user on one machine share a server's limit on failed logins. Asking for a challenge does not count
-against that limit, and the challenge ends the backoff if it shows that the user's password has changed. It then has
-another salt or, since generated passwords keep the salt, another tag at the end of its nonce.
+against that limit, and the challenge ends the backoff if it shows that the password may have changed. It then has
+another salt or, since generated passwords keep the salt, another tag at the end of its nonce. All users share that tag.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class _Rejection(NamedTuple):
     """A server's last rejection of a password.
 
     Attributes:
-        version: identifies the password that the server expected.
-        retries: the number of earlier rejections with this version.
+        version: begins with the salt, and changes with the password that the server expects.
+        retries: the number of earlier rejections with this salt.
         retry_at: the end of the backoff, on the login's clock.
     """
 
@@ -87,7 +87,7 @@ class PasswordLogin:
         nonce, server = self._random_bytes(scram.NONCE_BYTES), str(transport.getPeer())
         flag, binding = self._binding(transport)
         challenge = _challenge_in(await call(LOGIN, self._user, nonce, flag))
-        password = self._choose(server, _version_in(challenge))
+        password = self._choose(server, challenge)
         salted = self._salted(password, challenge)
         transcript = scram.proof_data(self._user, nonce, challenge, flag, binding)
         try:
@@ -101,7 +101,7 @@ class PasswordLogin:
         self._accepted, self._accepted_salt = password, challenge.salt
         self._rejections.pop((server, password), None)
 
-    def _choose(self, server: str, version: bytes) -> Password:
+    def _choose(self, server: str, challenge: scram.Challenge) -> Password:
         """Return the password to try. Raises the last rejection if each one is in its backoff."""
         self._newest = self._reread() or self._newest
         passwords = self._newest, self._accepted
@@ -111,7 +111,7 @@ class PasswordLogin:
         }
         for password in passwords:
             last = self._rejections.get((server, password))
-            if last is None or last.version != version or last.retry_at <= self._now():
+            if last is None or last.version != self._version(password, challenge) or last.retry_at <= self._now():
                 return password
         raise NotAuthorized(self._rejections[server, self._newest].text)
 
@@ -119,15 +119,23 @@ class PasswordLogin:
         self, server: str, password: Password, challenge: scram.Challenge, error: NotAuthorized
     ) -> KVError:
         """Start the backoff of a password, and return the error of the login."""
-        last, version = self._rejections.get((server, password)), _version_in(challenge)
-        retries = last.retries + 1 if last is not None and last.version == version else 0
-        # If it has worked with another salt, it was replaced, and the server cannot tell it from a guess.
-        is_replaced = password == self._accepted and self._accepted_salt not in (b"", challenge.salt)
+        last, version = self._rejections.get((server, password)), self._version(password, challenge)
+        retries = last.retries + 1 if last is not None and last.version.startswith(challenge.salt) else 0
+        is_replaced = self._is_replaced(password, challenge)
         delay = REJECTED_PASSWORD.longest if is_replaced else REJECTED_PASSWORD.delay(retries, None)
         delay *= 1 - self._random_bytes(1)[0] / 512  # jitter, as in Backoff
         self._rejections[server, password] = _Rejection(version, error.text, retries, self._now() + delay)
-        self._choose(server, version)  # raises the rejection if there is no other password
+        self._choose(server, challenge)  # raises the rejection if there is no other password
         return Unavailable("the server has rejected one password, and the next login tries another one")
+
+    def _is_replaced(self, password: Password, challenge: scram.Challenge) -> bool:
+        """Return whether a password has worked with another salt. The server then cannot tell it from a guess."""
+        return password == self._accepted and self._accepted_salt not in (b"", challenge.salt)
+
+    def _version(self, password: Password, challenge: scram.Challenge) -> bytes:
+        """Return the part of a challenge whose change ends a backoff. Servers before version 0.5 send no tag."""
+        tag = b"" if self._is_replaced(password, challenge) else challenge.nonce[scram.NONCE_BYTES :]
+        return challenge.salt + tag
 
     def _binding(self, transport: Any) -> tuple[str, bytes]:
         from twisted_kv.transport.tls import binding_of
@@ -156,11 +164,6 @@ class PasswordLogin:
 def _hash_once(secret: str, salt: bytes, cost: int) -> bytes:
     """All Clerks of a process share the hash, since it blocks their reactor for tens of milliseconds."""
     return scram.hash_secret(secret, salt, cost)
-
-
-def _version_in(challenge: scram.Challenge) -> bytes:
-    """Return the salt and the tag. Servers before version 0.5 send no tag."""
-    return challenge.salt + challenge.nonce[scram.NONCE_BYTES :]
 
 
 def _challenge_in(answer: Any) -> scram.Challenge:
