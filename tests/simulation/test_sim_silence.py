@@ -8,18 +8,27 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 
 from tests.simulation.test_sim_broken_link import Setup
-from tests.simulation.test_sim_fleet import set_round_trip
+from tests.simulation.test_sim_fleet import count_calls, set_round_trip
 from twisted_kv.asyncio import Clerk as AsyncioClerk
 from twisted_kv.blocking import Clerk as BlockingClerk
 from twisted_kv.client.calls.leases import RENEWALS, TTL_DEFAULT_SECONDS
 from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.routing.leader_change import LeaderChangeProbe
 from twisted_kv.constants import PING_AFTER_SECONDS
 from twisted_kv.replica.handlers import leader_finder
+from twisted_kv.scheduling.backoff import LEADER_CHANGE
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.broker import LimitedBroker
 from twisted_kv.transport.protocol import FIND_LEADERS, FindLeader
 
 INTERVAL = TTL_DEFAULT_SECONDS / RENEWALS
+
+
+class WithoutKnown:
+    """Decodes a probe as version 0.4 does."""
+
+    def decode(self, body):
+        return FindLeader(FIND_LEADERS.decode(body).seconds)
 
 
 @pytest.mark.parametrize("kind", [Clerk, AsyncioClerk, BlockingClerk])
@@ -130,12 +139,23 @@ def test_a_watch_is_relayed_soon_after_its_ping_is_overdue(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("round_trip", [0.6, 2.0])
+def test_a_slow_follower_of_version_0_4_is_not_polled(tmp_path, monkeypatch, round_trip):
+    """Its late answer must not be mistaken for the end of a held probe."""
+    monkeypatch.setattr(leader_finder, "FIND_LEADERS", WithoutKnown())
+    setup = Setup(tmp_path, wire=True)
+    start_watch(setup, 0)[0].next().addErrback(lambda _: None)
+    set_round_trip(setup, round_trip)
+    setup.world.run_for(60)
+    probes = count_calls(monkeypatch, LeaderChangeProbe, "_send", lambda _: "all")
+    setup.world.run_for(90)
+    assert 1 <= probes["all"] <= 90 / (LEADER_CHANGE.longest / 2)
+    setup.close()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", ["current", "0.4"])
 def test_an_idle_watch_sends_little_more_than_its_pings(tmp_path, monkeypatch, servers):
-    class WithoutKnown:
-        def decode(self, body):
-            return FindLeader(FIND_LEADERS.decode(body).seconds)
-
     if servers == "0.4":
         monkeypatch.setattr(leader_finder, "FIND_LEADERS", WithoutKnown())
     setup = Setup(tmp_path, wire=True)

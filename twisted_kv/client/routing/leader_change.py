@@ -98,7 +98,7 @@ class LeaderChangeProbe:
         if self._probe is None:  # cancelled
             return
         self._probe = None
-        answer, was_held = decode_answer(result, endpoint), self._clock.seconds() - sent_at > LEADER_CHANGE.first
+        answer, was_held = decode_answer(result, endpoint), self._clock.seconds() - sent_at > ROUND_TRIP_SECONDS_MAX
         if isinstance(answer, ReachableLeader) and (was_held or answer.leader != self._reported):
             self._reported, self._failures = answer.leader, 0
             if self._is_needed() and answer.leader != self._leader():
