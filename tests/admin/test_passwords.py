@@ -44,6 +44,7 @@ class Servers:
 
     def __init__(self, learns_at: float) -> None:
         self.clock, self.learns_at, self.groups = Clock(), learns_at, {1: ("b", "c")}
+        self.elects_at = 0.0
 
     def users(self, timeout: float) -> Any:
         return succeed(Users(2))
@@ -53,7 +54,8 @@ class Servers:
 
     def ask(self, endpoint: str, name: str, timeout: float) -> Any:
         is_behind = endpoint == "b" and self.clock.seconds() < self.learns_at
-        return fail(NotSent()) if endpoint == "c" else succeed({"users": 1 if is_behind else 2})
+        status = {"users": 1 if is_behind else 2, "leader": int(self.clock.seconds() >= self.elects_at)}
+        return fail(NotSent()) if endpoint == "c" else succeed(status)
 
     def _change(self, change: Any, timeout: float) -> Any:
         return fail(BadRequest(Reason.OLD_SERVERS.value)) if self.clock.seconds() < self.learns_at else succeed(None)
@@ -70,6 +72,18 @@ class Servers:
 def test_the_wait_ends_when_the_responsive_servers_know_the_password(learns_at: float, expected: Any) -> None:
     servers: Any = Servers(learns_at)
     assert servers.run(passwords.wait_for_servers(servers, servers, servers.clock, 10)) == expected
+
+
+@pytest.mark.parametrize(("elects_at", "expected"), [(1, (True, 3)), (99, (False, 2))])
+def test_the_wait_outlasts_an_election_but_not_a_lost_majority(elects_at: float, expected: Any) -> None:
+    servers: Any = Servers(elects_at + 2)
+    servers.elects_at = elects_at
+    assert servers.run(passwords.wait_for_servers(servers, servers, servers.clock, 10)) == expected
+
+
+def test_the_wait_respects_a_short_timeout() -> None:
+    servers: Any = Servers(99)
+    assert servers.run(passwords.wait_for_servers(servers, servers, servers.clock, 1)) == (False, 1)
 
 
 @pytest.mark.parametrize(("learns_at", "expected"), [(3, (None, 4)), (99, (BadRequest, 10))])

@@ -20,6 +20,8 @@ SECRET_BYTES: Final = 24
 GRACE_SECONDS_DEFAULT: Final = 86400
 SPREAD_SECONDS_MAX: Final = 10.0
 """How long a rotation waits for the servers' feature level, and then for them to learn the new password."""
+ELECTION_SECONDS_MAX: Final = 2.0
+"""How long a change waits for servers without a leader. Until they have one, their rejections are not final."""
 LEVEL_RETRY_SECONDS: Final = 2.0
 """Each attempt adds a record to the audit log."""
 
@@ -65,7 +67,8 @@ async def wait_for_servers(admin: ControllerClerk, network: IPlainNetwork, clock
 
     Until then, a program that starts with the new password could be rejected.
     """
-    deadline = clock.seconds() + SPREAD_SECONDS_MAX
+    deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
+    elected_by = clock.seconds() + ELECTION_SECONDS_MAX
     with suppress(KVError):
         version = (await admin.users(timeout=timeout)).version
         groups = (await admin.query(-1, timeout=timeout)).groups
@@ -75,6 +78,10 @@ async def wait_for_servers(admin: ControllerClerk, network: IPlainNetwork, clock
             behind = [at for at, each in answers.items() if is_status(each) and _version_in(each, version) < version]
             if not behind:
                 return True
+            if clock.seconds() >= elected_by and not any(
+                member_status(answers[at], "group")["leader"] for at in behind
+            ):
+                break
             await deferLater(clock, RETRY_SECONDS)
     return False
 
