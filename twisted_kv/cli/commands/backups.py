@@ -472,12 +472,12 @@ class _Restore:
             )
             replaces = self.mode in ("overwrite", "replace")
             users = None if self.users is None else await restore_users(admin, self.users, replaces, timeout)
-            if users and users.written and not await wait_for_servers(admin, clients.network, reactor, timeout):
-                write_error("warning: some servers may not know the restored users yet: check twisted-kv status")
             for other in await delete_marks(clerk, self._marks, self._selection.prefixes, timeout):
                 write_error(f"warning: {other}")
         if manifest.cluster not in ("", clerk.cluster) and is_all:
             await record_restore(admin, reactor, manifest.cluster, timeout, write_error)
+        if users and users.written and not await wait_for_servers(admin, clients.network, reactor, timeout):
+            write_error("warning: some servers may not know the restored users yet: check twisted-kv status")
         done.leased += manifest.leased if is_all else 0
         if self.options.as_json:
             facts = {"from": manifest.cluster, "content": manifest.content, "users": users and users._asdict()}
