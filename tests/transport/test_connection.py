@@ -784,13 +784,27 @@ def test_a_slow_handshake_is_not_discarded_for_later_ones():
     _, fired = env.call(timeout=100)
     env.accept()
     first = env.client, env.server
-    for _ in range(5):
+    for _ in range(3):
         env.clock.pump([0.25] * 12)
         env.accept()
+    env.clock.pump([0.25] * 24)
     last, (env.client, env.server) = env.client, first
     logins[0].callback(None)
     env.pump()
     assert fired == [b"x"] and last.aborted and env.lost == 0
+
+
+@pytest.mark.parametrize("further", ["stuck", "refused"])
+def test_a_stuck_handshake_causes_only_three_further_connections(further):
+    """Each adds to the load of a server that may be stuck because all its clients are reconnecting."""
+    env = Env()
+    env.call(timeout=100)
+    env.accept(silent=True)
+    for _ in range(4 * round(TIMEOUTS.handshake_max - 1)):
+        env.clock.advance(0.25)
+        if not env.attempts[-1][1].called:
+            env.refuse() if further == "refused" else env.accept(silent=True)
+    assert len(env.attempts) == 4
 
 
 def test_a_stuck_handshake_that_no_call_waits_for_causes_no_further_connections():

@@ -53,7 +53,9 @@ if TYPE_CHECKING:
     from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 TIMEOUTS: Final = Timeouts()
-assert 3 * TIMEOUTS.handshake < CALL_TIMEOUT_SECONDS, "a call must outlast three stuck handshakes"
+FURTHER_ATTEMPTS_MAX: Final = 3
+"""The handshakes that one stalled handshake may cause. Each adds to the load of a server that is only overloaded."""
+assert FURTHER_ATTEMPTS_MAX * TIMEOUTS.handshake < CALL_TIMEOUT_SECONDS, "a call must outlast stuck handshakes"
 assert TIMEOUTS.idle > LEADER_CHANGE_HELD_SECONDS, "a held probe does not keep its connection open"
 
 CHECK_SECONDS: Final = 0.5
@@ -112,6 +114,7 @@ class Connection:
         self._held_bytes = 0
         # At most one of these exists at a time: up to two attempts, the pause after them, an established connection.
         self._attempts: list[Handshake] = []
+        self._further_attempts = 0
         self._pause = Timer(self._clock)
         self._root: pb.RemoteReference | None = None
         self._broker: LimitedBroker | None = None
@@ -357,7 +360,7 @@ class Connection:
             # Limited, in case the clock was set back.
             self._pause.start(min(wait, FAILED_SERVER.longest), self._on_pause_over)
             return
-        self._attempted_at = self._clock.seconds()
+        self._attempted_at, self._further_attempts = self._clock.seconds(), 0
         self._start_attempt()
 
     def _start_attempt(self) -> None:
@@ -373,7 +376,9 @@ class Connection:
 
     def _on_stalled(self) -> None:
         """Keep the attempt that has come furthest, and start another one."""
-        if self._waiting and all(each.is_stalled for each in self._attempts):
+        is_stalled = all(each.is_stalled for each in self._attempts)
+        if self._waiting and is_stalled and self._further_attempts < FURTHER_ATTEMPTS_MAX:
+            self._further_attempts += 1
             self._keep_attempts([max(self._attempts, key=lambda each: each.steps)])
             self._start_attempt()
 
