@@ -180,6 +180,17 @@ def test_users_share_a_process_but_no_lua_state(server: SimulatedRedis) -> None:
 
 
 @pytest.mark.pure
+def test_a_user_cannot_seed_the_random_numbers_of_another(server: SimulatedRedis) -> None:
+    """All Lua states of a process share the C library's generator."""
+    ada, bob, draw = server.log_in("ada", (), ()), server.log_in("bob", (), ()), "return math.random(1e9)"
+    run(bob, draw)
+    seeded = run(ada, f"math.randomseed(7) {draw}")
+    assert run(ada, f"math.randomseed(7) {draw}") == seeded
+    run(ada, "math.randomseed(7)")
+    assert run(bob, draw) != seeded
+
+
+@pytest.mark.pure
 def test_spare_processes_end_when_they_are_idle(server: SimulatedRedis) -> None:
     lua, clients = server.factory.listener.lua, [server.connect(database) for database in range(1, 4)]
     for client in clients:

@@ -145,7 +145,7 @@ class _Sandbox:
             attribute_filter=_refuse_attribute,
             max_memory=memory_bytes,
         )
-        lua.execute(b"math.randomseed(%d)" % secrets.randbits(31))
+        self._seed: Any = lua.eval("math.randomseed")
         self._libraries = Libraries(lua)
         self.prepare, self.compile, self._run = lua.execute(
             source,
@@ -161,6 +161,10 @@ class _Sandbox:
     def used_bytes(self) -> int:
         """The memory that the state has allocated."""
         return int(self._lua.get_memory_used())
+
+    def reseed(self) -> None:
+        """Seed ``math.random``. All states of a process share its generator, which belongs to the C library."""
+        self._seed(secrets.randbits(31))
 
     def run(self, calls: _ScriptCommands, digest: bytes, text: bytes, keys: Any, arguments: Any, protocol: int) -> Any:
         """Run a script. Return its encoded reply, or None if it ran out of memory."""
@@ -192,6 +196,7 @@ class _Sandboxes:
             if self._current is not None:
                 self._keep(*self._current)
             self._current = user, kept or _Sandbox(self._source, self._memory_bytes)
+            self._current[1].reseed()
         self._current[1].prepare()
         return self._current[1]
 
