@@ -89,6 +89,27 @@ def test_the_sweeper_keeps_up_with_a_pipeline_of_deletions(server: SimulatedRedi
     assert not pages_of(server)
 
 
+@pytest.mark.slow
+def test_a_key_is_swept_by_one_worker_at_a_time(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sweeping a large collection takes long, and it may lose another range meanwhile."""
+    sweep, started = sweeper.Sweeper._sweep, []
+
+    async def sweep_slowly(self: sweeper.Sweeper, key: str) -> tuple[bool, bool]:
+        started.append(key)
+        result = await sweep(self, key)
+        await self._background.sleep(2)
+        return result
+
+    monkeypatch.setattr(sweeper.Sweeper, "_sweep", sweep_slowly)
+    for _ in range(5):
+        client.check((["SADD", "k", *MEMBERS], len(MEMBERS)), ("DEL k", 1))
+    assert len(started) == 1
+    server.cluster.pass_time(3)
+    assert len(started) == 2 and not pages_of(server)
+
+
 def test_a_renamed_collection_keeps_the_changes_that_are_not_in_its_pages_yet(client: Connection) -> None:
     client.ask(["SADD", "k", *MEMBERS[1:], "gone"])
     client.check((["SADD", "k", MEMBERS[0]], 1), ("SREM k gone", 1), ("RENAME k new", "OK"), ("SMEMBERS new", MEMBERS))

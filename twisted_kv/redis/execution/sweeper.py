@@ -61,6 +61,8 @@ class Sweeper:
         self._unregistered: dict[str, list[Deferred[None]]] = {}
         self._is_register_slow = False
         self._abandoned: OrderedDict[str, None] = OrderedDict()
+        # The keys that workers are sweeping, and whether each has left more pages behind meanwhile.
+        self._in_progress: dict[str, bool] = {}
         self._worker_count = 0
         self._due_at: dict[str, int] = {}
         self._schedule_order = SortedList()
@@ -114,6 +116,9 @@ class Sweeper:
     def sweep_soon(self, keys: Iterable[str]) -> None:
         """Delete the pages that these keys have left behind."""
         for key in keys:
+            if key in self._in_progress:
+                self._in_progress[key] = True
+                continue
             if len(self._abandoned) < KEYS_MAX:
                 self._abandoned[key] = None
             if self._worker_count < WORKERS_MAX:
@@ -152,7 +157,11 @@ class Sweeper:
 
     async def _sweep_abandoned(self) -> None:
         while self._abandoned:
-            await self._sweep_key(self._abandoned.popitem(last=False)[0])
+            key, _ = self._abandoned.popitem(last=False)
+            self._in_progress[key] = False
+            await self._sweep_key(key)
+            if self._in_progress.pop(key):
+                self._abandoned[key] = None
         self._worker_count -= 1
 
     async def _sweep_register(self) -> None:
