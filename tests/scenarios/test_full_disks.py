@@ -95,6 +95,21 @@ def test_a_majority_of_the_disks_decides_and_a_small_store_needs_little_space(co
 
 
 @pytest.mark.slow
+def test_large_writes_continue_after_another_program_has_used_most_of_the_disk():
+    """The log is then suddenly larger than the writes that may wait for a checkpoint."""
+    with limited_cluster(groups=1, log_bytes_max=32 * MIB) as cluster:
+        size, clerk = 1 << 40, cluster.clerk()
+        volume = Volume(cluster, cluster.groups[100][0], size)
+        checkpoints = cluster._open_cluster.running(cluster.groups[100][0]).member._running.checkpoints
+        cluster.run(clerk.put("key", VALUE))
+        while checkpoints.unwritten_bytes < 16 * MIB:
+            cluster.run(clerk.put("key", VALUE))
+        volume.other_bytes = size - 100 * MIB
+        cluster.pass_time(1)
+        cluster.run(clerk.put("key", VALUE, timeout=5))
+
+
+@pytest.mark.slow
 def test_shards_do_not_move_to_a_group_without_disk_space():
     with limited_cluster() as cluster:
         Volume(cluster, cluster.groups[101][0], 1 << 40, (1 << 40) - 20 * MIB)

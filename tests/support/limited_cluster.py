@@ -8,6 +8,7 @@ from itertools import count, islice
 from unittest.mock import patch
 
 from twisted_kv import GroupFull, testing
+from twisted_kv.constants import MIB
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.state_machine.key_shards import shard_of
 
@@ -52,9 +53,11 @@ class LimitedCluster(testing.SimulatedCluster):
 
 
 @contextmanager
-def limited_cluster(members=1, groups=2, **options):
+def limited_cluster(members=1, groups=2, log_bytes_max=MIB, **options):
     with (
-        patch.object(testing, "ClusterOptions", partial(ClusterOptions, limits_memory=True)),
+        patch.object(
+            testing, "ClusterOptions", partial(ClusterOptions, limits_memory=True, log_bytes_max=log_bytes_max)
+        ),
         LimitedCluster(groups=groups, members=members, controllers=1, shards=SHARDS, **options) as cluster,
     ):
         yield cluster

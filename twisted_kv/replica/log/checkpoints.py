@@ -141,7 +141,11 @@ class Checkpoints:
         self._bytes += size
         self.catch_up.applied_bytes += size
         self._disk_space.on_logged(size)
-        if self._bytes > self.log_bytes_max:
+        self.begin_if_due()
+
+    def begin_if_due(self) -> None:
+        """Start a checkpoint if the log has outgrown its limit, which shrinks with the free disk space."""
+        if NEVER < self.log_bytes_max < self._bytes and self._last != (0, 0):
             self._begin_checkpoint()
 
     def install_snapshot(self, source: SnapshotSource, endpoint: str) -> None:

@@ -103,6 +103,7 @@ class DiskPressure(Periodic):
         tables = [copy.contents.keys for copy in self._machine.copies]
         self._live_bytes = sum([keys.bytes + keys.history.bytes for keys in tables])
         self._overhead_bytes = max(0, self._overhead_bytes + min(0, self._obsolete_bytes()))
+        self._checkpoints.begin_if_due()  # otherwise the window would stay closed until the next entry
         if self._checkpoints.busy:
             return
         if self._started is not None:
