@@ -7,13 +7,14 @@ from itertools import islice
 
 import pytest
 
-from tests.support.limited_cluster import REPORT_SECONDS, limited_cluster
+from tests.support.limited_cluster import REPORT_SECONDS, SHARDS, limited_cluster
 from twisted_kv import BadRequest, GroupFull
 from twisted_kv.cluster_status.memory import fill_warning
 from twisted_kv.cluster_status.read_check import find_failed_reads
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.constants import MIB
 from twisted_kv.scheduling.waiting import gather
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.storage.disk_space import DiskReading
 
 VALUE = b"x" * 200_000
@@ -117,6 +118,21 @@ def test_shards_do_not_move_to_a_group_without_disk_space():
         cluster.pass_time(REPORT_SECONDS)
         with pytest.raises(BadRequest, match=r"group 101 would have .* its disks"):
             cluster.run(cluster.controller_clerk().leave([100]))
+
+
+@pytest.mark.slow
+def test_a_move_waits_until_its_destination_has_disk_space():
+    with limited_cluster() as cluster:
+        [name], size, key = cluster.groups[101], 1 << 40, next(cluster.keys_in(100))
+        volume, shard = Volume(cluster, name, size, size - 20 * MIB), shard_of(key, SHARDS)
+        cluster.pass_time(REPORT_SECONDS)
+        cluster.run(cluster.clerk().put(key, VALUE))
+        cluster.run(cluster.controller_clerk().move(shard, 101))  # before the controllers know the new size
+        cluster.pass_time(REPORT_SECONDS)
+        assert cluster.status(name)["waiting_for_disk"] == [shard]
+        volume.other_bytes = 0
+        cluster.settle()
+        assert cluster.status(name)["keys"] == 1
 
 
 @pytest.mark.slow

@@ -45,6 +45,16 @@ def test_lines_are_buffered_then_dropped_and_counted(pipe, monkeypatch):
     assert reading.read() == b"again\n"
 
 
+def test_buffered_lines_are_written_at_exit(pipe):
+    reading, writing = pipe
+    stream, lines = LogStream(writing, Reactor()), [f"{number:999}\n" for number in range(80)]
+    for line in lines:
+        stream.write(line)
+    received = reading.read()
+    log_stream.drain_all()
+    assert (received + (reading.read() or b"")).decode() == "".join(lines)
+
+
 def test_a_reader_that_is_gone_is_no_error(pipe):
     (reading, writing), reactor = pipe, Reactor()
     reading.close()
