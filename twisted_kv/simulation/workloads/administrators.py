@@ -136,7 +136,7 @@ class Administrator(Actor):
         favourites: shards that it moves often; may be empty.
 
     Attributes:
-        keeps_a_group: it does not let all groups leave.
+        lost_gid: a group that is about to be abandoned, or None. The other groups then never all leave.
     """
 
     def __init__(
@@ -159,7 +159,7 @@ class Administrator(Actor):
         self._favourites = favourites
         self._pause_factor = FAVOURITE_PAUSE_FACTOR if favourites else 1.0
         self.changes = 0
-        self.keeps_a_group = False
+        self.lost_gid: int | None = None
 
     async def _act(self) -> None:
         await deferLater(self._clock, between(self._random, *self._pause_seconds) * self._pause_factor)
@@ -186,7 +186,7 @@ class Administrator(Actor):
             await self._clerk.join({gid: self._groups[gid] for gid in chosen}, timeout=self._timeout)
         elif drawn < 0.75:
             leaving = [gid for gid in joined if self._random.random() < 0.4] or [one_of(self._random, joined)]
-            if self.keeps_a_group and leaving == joined:
+            if self.lost_gid is not None and {*joined} <= {*leaving, self.lost_gid}:
                 return
             await self._clerk.leave(leaving, timeout=self._timeout)
         else:

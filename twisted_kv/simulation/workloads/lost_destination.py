@@ -178,7 +178,7 @@ class LostDestination:
         cluster.lose_group(self.gid)
         self._history.lose(lambda key: shard_of_key(key, cluster.shards) in lost, lambda call: True)
         for each in administrators:
-            each.keeps_a_group = True
+            each.lost_gid = self.gid
         # A source that was cut off may still be trying to commit a move.
         seconds = LAST_REQUEST_SECONDS + (COMMIT_SECONDS if cluster.hub.cuts else 0.0)
         cluster.hub.heal()
@@ -186,7 +186,7 @@ class LostDestination:
         probes = [self._probe(shard) for shard in range(cluster.shards) if self._is_independent(shard)]
         self._wait_for([*probes, self._remove(one_of(self._random, REMOVAL_DELAYS))], REMOVAL_SECONDS_MAX)
         for each in administrators:
-            each.keeps_a_group = False
+            each.lost_gid = None
 
     def _has_reached_phase(self) -> bool:
         cluster, is_reached = self._cluster, _PHASES[self._phase]
