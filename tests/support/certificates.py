@@ -68,15 +68,16 @@ class Chain:
         (directory / "root.pem").write_bytes(_pem(self._root[0]))
 
     def of(
-        self, name: str, days: float = 9, usage: x509.ObjectIdentifier | None = None, hosts: Names = LOOPBACK
+        self, name: str, days: float = 9, usage: x509.ObjectIdentifier | None = None, hosts: Names | None = LOOPBACK
     ) -> Credentials:
+        """Issue a certificate whose common name is ``name``. If ``hosts`` is None, it has no other names."""
         certificate, key = _signed(name, self._intermediate, days, authority=False, usage=usage, hosts=hosts)
         path = self.directory / name.replace("/", "-")
         private = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
-        path.with_suffix(".pem").write_bytes(_pem(certificate) + _pem(self._intermediate[0]))
-        with open(os.open(path.with_suffix(".key"), os.O_CREAT | os.O_WRONLY, 0o600), "wb") as file:
+        Path(f"{path}.pem").write_bytes(_pem(certificate) + _pem(self._intermediate[0]))
+        with open(os.open(f"{path}.key", os.O_CREAT | os.O_WRONLY, 0o600), "wb") as file:
             file.write(private)
         return Credentials(self.directory / "root.pem", f"{path}.pem", f"{path}.key")
 
@@ -90,11 +91,10 @@ def _signed(
     days: float,
     authority: bool,
     usage: x509.ObjectIdentifier | None = None,
-    hosts: Names = (),
+    hosts: Names | None = (),
 ) -> Signed:
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-    names = [x509.UniformResourceIdentifier(f"twisted-kv://prod/{name}"), *hosts]
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -105,7 +105,8 @@ def _signed(
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.BasicConstraints(ca=authority, path_length=None), critical=True)
     )
-    if not authority:
+    if not authority and hosts is not None:
+        names = [x509.UniformResourceIdentifier(f"twisted-kv://prod/{name}"), *hosts]
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     if usage is not None:
         builder = builder.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)

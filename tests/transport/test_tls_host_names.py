@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
 from tests.support.certificates import LOOPBACK, Chain
-from tests.transport.pb_testing import reactor_test
+from tests.transport.pb_testing import LoopbackServer, echo, reactor_test
 from tests.transport.tls_server import TLSServer
 from twisted_kv.admin.certs import Authority, names_exactly
 from twisted_kv.credentials import Credentials, load_security
@@ -57,6 +58,40 @@ async def test_only_the_other_names_of_the_certificate_count(tmp_path: Path, nam
     with pytest.raises(NotSent, match="not for this host"):
         await call(chain, [UNPARSABLE[name]], kind)
     assert await call(chain, [UNPARSABLE[name], *LOOPBACK], kind) == b"x"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("common_name", "hosts", "host", "is_valid"),
+    [
+        ("localhost", None, "localhost", True),
+        ("127.0.0.1", None, "127.0.0.1", True),
+        ("kv1", [x509.DNSName("127.0.0.1")], "127.0.0.1", True),
+        ("kv1", None, "localhost", False),
+        ("*.lan", None, "kv1.lan", False),
+        ("10.0.0.1", None, "127.0.0.1", False),
+        ("localhost", [x509.DNSName("kv1")], "localhost", False),
+        ("localhost", [], "localhost", False),
+    ],
+)
+@reactor_test()
+async def test_a_certificate_can_name_its_host_in_a_legacy_form(
+    tmp_path: Path, common_name: str, hosts: list[x509.GeneralName] | None, host: str, is_valid: bool
+) -> None:
+    """By default, ``openssl req`` sets only the common name."""
+    own, roots = Chain(tmp_path / "chain").of(common_name, hosts=hosts), tmp_path / "roots"
+    roots.mkdir()
+    shutil.copy(tmp_path / "chain" / "root.pem", roots)
+    files = f"privateKey={own.key}:certKey={own.certificate}:extraCertChain={own.certificate}"
+    async with LoopbackServer() as served:
+        listening = await served.network.listen(f"ssl:0:interface=127.0.0.1:{files}", {"echo": echo}, {})
+        endpoint = f"ssl:127.0.0.1:{listening.getHost().port}:hostname={host}:caCertsDir={roots}"
+        try:
+            with nullcontext() if is_valid else pytest.raises(NotSent, match="not for this host"):
+                assert await served.network.call(endpoint, "echo", b"x", 60) == b"x"
+        finally:
+            await served.network.close()
+            await listening.stop()
 
 
 @reactor_test()

@@ -73,10 +73,18 @@ class HostCheckingEndpoint:
 
 def _verify_host(certificate: x509.Certificate, host: str) -> None:
     """Raise an exception unless one of the certificate's names matches the host."""
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    if isIPAddress(host) or isIPv6Address(host):
-        addresses: list[Any] = names.get_values_for_type(x509.IPAddress)
+    names, addresses = _hosts_of(certificate)
+    if not (isIPAddress(host) or isIPv6Address(host)):
+        patterns = [DNSPattern.from_bytes(name.encode()) for name in names if is_checkable(name)]
+        verify_service_identity(patterns, [DNS_ID(host)], [])
+    elif host not in names:  # an address that is written as a name matches only itself
         verify_service_identity([*map(IPAddressPattern, addresses)], [IPAddress_ID(host)], [])
-    else:
-        checkable = filter(is_checkable, names.get_values_for_type(x509.DNSName))
-        verify_service_identity([DNSPattern.from_bytes(name.encode()) for name in checkable], [DNS_ID(host)], [])
+
+
+def _hosts_of(certificate: x509.Certificate) -> tuple[list[str], list[Any]]:
+    """Return the DNS names and the IP addresses. The common name counts only if there are no alternative names."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return [str(each.value) for each in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)], []
+    return names.get_values_for_type(x509.DNSName), names.get_values_for_type(x509.IPAddress)
