@@ -130,6 +130,17 @@ def test_a_client_keeps_the_address_that_it_has_used(cluster: SimulatedCluster) 
         assert listed(cluster, first, ClientRoute(url, "10.0.0.1", 2379, is_exact)) == sorted([url, *others]), situation
 
 
+def test_a_client_of_the_only_listener_gets_no_other_address(cluster: SimulatedCluster) -> None:
+    only, proxy = start(cluster, ONE), "http://proxy.example.org:2379"
+    assert listed(cluster, only, ClientRoute(proxy, "10.0.0.1", 2379)) == [proxy]
+    assert listed(cluster, only, ClientRoute(TWO, "10.0.0.1", 2379, is_exact=False)) == [ONE, TWO], "TWO may be dead"
+
+
+def test_an_ipv4_client_of_a_dual_stack_listener_gets_all_members(cluster: SimulatedCluster) -> None:
+    first, _ = start(cluster, "http://kv1:2379", "kv1"), start(cluster, TWO, "kv2")
+    assert listed(cluster, first, ClientRoute(ONE, "::ffff:10.0.0.1", 2379)) == [ONE, TWO, "http://kv1:2379"]
+
+
 def test_loopback_addresses_are_only_for_clients_on_their_machine(cluster: SimulatedCluster) -> None:
     first = start(cluster, ONE, "kv1")
     start(cluster, "http://127.0.0.1:2381", "kv1")

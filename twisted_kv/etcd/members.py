@@ -64,6 +64,11 @@ class ClientRoute(NamedTuple):
     is_exact: bool = True
 
     @property
+    def address(self) -> str:
+        """The local address as the client sees it: a listener on ``::`` gets IPv4 addresses in their IPv6 form."""
+        return self.host.removeprefix("::ffff:")
+
+    @property
     def is_forwarded(self) -> bool:
         """Whether the client has certainly connected to another address, such as that of a proxy.
 
@@ -77,9 +82,9 @@ class ClientRoute(NamedTuple):
             host, port = named.hostname or "", named.port or (443 if named.scheme == "https" else 80)
         except ValueError:
             return self.is_exact
-        is_other_host = host == "localhost" and not is_loopback(self.host)
+        is_other_host = host == "localhost" and not is_loopback(self.address)
         with suppress(ValueError):  # a DNS name may well be one of this machine
-            is_other_host = ip_address(host) != ip_address(self.host)
+            is_other_host = ip_address(host) != ip_address(self.address)
         return self.is_exact and (is_other_host or port != self.port)
 
 
@@ -134,7 +139,7 @@ class MemberList:
                 await self._read(self._clerk, READ_SECONDS)
         members = {**self._known, self.name: own}
         # A loopback address means another server to a client on another machine.
-        is_local = is_loopback(route.host)
+        is_local = is_loopback(route.address)
         urls = {
             name: [member.url]
             for name, member in members.items()
@@ -142,7 +147,8 @@ class MemberList:
         }
         if [route.url] in urls.values():
             return urls
-        if route.is_forwarded:
+        # Without another member there is no failover to gain, and a DNS name may be that of a proxy.
+        if route.is_forwarded or (route.is_exact and urls.keys() <= {self.name}):
             return {self.name: [route.url]}
         return urls | {self.name: [route.url, *urls.get(self.name, ())]}
 
