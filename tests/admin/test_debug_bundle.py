@@ -41,6 +41,7 @@ REPORT: dict[str, Any] = {
     "without_room": [{"group": 100, "node": 2}],
     "ownerless": 1,
     "gone": {100: [3]},
+    "failed_reads": [{"shards": [3], "error": "the call timed out"}],
     "stalled_moves": [{"waits_for": 7, "data_at": 100, "is_served": True, "can_cancel": True, "shards": [1]}],
     "ahead": {100: 4},
     "joining": [{"group": 100, "node": 4, "endpoint": "tcp:g:4", "behind": None}],
