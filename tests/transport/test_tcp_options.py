@@ -52,8 +52,10 @@ async def test_a_listener_detects_a_vanished_client(tmp_path: Path, kind: str, s
         with socket.create_connection(("127.0.0.1", port)):
             await until(lambda: {*served.reactor.getReaders()} - before)
             [option] = [each.getHandle().getsockopt for each in {*served.reactor.getReaders()} - before]
+            is_checked = ["connectionLost" in vars(each) for each in {*served.reactor.getReaders()} - before]
             names = socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT, socket.TCP_NODELAY
             idle, interval, probes, no_delay = (option(socket.IPPROTO_TCP, name) for name in names)
             assert option(socket.SOL_SOCKET, socket.SO_KEEPALIVE) and no_delay
             assert idle + probes * interval == seconds
-            assert option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 1000 * seconds, "with unacknowledged data"
+            assert not option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), "it would close slow readers"
+            assert is_checked == [True], "keepalive does not cover outstanding data"

@@ -1,0 +1,69 @@
+"""Closes a TCP connection whose peer has vanished with data outstanding, which keepalive does not detect. Linux only.
+
+TCP_USER_TIMEOUT is no substitute: it also closes a live peer whose receive buffer stays full.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+import sys
+from typing import Any, Final
+
+from twisted.python.failure import Failure
+
+TCP_INFO: Final = struct.Struct("=2xBB40xI4xII")
+"""Of ``struct tcp_info`` in linux/tcp.h: retransmits, probes, last_data_sent, last_data_recv and last_ack_recv."""
+UNANSWERED_MIN: Final = 2
+"""A single probe or retransmission may be lost, or still in flight."""
+
+
+def read_silence(handle: socket.socket) -> tuple[float, int]:
+    """Return the seconds since the peer last responded, and the number of unanswered probes or retransmissions.
+
+    Both are 0 where the kernel does not report them.
+    """
+    if sys.platform != "linux":
+        return 0, 0
+    try:
+        info = TCP_INFO.unpack(handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
+    except (OSError, struct.error):
+        return 0, 0
+    retransmits, probes, sent_ms, received_ms, acknowledged_ms = info
+    silent_ms = min(received_ms, acknowledged_ms)
+    # Any acknowledgment resets the count of probes, but only one of new data resets that of retransmissions.
+    return silent_ms / 1000, max(probes, retransmits if sent_ms < silent_ms else 0)
+
+
+class PeerCheck:
+    """Aborts a TCP transport whose peer has ignored probes or retransmissions and been silent for ``seconds``.
+
+    Silence alone proves nothing, because the kernel probes a zero window as rarely as every two minutes. The check runs
+    when the limit could first be reached, and every ``retry_seconds`` beyond it. It ends with the connection.
+    """
+
+    __slots__ = ("_connection_lost", "_retry_seconds", "_seconds", "_timer", "_transport")
+
+    def __init__(self, transport: Any, seconds: float, retry_seconds: float) -> None:
+        self._transport = transport
+        self._seconds = seconds
+        self._retry_seconds = retry_seconds
+        self._timer = transport.reactor.callLater(seconds, self._check)
+        # A transport reports its end only to its protocol, which may be any wrapper.
+        self._connection_lost = transport.connectionLost
+        transport.connectionLost = self._stop
+
+    def _check(self) -> None:
+        silent_seconds, unanswered = read_silence(self._transport.getHandle())
+        remaining = self._seconds - silent_seconds
+        if remaining <= 0 and unanswered >= UNANSWERED_MIN:
+            self._transport.abortConnection()
+        else:
+            delay = remaining if remaining > 0 else self._retry_seconds
+            self._timer = self._transport.reactor.callLater(delay, self._check)
+
+    def _stop(self, reason: Failure) -> None:
+        if self._timer.active():
+            self._timer.cancel()
+        vars(self._transport).pop("connectionLost", None)  # breaks the reference cycle
+        self._connection_lost(reason)
