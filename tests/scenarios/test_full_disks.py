@@ -13,9 +13,9 @@ from twisted_kv.cluster_status.memory import fill_warning
 from twisted_kv.cluster_status.read_check import find_failed_reads
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.constants import MIB
+from twisted_kv.memory.disk_space import DiskReading
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.storage.disk_space import DiskReading
 
 VALUE = b"x" * 200_000
 

@@ -217,7 +217,7 @@ class MemberStatus(ServerFields):
     memory_demanded: int = 0  # that of the leader's data, if it stays out of its group because they do not fit
     full: bool = False  # the group refuses further data
     full_by_disk: bool = False  # the cause is disk space, not memory
-    disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (storage/disk_space)
+    disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (memory/disk_space)
     waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
     waiting_for_disk: list[int] = []  # the same, if only disk space is missing
     writes: int | None = None  # this and the next five count from its start

@@ -14,11 +14,11 @@ from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT, TICK_SECONDS
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
+from twisted_kv.memory.disk_space import DiskSpace
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.recent_commits import RecentCommits
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
-from twisted_kv.storage.disk_space import DiskSpace
 
 Kind = Literal["controller", "group"]
 MakeCore = Callable[[NodeID, frozenset[NodeID], Restored, int], IConsensus]

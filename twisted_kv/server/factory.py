@@ -31,6 +31,7 @@ from twisted_kv.constants import HISTORY_BYTES_DEFAULT, LOG_BYTES_MAX_DEFAULT, S
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
+from twisted_kv.memory.disk_space import DiskSpace
 from twisted_kv.memory.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.group_memory import GroupMemory
@@ -45,9 +46,8 @@ from twisted_kv.state_machine.controller.config_controller import ControllerMach
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import OutdatedUsers, Users
-from twisted_kv.storage.directory import ReplicaDirectory, open_directory
+from twisted_kv.storage.directory import ReplicaDirectory, open_directory, read_disk_space
 from twisted_kv.storage.disk_executor import choose_disks, disk_for_long_work
-from twisted_kv.storage.disk_space import DiskSpace, read_disk_space
 from twisted_kv.transport.dispatcher import Authenticate
 from twisted_kv.transport.listener import ConnectionLimits
 from twisted_kv.transport.network import PBNetwork

@@ -23,6 +23,7 @@ from twisted_kv.consensus.types import Position
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.memory.disk_space import DiskReading
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
 from twisted_kv.storage.conversion import convert_directory, enable_shrinking
@@ -140,6 +141,15 @@ class ReplicaDirectory:
     def close(self) -> None:
         """Roll back open transactions, close both files and release the lock. It may be called twice."""
         self._resources.close()
+
+
+def read_disk_space(directory: str) -> DiskReading:
+    """Measure the disk that contains a replica's directory.
+
+    Raises:
+        OSError: the directory or its data file is gone.
+    """
+    return DiskReading(*disk_bytes(directory), os.path.getsize(os.path.join(directory, DATA.file)))
 
 
 def open_directory(

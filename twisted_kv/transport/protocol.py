@@ -388,7 +388,7 @@ class PeerStep(msgspec.Struct, frozen=True, array_like=True):
         level: feature level that the sender supports (state_machine/feature_level).
         capacity_bytes, limit_bytes, demanded_bytes: of the sender's memory (replica/group_memory); 0: not known.
         applied: the index that the sender has applied; None: not known.
-        disk_spare_bytes: the sender's disk space for new data (storage/disk_space); None: not known.
+        disk_spare_bytes: the sender's disk space for new data (memory/disk_space); None: not known.
     """
 
     gid: int

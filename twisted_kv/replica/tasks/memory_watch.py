@@ -6,7 +6,7 @@ docs/operate/memory.md.
 The leader uses the capacity that a majority of the members has, and an estimate from the counts of keys and bytes. The
 resident size would not do: Python keeps freed memory, so the group would stay full after a deletion.
 
-A group is also full while no majority has disk space to spare (storage/disk_space).
+A group is also full while no majority has disk space to spare (memory/disk_space).
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 from twisted_kv.consensus.types import Entry, NotLeader
 from twisted_kv.constants import KIB, MIB, TICK_SECONDS
 from twisted_kv.errors import DISK_LIMIT_BYTES, Overloaded
+from twisted_kv.memory.disk_space import MEASURE_BYTES
 from twisted_kv.replica.group_memory import UNLIMITED
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
@@ -30,7 +31,6 @@ from twisted_kv.state_machine.feature_level import MEMORY_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Pulling
-from twisted_kv.storage.disk_space import MEASURE_BYTES
 
 _log: Final = Logger("twisted_kv.replica.memory_watch.MemoryWatch")
 CHECK_SECONDS: Final = 0.5

@@ -9,15 +9,12 @@ The log and the next checkpoint are not part of the margin. Instead, the log is 
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
-from twisted_kv.storage.schema import DATA
-from twisted_kv.storage.sqlite_file import disk_bytes
 
 MARGIN_BYTES: Final = 32 * MIB
 """The fixed part of the margin, for the write-ahead logs, one merge, and writes that are in flight."""
@@ -38,15 +35,6 @@ class DiskReading(NamedTuple):
     free_bytes: int = sys.maxsize
     size_bytes: int = sys.maxsize
     file_bytes: int = 0
-
-
-def read_disk_space(directory: str) -> DiskReading:
-    """Measure the disk that contains a replica's directory.
-
-    Raises:
-        OSError: the directory or its data file is gone.
-    """
-    return DiskReading(*disk_bytes(directory), os.path.getsize(os.path.join(directory, DATA.file)))
 
 
 class DiskSpace:
