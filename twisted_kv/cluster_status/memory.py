@@ -58,13 +58,13 @@ def shortages(gid: int, members: Members) -> Iterator[str]:
                 f"hold {member.memory_capacity // MIB:,} MiB. Give it more memory (--memory-max), or delete keys"
             )
     leader = leader_of(members)
-    for shards, resource, advice in (
-        (leader.waiting_for_memory, "memory", _MORE_MEMORY),
-        (leader.waiting_for_disk, "disk space", "free up disk space"),
+    for shards, shortage, advice in (
+        (leader.waiting_for_memory, "lacks the memory to receive", _MORE_MEMORY),
+        (leader.waiting_for_disk, "lacks the disk space to receive", "free up disk space"),
     ):
         if shards:
             yield (
-                f"group {gid} lacks the {resource} to receive shard{'s' * (len(shards) > 1)} {format_ranges(shards)}, "
+                f"group {gid} {shortage} shard{'s' * (len(shards) > 1)} {format_ranges(shards)}, "
                 f"so the move and all later changes of the group wait: delete keys, or {advice}"
             )
 
