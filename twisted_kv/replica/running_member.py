@@ -93,6 +93,7 @@ class RunningMember:
         self._role_since = 0.0
         self._committed = (reported.index, reported.term)
         self._stopped = False
+        self._is_new = not restored.entries and not applied  # an old log also has level 0 until it is applied
         self._epochs = epochs = Epochs(parts, record, self, restored, applied, reported)
         self.replica = replica = epochs.replica
         first_bytes = int(parts.random.random() * parts.log_bytes_max)
@@ -242,7 +243,7 @@ class RunningMember:
         self._role_since = self._parts.clock.seconds()
         if self._led_since is None and standing.leader != NOBODY:
             self._led_since = self._role_since
-        if self._raiser is not None:
+        if self._raiser is not None and self._is_new:
             self._raiser.on_role_change()
         self._reconciler.poke()
         self._tasks.on_role_change()
