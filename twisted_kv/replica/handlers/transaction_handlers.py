@@ -288,6 +288,11 @@ class TransactionHandlers(Handlers):
             checked.append(CheckedPart(step, part, self._located(call), level))
         return checked
 
+    def _probe(self, call: QueuedCall) -> Outcome:
+        """Return LOCKED if an old lock is in the way of a call. The ages can still list a lock that has ended."""
+        is_behind = self._ages.is_behind_old_lock(call.access)
+        return LOCKED if is_behind and self._machine.spanning.is_locked(call.access, call.shards) else Done(None)
+
     async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
         steps: Sequence[Any] = command.steps
@@ -295,8 +300,7 @@ class TransactionHandlers(Handlers):
         if isinstance(checked, Refused):
             return await self._keys.refuse(checked)
         if command.is_probe:
-            behind = [self._ages.is_behind_old_lock(part.call.access) for part in checked]
-            return self._outcomes(tuple([LOCKED if each else Done(None) for each in behind]))
+            return self._outcomes(tuple([self._probe(part.call) for part in checked]))
         extents = [part.extent for part in checked]
         await self._keys.prepare(extents)
         spanning = self._machine.spanning
