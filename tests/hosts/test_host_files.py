@@ -7,6 +7,7 @@ import errno
 import fcntl
 import io
 import os
+import resource
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -118,6 +119,27 @@ def test_a_directory_that_a_recovery_has_left_out_is_kept_even_if_it_cannot_be_o
     assert len(directory.kept_paths()) == 2
     directory.delete_kept()
     assert directory.kept_paths() == [tmp_path / "group-1-2.kept"]
+
+
+@pytest.mark.parametrize("intact_bytes", [0, 10, 4096])
+def test_a_directory_with_a_damaged_log_is_deleted(tmp_path, intact_bytes):
+    make_replica(tmp_path / SERVER.name)
+    log_file = tmp_path / SERVER.name / "log.sqlite3"
+    content = log_file.read_bytes()
+    log_file.write_bytes(content[:intact_bytes].ljust(len(content), b"x") if intact_bytes else b"")
+    HostDirectory(tmp_path).delete_server(SERVER)
+    assert not [*tmp_path.glob("group-*")]
+
+
+def test_a_directory_is_deleted_although_no_file_can_grow(tmp_path):
+    make_replica(tmp_path / SERVER.name)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    try:
+        HostDirectory(tmp_path).delete_server(SERVER)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert not [*tmp_path.glob("group-*")]
 
 
 def test_the_files_of_an_interrupted_backup_are_deleted(tmp_path):

@@ -38,6 +38,7 @@ from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.nested_stores import holds_replica
 from twisted_kv.storage.read_only import TookTooLong, open_read_only, process_with_lock
 from twisted_kv.storage.schema import LOG
+from twisted_kv.storage.sqlite_file import reading
 
 T = TypeVar("T")
 
@@ -225,10 +226,10 @@ class HostDirectory:
         """Return whether a group was recovered without this server, which may have the only copy of some writes."""
         log_file = self.path / server.name / LOG.file
         try:
-            if not log_file.exists():
+            if not log_file.exists() or not log_file.stat().st_size:
                 return False
             # This needs no lock, no free space and no intact data file.
-            with open_read_only(str(log_file), True, time.monotonic, READ_SECONDS) as connection:
+            with open_read_only(str(log_file), False, time.monotonic, READ_SECONDS) as connection, reading(LOG.file):
                 facts = dict(connection.execute("SELECT name, value FROM identity"))
             stored, record = read_membership(facts), self.load()
         except (Damaged, Malformed):
