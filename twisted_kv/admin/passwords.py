@@ -67,12 +67,12 @@ async def wait_for_servers(admin: ControllerClerk, network: IPlainNetwork, clock
 
     Until then, a program that starts with the new password could be rejected.
     """
-    deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
-    elected_by = clock.seconds() + ELECTION_SECONDS_MAX
     with suppress(KVError):
         version = (await admin.users(timeout=timeout)).version
         groups = (await admin.query(-1, timeout=timeout)).groups
         behind = [*dict.fromkeys([*admin.controllers, *[at for endpoints in groups.values() for at in endpoints]])]
+        deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
+        elected_by = clock.seconds() + ELECTION_SECONDS_MAX
         while clock.seconds() < deadline:
             answers = await query_all(network, behind, "status")
             behind = [at for at, each in answers.items() if is_status(each) and _version_in(each, version) < version]
