@@ -387,6 +387,9 @@ class IConnections(Protocol):
     def keep_open(self, endpoint: str) -> None:
         """Connect without sending a request, or keep an idle connection open for longer."""
 
+    def busy_until(self) -> float:
+        """Return the latest ``handshake_due`` of any endpoint. Until then, optional connections should wait."""
+
     def handshake_due(self, endpoint: str) -> float:
         """Return the time until which the last handshake with this endpoint explains silence, or minus infinity."""
 
@@ -400,6 +403,9 @@ class IConnections(Protocol):
 class _NoConnections:
     def keep_open(self, endpoint: str) -> None:
         pass
+
+    def busy_until(self) -> float:
+        return float("-inf")
 
     def handshake_due(self, endpoint: str) -> float:
         return float("-inf")

@@ -96,6 +96,10 @@ class PBNetwork:
         with suppress(NotSent):
             self._connection(endpoint, "").keep_open()
 
+    def busy_until(self) -> float:
+        """As in ``IConnections``."""
+        return max([link.handshake_due for link in self._connections.values()], default=-inf)
+
     def handshake_due(self, endpoint: str) -> float:
         """As in ``IConnections``."""
         link = self._connections.get((self._node.resolve(endpoint), _MAIN))

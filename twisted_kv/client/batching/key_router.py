@@ -43,7 +43,7 @@ from twisted_kv.client.routing.failed_attempts import (
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import KVError, Unavailable, by_name
-from twisted_kv.interfaces import INetwork, Random
+from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import UNSERVED_SHARD
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange, Refused, WrongGroup
@@ -426,7 +426,7 @@ class KeyRouter:
 
     def _keep_standby_connections(self) -> None:
         now = self.clock.seconds()
-        if now >= self._standby_at:
+        if now >= self._standby_at and now > connections_of(self.network).busy_until():
             for group in self._groups.values() if self._standby_at != -inf else ():
                 group.leader.monitor.keep_standby()
             self._standby_at = now + STANDBY_SECONDS * (0.5 + self.random.random())

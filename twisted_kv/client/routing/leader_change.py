@@ -9,7 +9,7 @@ does no harm.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -19,10 +19,14 @@ from twisted_kv.client.routing.failed_attempts import decode_answer
 from twisted_kv.client.routing.leader_monitor import ROUND_TRIP_SECONDS_MAX, KnownServer, LeaderMonitor
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import LEADER_CHANGE_HELD_SECONDS
-from twisted_kv.interfaces import INetwork, Random
+from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import LEADER_CHANGE
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.transport.protocol import FIND_LEADER, FIND_LEADERS, FindLeader, ReachableLeader
+
+BUSY_FACTOR: Final = 4
+"""After a slow handshake, a probe waits up to this many times as long. Otherwise the probes of many clients would add
+connections and requests to the burst that follows a change of leader."""
 
 
 class LeaderChangeProbe:
@@ -85,6 +89,9 @@ class LeaderChangeProbe:
         followers = self._followers()
         if not followers or not self._is_needed():
             return
+        if (busy_seconds := connections_of(self._network).busy_until() - self._clock.seconds()) > 0:
+            self._timer.start(busy_seconds * (1 + (BUSY_FACTOR - 1) * self._random.random()), self._send)
+            return
         if self._follower not in followers:
             self._follower = min(followers, key=lambda each: each.is_down)
         elif self._failures:
@@ -103,8 +110,9 @@ class LeaderChangeProbe:
             self._reported, self._failures = answer.leader, 0
             if self._is_needed() and answer.leader != self._leader():
                 self._monitor.check()
-            self._send()
+            else:
+                self._send()
         else:
             self._failures += 1
-            if self._is_needed():
-                self.start()
+        if self._is_needed():
+            self.start()

@@ -323,10 +323,7 @@ class LeaderMonitor:
         unasked = [each for each in ([self._relay.server] if self._relay else self.servers) if each.probe is None]
         if not unasked:
             return inf
-        # A handshake that makes progress is not silence. More handshakes would only slow down a busy machine.
-        steps = [self._connections.handshake_due(each.endpoint) for each in self.servers if each.probe is not None]
-        stalled_at = max(steps, default=-inf) + SUSPECT_SECONDS
-        next_at = max(min([due(each) for each in unasked]), self._ask_next_at, stalled_at)
+        next_at = max(min([due(each) for each in unasked]), self._ask_next_at, self._stalled_at())
         if next_at <= now:
             server = next(each for each in unasked if due(each) <= now)
             self.servers.remove(server)
@@ -335,9 +332,16 @@ class LeaderMonitor:
             self._probe(server, LEADER_HELD_SECONDS)
         return next_at
 
+    def _stalled_at(self) -> float:
+        """Return when the handshakes of the probes stop explaining silence. Until then, more would only add load."""
+        steps = [self._connections.handshake_due(each.endpoint) for each in self.servers if each.probe is not None]
+        return max(steps, default=-inf) + SUSPECT_SECONDS
+
     def _report_outage(self, now: float) -> float:
         """Call ``on_failing`` if that is due; return when it is due next."""
         is_hopeless = not self._reports and all(each.is_down or each.misfit is not None for each in self.servers)
+        if not self._reports:
+            self._report_at = max(self._report_at, self._stalled_at())
         if is_hopeless or self._report_at <= now:
             self._report_at = now + FAILED_GROUP.delay(self._reports, self._random)
             self._reports += 1

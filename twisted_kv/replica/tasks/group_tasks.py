@@ -158,9 +158,11 @@ class GroupTasks(Tasks):
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
         self._memory_watch.on_applied(entries)
+        self._loss_reporter.poke()
 
     def on_role_change(self) -> None:
         self._memory_watch.on_role_change()
+        self._loss_reporter.poke()
         self._consistency_check.on_role_change(self._replica.is_leader)
 
     def on_members_changed(self) -> None:

@@ -12,7 +12,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import AskControllers
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS, NotReady
-from twisted_kv.scheduling.tasks import RunningTasks
+from twisted_kv.scheduling.tasks import Occurrence, RunningTasks
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import newest_member
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer
@@ -21,7 +21,8 @@ from twisted_kv.state_machine.revisions import REVISION_GAP
 from twisted_kv.state_machine.rows import COPY_BITS
 from twisted_kv.transport.protocol import CTL_CLAIM
 
-CHECK_SECONDS: Final = 0.1
+DELAY_SECONDS: Final = 0.1
+"""Changes within this time share one report."""
 
 
 class LossReporter:
@@ -42,6 +43,7 @@ class LossReporter:
         self._revision_floor = self._recoveries = 0
         self._reported: set[tuple[int, int]] = set()
         self._checked_tasks: object = None
+        self._due = Occurrence()
 
     def start(self) -> None:
         """Start reporting."""
@@ -56,12 +58,23 @@ class LossReporter:
         if answer.recoveries != self._recoveries:
             self._reported = set()
         self._revision_floor, self._recoveries, self._checked_tasks = answer.revision_floor, answer.recoveries, None
+        self.poke()
+
+    def poke(self) -> None:
+        """Report soon if the state or the role has changed."""
+        if self._is_due():
+            self._due.happen()
+
+    def _is_due(self) -> bool:
+        # The machine derives new tasks whenever a move advances or revisions are raised.
+        return self._revision_floor > 0 and self._replica.is_leader and self._machine.tasks() is not self._checked_tasks
 
     async def _run(self) -> None:
         while True:
-            await deferLater(self._clock, CHECK_SECONDS)
-            # The machine derives new tasks whenever a move advances or revisions are raised.
-            if self._revision_floor and self._replica.is_leader and self._machine.tasks() is not self._checked_tasks:
+            if not self._is_due():
+                await self._due.wait()
+            await deferLater(self._clock, DELAY_SECONDS)
+            if self._is_due():
                 with suppress(*REPEATED_ERRORS):
                     await self._report()
 
