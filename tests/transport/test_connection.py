@@ -794,6 +794,32 @@ def test_a_slow_handshake_is_not_discarded_for_later_ones():
     assert fired == [b"x"] and last.aborted and env.lost == 0
 
 
+def test_a_stalled_handshake_that_resumes_ends_the_second_one():
+    """An overloaded server would otherwise do the work of both."""
+    steps = []
+
+    async def log_in(call):
+        await call("login")
+        await call("login")
+
+    env = Env(
+        plain={"login": lambda: steps.append(Deferred()) or steps[-1]},
+        login=lambda call, transport: Deferred.fromCoroutine(log_in(call)),
+    )
+    _, fired = env.call(timeout=100)
+    env.accept()
+    first = env.client, env.server
+    env.clock.pump([0.25] * 12)
+    env.accept(silent=True)
+    second, (env.client, env.server) = env.client, first
+    steps[0].callback(None)
+    env.pump()
+    assert second.aborted and not fired
+    steps[1].callback(None)
+    env.pump()
+    assert fired == [b"x"]
+
+
 @pytest.mark.parametrize("further", ["stuck", "refused"])
 def test_a_stuck_handshake_causes_only_three_further_connections(further):
     """Each adds to the load of a server that may be stuck because all its clients are reconnecting."""

@@ -364,7 +364,7 @@ class Connection:
         self._start_attempt()
 
     def _start_attempt(self) -> None:
-        callbacks = self._on_stalled, self._on_login_failed, self._on_connected, self._on_ended
+        callbacks = self._on_stalled, self._on_resumed, self._on_login_failed, self._on_connected, self._on_ended
         attempt = Handshake(self._clock, self._target, self._logger, *callbacks)
         self._attempts.append(attempt)
         self._open.append(attempt)
@@ -381,6 +381,10 @@ class Connection:
             self._further_attempts += 1
             self._keep_attempts([max(self._attempts, key=lambda each: each.steps)])
             self._start_attempt()
+
+    def _on_resumed(self, attempt: Handshake) -> None:
+        """The server was only slow. Spare it the work of the second handshake, unless that has come further."""
+        self._keep_attempts([each for each in self._attempts if each is attempt or each.steps > attempt.steps])
 
     def _keep_attempts(self, kept: list[Handshake]) -> None:
         """Abort all other attempts."""

@@ -79,6 +79,7 @@ class Handshake(pb.PBClientFactory):
 
     Args:
         on_stalled: called at each tick while ``is_stalled``.
+        on_resumed: called with this object when it completes a step after a stall.
         on_login_failed: called with the failure, before the connection is closed.
         on_established: called with this object and the server's root object.
         on_ended: called with this object and the reason when the attempt has failed, or its connection is lost.
@@ -98,6 +99,7 @@ class Handshake(pb.PBClientFactory):
         target: ConnectionTarget,
         logger: RateLimitedLogger,
         on_stalled: Callable[[], None],
+        on_resumed: Callable[[Handshake], None],
         on_login_failed: Callable[[Failure], None],
         on_established: Callable[[Handshake, pb.RemoteReference], None],
         on_ended: Callable[[Handshake, str], None],
@@ -107,6 +109,7 @@ class Handshake(pb.PBClientFactory):
         self._target = target
         self._logger = logger
         self._on_stalled = on_stalled
+        self._on_resumed = on_resumed
         self._on_login_failed = on_login_failed
         self._on_established = on_established
         self._on_ended = on_ended
@@ -182,6 +185,8 @@ class Handshake(pb.PBClientFactory):
         if not self._is_over:
             now, timeouts = self._clock.seconds(), self._target.timeouts
             self.steps += 1
+            if self.is_stalled:
+                self._on_resumed(self)
             self.next_step_due = now + min(now - self.began_at, timeouts.connect)
             self._wait_for_step(0, TICKS + int(TICKS * (now - self.began_at) / timeouts.handshake))
         return result
