@@ -12,8 +12,9 @@ from cryptography import x509
 from tests.support.certificates import LOOPBACK, Chain
 from tests.transport.pb_testing import LoopbackServer, echo, reactor_test
 from tests.transport.tls_server import TLSServer
-from twisted_kv.admin.certs import Authority, names_exactly
+from twisted_kv.admin.certs import Authority, check, names_exactly
 from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.errors import CommandRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.transport import tls_host_names
 from twisted_kv.transport.network import PBNetwork
@@ -68,7 +69,15 @@ async def test_only_the_other_names_of_the_certificate_count(tmp_path: Path, nam
         ("127.0.0.1", None, "127.0.0.1", True),
         ("kv1", [x509.DNSName("127.0.0.1")], "127.0.0.1", True),
         ("kv1", None, "localhost", False),
-        ("*.lan", None, "kv1.lan", False),
+        ("*.lan", None, "kv1.lan", True),
+        ("kv1", [x509.DNSName("*.LAN")], "Kv1.lan", True),
+        ("kv1", [x509.DNSName("*.lan")], "lan", False),
+        ("kv1", [x509.DNSName("*.lan")], "kv1.office.lan", False),
+        ("kv1", [x509.DNSName("*.lan")], "kv1.wlan", False),
+        ("kv1", [x509.DNSName("*.lan")], "kv1.lan.org", False),
+        ("kv1", [x509.DNSName("*")], "kv1", False),
+        ("kv1", [x509.DNSName("*.*")], "kv1.lan", False),
+        ("kv1", [x509.DNSName("kv*.lan")], "kv1.lan", False),
         ("10.0.0.1", None, "127.0.0.1", False),
         ("localhost", [x509.DNSName("kv1")], "localhost", False),
         ("localhost", [], "localhost", False),
@@ -101,9 +110,19 @@ async def test_an_unexpected_error_rejects_the_server(tmp_path: Path, monkeypatc
         await call(Chain(tmp_path / "chain"), [*LOOPBACK], "name with credentials")
 
 
-def test_renewal_drops_a_name_that_cannot_be_checked(tmp_path: Path) -> None:
-    old = Chain(tmp_path / "chain").of("node/1", hosts=[x509.DNSName("*.lan"), x509.DNSName("kv1.lan")])
+def test_renewal_keeps_a_short_wildcard_and_drops_a_name_that_cannot_be_checked(tmp_path: Path) -> None:
+    old = Chain(tmp_path / "chain").of("node/1", hosts=[x509.DNSName("*.lan"), x509.DNSName("kv.*.lan")])
     shutil.copy(old.certificate, tmp_path)
     Authority(tmp_path, "prod", 1).issue(Identity("prod", "node", "1"), [], renew=True)
     renewed = x509.load_pem_x509_certificate((tmp_path / "node-1.pem").read_bytes())
-    assert names_exactly(renewed, ["kv1.lan"]) and b"*.lan" not in renewed.tbs_certificate_bytes
+    assert names_exactly(renewed, ["*.lan"]) and b"kv.*.lan" not in renewed.tbs_certificate_bytes
+
+
+def test_only_a_certificate_that_has_a_short_wildcard_may_be_given_it(tmp_path: Path) -> None:
+    """A script that created the certificate with an earlier version repeats its --host option."""
+    node, controller = Identity("prod", "node", "1"), Identity("prod", "controller", "1")
+    Authority(tmp_path, "prod", 1).issue(node, ["*.lan"])
+    check(tmp_path, [node, Identity("prod", "client", "web")], ["*.lan"])
+    for identities, host in (([node, controller], "*.lan"), ([node], "*.org")):
+        with pytest.raises(CommandRefused, match="a wildcard needs two labels"):
+            check(tmp_path, identities, [host])

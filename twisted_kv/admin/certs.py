@@ -23,8 +23,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from twisted_kv.admin.atomic_file import replacing, sync_file
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.users import NAME_PATTERN
-from twisted_kv.transport.tls import HOST_ATTRIBUTE, HOST_PREFIX, Identity, identity_of, is_issued_by
-from twisted_kv.transport.tls_host_names import is_checkable
+from twisted_kv.transport.tls import HOST_ATTRIBUTE, HOST_PREFIX, SERVERS, Identity, identity_of, is_issued_by
+from twisted_kv.transport.tls_host_names import is_checkable, is_short_wildcard
 
 AUTHORITY: Final = "ca"
 AUTHORITY_DAYS: Final = 3652
@@ -54,12 +54,12 @@ def parse_identities(texts: Sequence[str], label: str) -> list[Identity]:
     return [_parse_identity(text, label) for text in texts]
 
 
-def check(directory: Path, identities: Iterable[Identity], hosts: Iterable[str], renew: bool = True) -> None:
+def check(directory: Path, identities: Iterable[Identity], hosts: Sequence[str], renew: bool = True) -> None:
     """Check the arguments before anything is written.
 
     Raises:
-        CommandRefused: a host is neither a name nor an address, or a file that would be replaced belongs to another
-            cluster or program.
+        CommandRefused: a host is neither a name nor an address, a wildcard is too short, or a file that would be
+            replaced belongs to another cluster or program.
     """
     for host in hosts:
         _parse_host(host)
@@ -72,6 +72,8 @@ def check(directory: Path, identities: Iterable[Identity], hosts: Iterable[str],
             raise CommandRefused(f"{path} already exists, for {owner}: use another --out; nothing was created")
         if not (renew or path.exists()) and (key := path.with_suffix(".key")).exists():
             raise CommandRefused(f"{key} exists without a certificate: move it away; nothing was created")
+        if identity.kind in SERVERS:
+            _check_wildcards(hosts, existing)
 
 
 class Authority:
@@ -163,7 +165,7 @@ class Authority:
     ) -> x509.Certificate:
         """Return a certificate for a public key, which a host may own; otherwise as ``issue``."""
         assert self._issuer is not None
-        serves = identity.kind in ("controller", "group", "node")
+        serves = identity.kind in SERVERS
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])]
         names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(str(identity))]
         if serves:
@@ -386,9 +388,17 @@ def _parse_host(text: str) -> x509.GeneralName:
     # A name that ends in a number is a mistyped address; one with a port or a scheme would never match a server.
     if _HOST_PATTERN.fullmatch(text) is None or text.rpartition(".")[2].isdecimal():
         raise CommandRefused(f"{text!r} is not a host: use a DNS name or an IP address")
-    if not is_checkable(text):
-        raise CommandRefused(f"{text!r} is not a host: a wildcard needs two labels after it, as in *.example.org")
     return x509.DNSName(text)
+
+
+def _check_wildcards(hosts: Iterable[str], existing: x509.Certificate | None) -> None:
+    """Reject a name such as ``*.lan``, unless the existing certificate has it.
+
+    Clients before version 0.5 accept a certificate with such a name for every host.
+    """
+    for host in filter(is_short_wildcard, hosts):
+        if x509.DNSName(host) not in _hosts_of(existing):
+            raise CommandRefused(f"{host!r} is not a host: a wildcard needs two labels after it, as in *.example.org")
 
 
 def _name(text: str, host_id: str = "") -> x509.Name:

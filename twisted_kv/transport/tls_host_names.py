@@ -1,16 +1,18 @@
 """Checks that a server's certificate names the host that the client connects to.
 
 This replaces Twisted's check, which accepts a certificate for any host if service-identity cannot parse one of its
-names, such as ``*.lan`` or a ``urn:uuid:`` URI. Here, such a name matches no host, and any error rejects the server.
+names, such as ``*.lan`` or a ``urn:uuid:`` URI. Here, ``*.lan`` matches like any other wildcard, the other unparsable
+names match no host, and any error rejects the server.
 
 Needs the extra ``tls``.
 """
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from cryptography import x509
 from OpenSSL.crypto import X509
@@ -23,18 +25,33 @@ from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+_SHORT_WILDCARD: Final = re.compile(r"\*\.(?![0-9]+$)[A-Za-z0-9_-]+")
+
+
+def is_short_wildcard(name: str) -> bool:
+    """Return whether a DNS name is a wildcard with only one label after it.
+
+    >>> [is_short_wildcard(name) for name in ("*.lan", "*.kv.lan", "*", "*.", "*.*", "kv*.lan", "*.1")]
+    [True, False, False, False, False, False, False]
+    """
+    return _SHORT_WILDCARD.fullmatch(name) is not None
+
 
 def is_checkable(name: str) -> bool:
     """Return whether a DNS name in a certificate can match a host.
 
     >>> is_checkable("lan"), is_checkable("*.kv.lan"), is_checkable("*.lan"), is_checkable("10.0.0.1")
-    (True, True, False, False)
+    (True, True, True, False)
     """
     try:
-        DNSPattern.from_bytes(name.encode())
+        _parse_name(name)
     except CertificateError:
         return False
     return True
+
+
+def _parse_name(name: str) -> DNSPattern:
+    return DNSPattern(name.lower().encode()) if is_short_wildcard(name) else DNSPattern.from_bytes(name.encode())
 
 
 @implementer(IStreamClientEndpoint)
@@ -75,7 +92,7 @@ def _verify_host(certificate: x509.Certificate, host: str) -> None:
     """Raise an exception unless one of the certificate's names matches the host."""
     names, addresses = _hosts_of(certificate)
     if not (isIPAddress(host) or isIPv6Address(host)):
-        patterns = [DNSPattern.from_bytes(name.encode()) for name in names if is_checkable(name)]
+        patterns = [_parse_name(name) for name in names if is_checkable(name)]
         verify_service_identity(patterns, [DNS_ID(host)], [])
     elif host not in names:  # an address that is written as a name matches only itself
         verify_service_identity([*map(IPAddressPattern, addresses)], [IPAddress_ID(host)], [])
