@@ -110,6 +110,27 @@ def test_a_key_is_swept_by_one_worker_at_a_time(
     assert len(started) == 2 and not pages_of(server)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["_sweep_key", "sweep_soon"])
+def test_sweeps_continue_after_an_unexpected_error(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, logged_errors: list[Any], method: str
+) -> None:
+    def pass_the_deadline() -> None:
+        server.cluster.pass_time(1.5)
+        server.now += 3000
+        server.cluster.pass_time(1.5)
+
+    monkeypatch.setattr(sweeper, "WORKERS_MAX", 1)
+    client.ask_all(["SADD", "k", *MEMBERS], "PEXPIRE k 500")
+    with monkeypatch.context() as broken:
+        broken.setattr(sweeper.Sweeper, method, lambda *_: 1 / 0)
+        pass_the_deadline()
+    assert logged_errors.pop()["log_failure"].check(ZeroDivisionError) and pages_of(server)
+    client.ask_all(["SADD", "k", *MEMBERS], "PEXPIRE k 500")
+    pass_the_deadline()
+    assert not pages_of(server)
+
+
 def test_a_renamed_collection_keeps_the_changes_that_are_not_in_its_pages_yet(client: Connection) -> None:
     client.ask(["SADD", "k", *MEMBERS[1:], "gone"])
     client.check((["SADD", "k", MEMBERS[0]], 1), ("SREM k gone", 1), ("RENAME k new", "OK"), ("SMEMBERS new", MEMBERS))

@@ -122,7 +122,6 @@ class Sweeper:
             if len(self._abandoned) < KEYS_MAX:
                 self._abandoned[key] = None
             if self._worker_count < WORKERS_MAX:
-                self._worker_count += 1
                 self._background.start(self._sweep_abandoned)
 
     def sweep_after(self, deadlines: Mapping[str, int]) -> None:
@@ -147,22 +146,30 @@ class Sweeper:
             self._background.start(self._sweep_scheduled)
 
     async def _sweep_scheduled(self) -> None:
-        while self._due_at:
-            await self._background.sleep(STEP_SECONDS)
-            while self._due_at and self._schedule_order[0][0] <= self._background.now():
-                _, key = self._schedule_order.pop(0)
-                del self._due_at[key]
-                self.sweep_soon([key])
-        self._has_timer = False
+        try:
+            while self._due_at:
+                await self._background.sleep(STEP_SECONDS)
+                while self._due_at and self._schedule_order[0][0] <= self._background.now():
+                    _, key = self._schedule_order.pop(0)
+                    del self._due_at[key]
+                    self.sweep_soon([key])
+        finally:
+            self._has_timer = False
 
     async def _sweep_abandoned(self) -> None:
-        while self._abandoned:
-            key, _ = self._abandoned.popitem(last=False)
-            self._in_progress[key] = False
-            await self._sweep_key(key)
-            if self._in_progress.pop(key):
-                self._abandoned[key] = None
-        self._worker_count -= 1
+        # The count changes here, because ListenerTasks restarts this task after an error of the store.
+        self._worker_count += 1
+        try:
+            while self._abandoned:
+                key, _ = self._abandoned.popitem(last=False)
+                self._in_progress[key] = False
+                try:
+                    await self._sweep_key(key)
+                finally:
+                    if self._in_progress.pop(key):
+                        self._abandoned[key] = None
+        finally:
+            self._worker_count -= 1
 
     async def _sweep_register(self) -> None:
         while True:
