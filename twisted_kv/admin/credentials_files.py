@@ -47,9 +47,18 @@ def make_file(
     if own is None:
         return CredentialsFile(tuple(endpoints))
     security: Any = load_security(own)
-    label = own.label or str(getattr(security.identity(), "label", ""))
     hashed_secret = scram.store_hash(secret, verifier.salt, verifier.cost)
-    return CredentialsFile(tuple(endpoints), user, secret, label, security.authorities(), hashed_secret)
+    return CredentialsFile(tuple(endpoints), user, secret, _label_of(own), security.authorities(), hashed_secret)
+
+
+def password_credentials(own: Credentials, user: str, secret: str) -> Credentials:
+    """Return the credentials of a user, for the cluster to which the administrator's credentials belong."""
+    return Credentials(own.authority, user=user, secret=secret, label=_label_of(own) or None, bound=own.bound)
+
+
+def _label_of(own: Credentials) -> str:
+    security: Any = load_security(own)
+    return own.label or str(getattr(security.identity(), "label", ""))
 
 
 @contextmanager

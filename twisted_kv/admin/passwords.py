@@ -43,6 +43,23 @@ def salted_verifier(secret: str) -> Verifier:
     return scram.make_verifier(secret, os.urandom(scram.SALT_BYTES))
 
 
+async def verifier_for(secret: str, current: Verifier, as_user: ControllerClerk, timeout: float) -> Verifier:
+    """Return the verifier for a password that an administrator has chosen for an existing user.
+
+    A new salt ends the user's logins, so an unchanged password keeps its salt. The controllers do not reveal verifiers,
+    so only a login shows whether the password is unchanged.
+
+    Args:
+        current: the user's salt and cost, as ``find_user`` returns them.
+        as_user: a client that logs in as the user, with ``secret``.
+    """
+    try:
+        await as_user.query(-1, timeout=timeout)
+    except KVError:
+        return salted_verifier(secret)
+    return scram.make_verifier(secret, current.salt, current.cost)
+
+
 async def rotate(admin: ControllerClerk, change: RotateSecret, clock: Any, timeout: float) -> None:
     """Change the password in the controllers. Raises the errors of a ControllerClerk.
 

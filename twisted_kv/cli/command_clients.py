@@ -10,7 +10,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv import Clerk, ControllerClerk
+from twisted_kv import Clerk, ControllerClerk, Credentials
 from twisted_kv.cli import command_runner
 from twisted_kv.cli.command_runner import write_error
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options
@@ -45,10 +45,7 @@ class CommandClients:
 
     @cached_property
     def admin(self) -> ControllerClerk:
-        self._clerks.append(
-            admin := ControllerClerk(self.endpoints, self.reactor, credentials=self._options.credentials)
-        )
-        return admin
+        return self.new_controller_clerk(self._options.credentials)
 
     @cached_property
     def network(self) -> PBNetwork:
@@ -58,6 +55,11 @@ class CommandClients:
     def new_clerk(self) -> Clerk:
         """Return a further Clerk, which has its own connections."""
         self._clerks.append(clerk := Clerk(self.endpoints, self.reactor, credentials=self._options.credentials))
+        return clerk
+
+    def new_controller_clerk(self, credentials: Credentials | None) -> ControllerClerk:
+        """Return a ControllerClerk that uses these credentials."""
+        self._clerks.append(clerk := ControllerClerk(self.endpoints, self.reactor, credentials=credentials))
         return clerk
 
     async def close(self) -> None:

@@ -16,7 +16,7 @@ import msgspec
 
 from twisted_kv.admin import passwords
 from twisted_kv.admin.app_permissions import app_prefixes
-from twisted_kv.admin.credentials_files import make_file, read_replaced_file, replacing_file
+from twisted_kv.admin.credentials_files import make_file, password_credentials, read_replaced_file, replacing_file
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
@@ -27,7 +27,7 @@ from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import RotateSecret
-from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, User
+from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, User, Verifier
 from twisted_kv.transport.endpoints import TLS_MISSING
 
 ENDPOINTS_MAX = 5
@@ -203,7 +203,7 @@ def set_user(
     async def work(clients: CommandClients) -> int:
         admin, timeout = clients.admin, options.timeout_seconds
         before = await find_user(admin, name, timeout)
-        secret, verifier = given, None if given is None else passwords.salted_verifier(given)
+        secret, verifier = given, None if given is None else await _verifier_for(options, clients, before, given)
         if generates:
             secret, verifier = passwords.generate_secret(before)
         writing: AbstractContextManager[None] = nullcontext()
@@ -275,6 +275,16 @@ def rotate_user(options: ConnectionOptions, name: str, out: Path | None, grace: 
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
+
+
+async def _verifier_for(
+    options: ConnectionOptions, clients: CommandClients, before: User | None, secret: str
+) -> Verifier:
+    """Return the verifier for a chosen password. Without TLS, there are no logins to keep."""
+    if before is None or before.verifier is None or options.credentials is None:
+        return passwords.salted_verifier(secret)
+    as_user = clients.new_controller_clerk(password_credentials(options.credentials, before.name, secret))
+    return await passwords.verifier_for(secret, before.verifier, as_user, options.timeout_seconds)
 
 
 async def _endpoints(options: ConnectionOptions, clients: CommandClients) -> list[str]:
