@@ -89,9 +89,19 @@ def test_the_list_outlasts_an_outage_and_a_deletion(cluster: SimulatedCluster) -
     cluster.pass_time(3 * LEASE_SECONDS)
     clerk = cluster.clerk()
     assert cluster.run(clerk.delete_prefix("", everything=True)) == 3
-    cluster.run(clerk.put(f"{ETCD_LISTENERS}default/junk", '{"url": "http://["}'))
+    lease = cluster.run(clerk.lease(60))
+    cluster.run(clerk.put(f"{ETCD_LISTENERS}default/junk", '{"url": "http://["}', lease=lease))
     cluster.pass_time(2 * REFRESH_SECONDS)
     assert listed(cluster, first) == URLS
+
+
+def test_a_copied_key_is_not_a_member(cluster: SimulatedCluster) -> None:
+    """A program that copies all keys to another cluster must not send that cluster's clients to this one."""
+    first, stopped, clerk = start(cluster, ONE), start(cluster, TWO), cluster.clerk()
+    copies = cluster.run(clerk.get_many([f"{ETCD_LISTENERS}default/{stopped.name}"]))
+    cluster.run(stopped.close())
+    cluster.run(clerk.put_many(copies))
+    assert copies and listed(cluster, first) == [ONE]
 
 
 def test_a_full_group_accepts_a_new_listener() -> None:

@@ -179,7 +179,8 @@ class MemberList:
         read = Transaction((), (Step(READ_STEP, self._prefix, end=end_of_prefix(self._prefix)),))
         entries = [Entry(*each) for each in (await clerk.router.read_steps(self._prefix, read, timeout)).results[0]]
         self._known = {}
-        for entry in entries:
+        # A key without a lease is a copy, perhaps from a scan of another cluster, and would never expire.
+        for entry in [each for each in entries if each.lease]:
             with suppress(ValueError, msgspec.DecodeError):  # a program has written this key
                 member = _MEMBERS.decode(entry.value)
                 urlsplit(member.url)
