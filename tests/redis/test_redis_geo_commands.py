@@ -1,4 +1,4 @@
-"""Options of the geospatial searches. compare_with_redis.py compares their results with those of Redis."""
+"""Options of the geospatial searches. compare_with_redis.py checks their results against Redis."""
 
 from tests.redis.simulated_redis import Connection
 

@@ -82,7 +82,7 @@ def test_a_shard_is_not_given_up_if_another_group_with_the_gid_lacks_it():
 
 
 def test_a_shard_that_was_given_up_has_new_sessions():
-    """Clients may still use those that the lost servers have opened, or retry what these have executed in old ones."""
+    """Clients may still use sessions that the lost servers opened, or retry writes that these servers executed."""
     env = Env([PULL], **{SHARD_PULL: GONE, CTL_QUERY: old_owner_at("g")})
     env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     older = Shard()

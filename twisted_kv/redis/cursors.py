@@ -41,7 +41,7 @@ class Cursors:
     """The cursors of a listener. Each belongs to a user and a *subject*: the database or key that is scanned.
 
     A cursor from which a scan has continued is needed again only if the client retries. Such cursors are stored
-    separately, so that they do not evict those of paused scans.
+    separately, so that they do not evict the cursors of paused scans.
     """
 
     def __init__(self) -> None:

@@ -82,7 +82,7 @@ class LogStream:
         self._is_sending = True
         try:
             while self._buffer and self._poll.poll(0):
-                # Ending with a whole line keeps it apart from those of other writers.
+                # Write whole lines, so that other writers' output cannot split one.
                 size = self._buffer.rfind(b"\n", 0, select.PIPE_BUF) + 1 or select.PIPE_BUF
                 del self._buffer[: os.write(self._descriptor, self._buffer[:size])]
         except BlockingIOError:

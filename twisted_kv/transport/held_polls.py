@@ -1,4 +1,4 @@
-"""Counts the long polls that a server holds for one connection: those of watches, and of waits for a lock or a turn.
+"""Counts the long polls that a server holds for one connection's watches and its waits for a lock or a turn.
 
 A server rejects all calls of a connection that has too many pending ones, and it keeps a canceled poll until its time
 is up. So polls may use only a part of that limit, and further ones go to another connection.

@@ -43,7 +43,7 @@ EXPIRY_LAG_MS: Final = 2000
 KEYS_MAX: Final = 100_000
 """The limit of queued sweeps, and of scheduled ones. Other keys are left to the register."""
 WORKERS_MAX: Final = 64
-"""Keys are swept concurrently, so that the Clerk batches their calls as it does those that create them."""
+"""Keys are swept concurrently, so that the Clerk batches the deletions just as it batches the writes."""
 ENTRY_MS_MIN: Final = 120_000
 """An entry stays for so long without pages, since the transaction that writes them may still be under way."""
 KEYS_PER_STEP: Final = 50

@@ -106,8 +106,8 @@ def _out_of_memory() -> ScriptStopped:
 class LoadedScripts:
     """The texts of scripts, by user and SHA-1.
 
-    Scripts from SCRIPT LOAD are stored separately from those that EVAL has cached. A program that generates scripts
-    for EVAL therefore evicts no script that a client expects to stay.
+    SCRIPT LOAD and EVAL have separate caches. A program that generates scripts for EVAL therefore evicts no script that
+    a client expects to stay.
     """
 
     def __init__(self) -> None:
