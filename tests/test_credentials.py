@@ -42,6 +42,22 @@ def certificates(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path / "certs")
 
 
+@pytest.mark.parametrize(("encoding", "line_end"), [("utf-8", "\r"), ("utf-16", "\r\n")])
+def test_pem_files_may_have_been_saved_by_any_editor(certificates: Certificates, encoding: str, line_end: str) -> None:
+    own = certificates.of("node/1")
+    for path in map(Path, map(str, (own.authority, own.certificate, own.key))):
+        path.write_text(path.read_text(), encoding, newline=line_end)
+    security = load_security(own)
+    assert security is not None and security.identity() == tls.Identity("prod", "node", "1")
+
+
+def test_an_empty_key_file_is_named(certificates: Certificates) -> None:
+    own = certificates.of("node/1")
+    Path(str(own.key)).write_text("")
+    with pytest.raises(BadRequest, match=r"node-1\.key is empty"):
+        load_security(own)
+
+
 def test_without_credentials_there_is_neither_tls_nor_login() -> None:
     assert load_security(None) is None and make_login(None) is None
 

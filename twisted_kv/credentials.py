@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.logger import Logger
 
 from twisted_kv.errors import BadRequest
-from twisted_kv.storage.text_files import decode_text
+from twisted_kv.storage.text_files import normalized_text
 from twisted_kv.transport.endpoints import TLS_MISSING
 from twisted_kv.transport.password_login import LOGIN as LOGIN
 from twisted_kv.transport.password_login import PROVE as PROVE
@@ -190,10 +190,9 @@ class _FileReader:
         own = b"" if certificate is None else _contents(certificate)
         if certificate is not None and not own.strip():
             raise ValueError(f"{os.fspath(certificate)} is empty: name a certificate in PEM format")
-        trusted = _contents(authority)
-        with suppress(ValueError):  # a file of credentials may have been saved as UTF-16
-            trusted = decode_text(trusted).encode()
-        files = Files(trusted, own, private)
+        if key is not None and not private.strip():
+            raise ValueError(f"{os.fspath(key)} is empty: name a private key in PEM format")
+        files = Files(_contents(authority), own, private)
         TlsContext(lambda: files).check()
         self._files, self._stamps = files, stamps
 
@@ -222,11 +221,15 @@ def is_private(mode: int, owner: int) -> bool:
 
 
 def _contents(path: str | os.PathLike[str], private: bool = False) -> bytes:
+    """Return a PEM file as OpenSSL needs it, even if an editor has saved it as UTF-16 or with other line ends."""
     try:
         with open(path, "rb") as file:
             result = os.fstat(file.fileno())
             if private and not is_private(result.st_mode, result.st_uid):
                 raise ValueError(f"{os.fspath(path)} can be read by others: run chmod 600 on it")
-            return file.read()
+            content = file.read()
     except OSError as error:
         raise ValueError(f"{os.fspath(path)}: {error.strerror}") from None
+    with suppress(ValueError):
+        return normalized_text(content).encode()
+    return content
