@@ -177,6 +177,10 @@ def test_a_chunk_of_a_moving_shard_has_no_values() -> None:
         assert decoded["rows"] == 2 and "runs" not in decoded
 
 
+def test_commands_of_a_move_keep_the_names_of_their_fields() -> None:
+    assert decode_command(GROUP_COMMANDS.encode(Install(0, 2, 0, (), BEGINNING, True, False, 0)))["level"] is True
+
+
 def test_a_node_has_two_replicas(tmp_path: Path) -> None:
     """DIR/controller and DIR/group."""
     for name in ("controller", "group"):

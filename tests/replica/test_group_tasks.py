@@ -184,7 +184,7 @@ class CopyingLeader(FakeLeader):
     def log_chunk(self):
         """Apply the oldest command."""
         install = GROUP_COMMANDS.decode(self.submitted[-len(self.logging)])
-        facts = {"chunk": install.chunk + 1, "cursor": install.cursor, "freeze": install.level}
+        facts = {"chunk": install.chunk + 1, "cursor": install.cursor, "freeze": install.caught_up}
         self._env.tasks = [] if install.last else [msgspec.structs.replace(PULL, **facts)]
         self.logging.pop(0).callback(Done(True))
         self._env.reconciler.poke()
@@ -206,7 +206,7 @@ def requested(env):
 
 
 def test_the_next_chunk_is_requested_while_one_is_logged():
-    env = copying(chunk_at("l"), chunk_at("m"), chunk_at("n", level=True), LAST)
+    env = copying(chunk_at("l"), chunk_at("m"), chunk_at("n", caught_up=True), LAST)
     seen = []
     while env.replica.logging:
         seen.append((len(env.replica.logging), requested(env)[-1]))
@@ -250,7 +250,7 @@ def test_shard_transfers_are_counted_and_their_pause_is_measured():
     """The pause lasts from the request that froze the shard until the last chunk is logged."""
     rows = PullAnswer("rows", (), LAST.cursor, False, False, 10)
     answers = [Deferred(), Deferred()]
-    env = copying(chunk_at("l", level=True), *answers)
+    env = copying(chunk_at("l", caught_up=True), *answers)
     env.replica.log_chunk()
     assert (env.counts.shards_received, sum(env.counts.move_pauses.counts)) == (0, 0)
     env.clock.advance(0.5)

@@ -260,7 +260,7 @@ def serve_nothing_while_a_shard_moves(monkeypatch):
 def install_chunks_in_any_order(monkeypatch):
 
     def goes_on(state, event):
-        return Pulling(state.source, state.endpoints, state.chunk + 1, event.cursor, event.level)
+        return Pulling(state.source, state.endpoints, state.chunk + 1, event.cursor, event.caught_up)
 
     monkeypatch.setitem(migration.TRANSITIONS, (Pulling, ChunkReceived), goes_on)
     return run(monkeypatch, "echoes", seconds=6.0, shard_moves=True, knobs=Knobs(chunk_bytes=100))

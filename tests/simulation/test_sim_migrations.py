@@ -108,7 +108,7 @@ class CheckedGroups:
                     facts = (
                         runs_of(self.alter(tuple(rows_in(answer.runs)))),
                         answer.cursor,
-                        answer.level,
+                        answer.caught_up,
                         answer.last,
                         answer.total_bytes,
                     )

@@ -135,7 +135,7 @@ class Group:
 
 def installing(answer: PullAnswer, shard: int, num: int, chunk: int = 0) -> Install:
     """Return the command by which the destination logs an answer."""
-    facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
+    facts = (answer.runs, answer.cursor, answer.caught_up, answer.last, answer.total_bytes)
     return Install(shard, num, chunk, *facts)
 
 

@@ -37,18 +37,18 @@ def rows_of(batches):
 
 def copied(source: Shard, bytes_max=10**6, meanwhile=lambda: None):
     """Copy a shard chunk by chunk, and call ``meanwhile`` after each. Returns the copy and the chunks."""
-    destination, export, cursor, level = Shard(), ShardExport(3, 5, source), BEGINNING, False
+    destination, export, cursor, caught_up = Shard(), ShardExport(3, 5, source), BEGINNING, False
     chunks = []
-    while not level:
+    while not caught_up:
         while not export.sort_some():
             pass
-        batches, cursor, level = export.chunk(cursor, bytes_max)
+        batches, cursor, caught_up = export.chunk(cursor, bytes_max)
         rows = rows_of(batches)
         assert len(rows) <= 1 or sum(row.size for row in rows) <= bytes_max
         chunks.append(rows)
         destination.install(batches)
         meanwhile()
-        level = level and cursor.since == source.change_count
+        caught_up = caught_up and cursor.since == source.change_count
     destination.finish_install()
     return destination, chunks
 
@@ -136,9 +136,9 @@ def test_a_cursor_is_valid_on_every_replica_of_the_source():
     for copy in (again, source, again):
         export = ShardExport(3, 5, copy)
         assert export.sort_some()
-        batches, cursor, level = export.chunk(cursor, 10**6)
+        batches, cursor, caught_up = export.chunk(cursor, 10**6)
         destination.install(batches)
-    assert level and cursor.since == source.change_count == again.change_count
+    assert caught_up and cursor.since == source.change_count == again.change_count
     destination.finish_install()
     assert (destination.keys.records, list(destination.sessions.rows())) == (
         source.keys.records,
@@ -157,8 +157,8 @@ def test_many_keys_are_sorted_in_steps():
     while not export.sort_some():
         steps += 1
     assert steps >= 6, "three lists are sorted, then merged"
-    batches, _, level = export.chunk(BEGINNING, 1 << 30)
-    assert level and [row.name for row in rows_of(batches) if row.space == KEY_SPACE] == sorted(names)
+    batches, _, caught_up = export.chunk(BEGINNING, 1 << 30)
+    assert caught_up and [row.name for row in rows_of(batches) if row.space == KEY_SPACE] == sorted(names)
 
 
 @pytest.mark.slow
@@ -191,10 +191,10 @@ def test_an_export_continued_by_another_replica_is_complete():
                 finish(late.execute(change, LIMIT))
         export = ShardExport(3, 5, copy)
         assert export.sort_some()
-        batches, cursor, level = export.chunk(cursor, bytes_max)
+        batches, cursor, caught_up = export.chunk(cursor, bytes_max)
         assert batches
         destination.install(batches)
-    assert level and cursor.since == source.change_count == late.change_count > behind.change_count == 0
+    assert caught_up and cursor.since == source.change_count == late.change_count > behind.change_count == 0
     destination.finish_install()
     assert (destination.keys.records, list(destination.sessions.rows())) == (
         source.keys.records,
@@ -240,9 +240,9 @@ def moved_by_commands(source: Shard) -> Shard:
     while not export.sort_some():
         pass
     while not cursor.walked:
-        batches, cursor, level = export.chunk(cursor, ROWS_CHUNK_BYTES)
+        batches, cursor, caught_up = export.chunk(cursor, ROWS_CHUNK_BYTES)
         runs = tuple(run for batch in batches for run in encode_batch(batch, 0))
-        command = GROUP_COMMANDS.encode(Install(3, 5, 0, runs, cursor, level, False, 0))
+        command = GROUP_COMMANDS.encode(Install(3, 5, 0, runs, cursor, caught_up, False, 0))
         destination.install(map(decode_run, GROUP_COMMANDS.decode(command).runs))
     destination.finish_install()
     return destination

@@ -779,12 +779,12 @@ def test_the_destination_of_a_shard_uses_no_number_of_lost_servers_again(monkeyp
     lost.apply(KeepHistory((0,)))
     for sequence in range(2, 10):
         lost.write(append(K0, "w", sequence))
-    cursor, chunk, is_level = BEGINNING, 0, False
-    while not is_level:
+    cursor, chunk, caught_up = BEGINNING, 0, False
+    while not caught_up:
         answer = lost.ask(0, 1, cursor)
         assert answer.state == "ahead"
         destination.apply(installing(answer, 0, 2, chunk))
-        cursor, chunk, is_level = answer.cursor, chunk + 1, answer.level
+        cursor, chunk, caught_up = answer.cursor, chunk + 1, answer.caught_up
     number, _ = lost.open(0, b"m" * 16).value, lost.write(append(K0, "w", 10))
     (revision,) = lost.machine.revisions([0])
     recovered(survivor)
@@ -841,11 +841,11 @@ def test_a_shard_of_a_recovered_group_is_copied_again():
     for sequence, key in enumerate(("b", "c", "d"), 2):
         lost.write(put(f"{{{K0}}}{key}", "lost", sequence))
     lost.write(put_ttl(f"{{{K0}}}d", "lost", 1000, 5))
-    cursor, chunk, is_level = BEGINNING, 0, False
-    while not is_level:
+    cursor, chunk, caught_up = BEGINNING, 0, False
+    while not caught_up:
         answer = lost.ask(0, 1, cursor)
         destination.apply(installing(answer, 0, 3, chunk))
-        cursor, chunk, is_level = answer.cursor, chunk + 1, answer.level
+        cursor, chunk, caught_up = answer.cursor, chunk + 1, answer.caught_up
     recovered(survivor)
     survivor.configure(following[0])
     assert survivor.write(put(K0, "new", 2)) == (Done(),)

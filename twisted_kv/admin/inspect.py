@@ -80,6 +80,8 @@ _VERB_NAMES: Final = {verb: name.replace("_", "") for verb, name in OPERATION_NA
     WRITE_BULK: "bulk",
     EDIT: "edit",
 }
+_FIELD_NAMES: Final = {"caught_up": "level"}
+"""Fields of commands that have a different name in the JSON output."""
 Report = dict[str, Any]
 
 
@@ -284,7 +286,7 @@ def decode_command(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
         return {"kind": kind, "operations": [_operation(each, with_values) for each in command.operations]}
     if isinstance(command, CommitSteps):
         return {"kind": kind, "steps": [_commit_step(each, with_values) for each in command.steps]}
-    fields = msgspec.structs.asdict(command)
+    fields = {_FIELD_NAMES.get(name, name): value for name, value in msgspec.structs.asdict(command).items()}
     if isinstance(command, AdoptUsers):
         fields["users"] = msgspec.json.decode(command.users.to_json())
     if "runs" in fields:

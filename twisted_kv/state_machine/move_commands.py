@@ -29,7 +29,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
     Attributes:
         shard, num: the copy in this group.
         chunk: number of the chunk, from 0.
-        runs, cursor, level, last, total_bytes: as in PullAnswer.
+        runs, cursor, caught_up, last, total_bytes: as in PullAnswer.
         rescue: discard all earlier chunks, and continue with this source. Needs the feature level MOVES_LEVEL.
     """
 
@@ -38,7 +38,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
     chunk: int
     runs: tuple[Run, ...]
     cursor: Cursor
-    level: bool
+    caught_up: bool
     last: bool
     total_bytes: int
     rescue: Rescue | None = None
@@ -126,7 +126,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
             next reactor turn; "handing": commit the move, log Freeze, then ask again.
         runs: encoded rows of the copy in the source group. A chunk contains each row at most once.
         cursor: for the next request.
-        level: whether there are no more rows at the moment.
+        caught_up: whether there are no more rows at the moment.
         last: whether there will be none either, because the copy is frozen. With "wait": whether this group has the
             whole copy, and keeps it.
         total_bytes: size of all keys and values of the copy.
@@ -138,7 +138,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
     state: Literal["rows", "ahead", "sorting", "handing", "wait", "gone"]
     runs: tuple[Run, ...] = ()
     cursor: Cursor = BEGINNING
-    level: bool = False
+    caught_up: bool = False
     last: bool = False
     total_bytes: int = 0
     identity: str = ""

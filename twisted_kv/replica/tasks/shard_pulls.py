@@ -176,7 +176,7 @@ class ShardPulls:
                 if answer.state == "rows":
                     self._frozen_at.setdefault((task.shard, task.num), begun)
                 logged = ensureDeferred(self._log_chunk(task, answer))
-                if answer.level or (answer.state == "ahead" and self._pauses.is_paused()):
+                if answer.caught_up or (answer.state == "ahead" and self._pauses.is_paused()):
                     await logged
                     break
                 task = msgspec.structs.replace(task, chunk=task.chunk + 1, cursor=answer.cursor)
@@ -234,7 +234,7 @@ class ShardPulls:
 
     async def _log_chunk(self, task: Pull, answer: PullAnswer, rescue: Rescue | None = None) -> bool:
         """Append a chunk to the log; return whether it was the next one of the state."""
-        facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
+        facts = (answer.runs, answer.cursor, answer.caught_up, answer.last, answer.total_bytes)
         install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts, rescue))
         self._replica.check_write(len(install))
         reply = await self._replica.submit(install, BEGUN_WORK)

@@ -115,7 +115,7 @@ class OldInstall(msgspec.Struct, frozen=True, array_like=True, tag="i"):
     chunk: int
     rows: tuple[Row, ...]
     cursor: OldCursor
-    level: bool
+    caught_up: bool
     last: bool
     total_bytes: int
     runs: tuple[Run, ...] = ()
@@ -241,7 +241,7 @@ class OldGroupCommands:
         copy, levels = self.shard_table.find(command.shard, command.num), self.group_state.levels
         if copy is None:
             return
-        facts = (command.cursor.converted(), command.level, command.last, command.total_bytes)
+        facts = (command.cursor.converted(), command.caught_up, command.last, command.total_bytes)
         install = Install(command.shard, command.num, command.chunk, (), *facts)
         batches = self._converted(copy, chain(batches_of(command.rows), map(decode_run, command.runs)))
         if finish(self._moves.install(install, batches)) == APPLIED and command.last:

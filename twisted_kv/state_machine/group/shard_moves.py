@@ -214,7 +214,7 @@ class ShardMoves:
         if copy is None or not isinstance(copy.state, Pulling):
             return IGNORED
         pulling = copy.state
-        arrived = ChunkReceived(command.chunk, command.cursor, command.level, command.total_bytes)
+        arrived = ChunkReceived(command.chunk, command.cursor, command.caught_up, command.total_bytes)
         event = LastChunkReceived(command.chunk) if command.last else arrived
         if next_state(pulling, event) is pulling:
             return IGNORED
@@ -318,14 +318,16 @@ class ShardMoves:
             return PullAnswer("handing")
         if not copy.export.sort_some():
             return PullAnswer("sorting")
-        batches, cursor, level = copy.export.chunk(query.cursor, bytes_max)
+        batches, cursor, caught_up = copy.export.chunk(query.cursor, bytes_max)
         if lacks_transaction_rules(query.level, self.group_state.levels.level):
             # The destination waits while there are such rows. So it has none that it would have to delete.
             if any(any(batch.values.values()) for batch in batches if batch.space in _SPANNING_SPACES):
                 return PullAnswer("wait", last=True)
             batches = tuple([batch for batch in batches if batch.space not in _SPANNING_SPACES])
         runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
-        answer = PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, copy.contents.bytes)
+        answer = PullAnswer(
+            "rows" if frozen else "ahead", runs, cursor, caught_up, frozen and caught_up, copy.contents.bytes
+        )
         return msgspec.structs.replace(answer, need_bytes=memory_need(copy.contents))
 
     def _has_applied(self, num: int) -> bool:

@@ -37,7 +37,7 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
         endpoints: the last known endpoints of that group.
         chunk: number of the next chunk, from 0.
         cursor: how far the rows are copied.
-        level: whether the source had no more rows after the last chunk.
+        caught_up: whether the source had no more rows after the last chunk.
         rounds: chunks received since all rows were copied once.
         total_bytes: size of all keys and values of the copy, as reported with the last chunk.
         is_rescue: True if ``source`` stands in for an abandoned group. Otherwise it is not stored.
@@ -47,7 +47,7 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
     endpoints: tuple[str, ...]
     chunk: int = 0
     cursor: Cursor = BEGINNING
-    level: bool = False
+    caught_up: bool = msgspec.field(default=False, name="level")
     rounds: int = 0
     total_bytes: int = 0
     is_rescue: bool | msgspec.UnsetType = msgspec.UNSET
@@ -56,7 +56,7 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
     def needs_freeze(self) -> bool:
         """Whether the source must freeze its copy: nothing else is left to copy, or changes come too fast."""
         rounds_max = ROUNDS_MAX + ROUNDS_PER_CHUNK * self.total_bytes // ROWS_CHUNK_BYTES
-        return self.cursor.walked and (self.level or self.rounds >= rounds_max)
+        return self.cursor.walked and (self.caught_up or self.rounds >= rounds_max)
 
 
 class Serving(msgspec.Struct, frozen=True, tag="serving", tag_field="phase"):
@@ -138,7 +138,7 @@ class ChunkReceived(msgspec.Struct, frozen=True):
 
     chunk: int
     cursor: Cursor
-    level: bool
+    caught_up: bool
     total_bytes: int
 
 
@@ -289,7 +289,7 @@ def _next_chunk(state: Pulling, event: ChunkReceived) -> State:
     if event.chunk != state.chunk:
         return state
     rounds = state.rounds + state.cursor.walked
-    progress = (state.chunk + 1, event.cursor, event.level, rounds, event.total_bytes)
+    progress = (state.chunk + 1, event.cursor, event.caught_up, rounds, event.total_bytes)
     return Pulling(state.source, state.endpoints, *progress, state.is_rescue)
 
 

@@ -29,11 +29,11 @@ _ROW_BYTES: Final = 16
 
 class Chunk(NamedTuple):
     """Some rows, at most one batch of each space, the cursor after them, and whether there are no more rows at the
-    moment (``level``)."""
+    moment (``caught_up``)."""
 
     batches: tuple[Batch, ...]
     cursor: Cursor
-    level: bool
+    caught_up: bool
 
 
 class ShardExport:
