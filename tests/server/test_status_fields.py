@@ -29,7 +29,7 @@ from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.state_machine.shards import status as shards_status
-from twisted_kv.state_machine.shards.shard_table import HeldShard
+from twisted_kv.state_machine.shards.shard_table import LocalShard
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -81,5 +81,5 @@ def test_fields_that_are_sent_only_at_times_are_known() -> None:
     )
     assert {"disk_full", "cut_off", "waiting"} <= of_members <= fields_of(MemberStatus)
     assert {"spare"} <= keys_written_by(MemberRequests.learners) <= fields_of(LearnerStatus)
-    assert {"total_bytes"} <= keys_written_by(HeldShard.describe) <= fields_of(PendingShard)
+    assert {"total_bytes"} <= keys_written_by(LocalShard.describe) <= fields_of(PendingShard)
     assert keys_written_by(shards_status.group_status) <= fields_of(MemberStatus, ArrivingShard, PendingShard)

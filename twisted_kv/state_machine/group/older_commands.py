@@ -56,7 +56,7 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import BEGINNING, COPY_BITS, NOT_STARTED, Batch, Cursor, Row, Value, batches_of
 from twisted_kv.state_machine.runs import Run, decode_run
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Pulling
-from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
 from twisted_kv.state_machine.slices import Work, finish
 
 OLD_MARK: Final = b"\0"
@@ -248,7 +248,7 @@ class OldGroupCommands:
             _renumber(copy, levels.old_facts.get(first_fact(copy.shard), first_revision(copy.rows_num)))
             levels.set_old_fact(first_fact(copy.shard), 0)
 
-    def _converted(self, copy: HeldShard, batches: Iterable[Batch]) -> Iterator[Batch]:
+    def _converted(self, copy: LocalShard, batches: Iterable[Batch]) -> Iterator[Batch]:
         """Yield received rows in the present format, each batch when the one before it is stored.
 
         A key was sent in one of two spaces, and deleted in each of them separately. Those without a revision have the
@@ -275,7 +275,7 @@ def _is_uncounted(keys: KeyTable, key: str, first: int) -> bool:
     return record is not None and numbers_of(record) == (first, first, 1)
 
 
-def _renumber(copy: HeldShard, revision: int) -> None:
+def _renumber(copy: LocalShard, revision: int) -> None:
     """Give another revision to the keys that have the first one of their copy."""
     keys, first = copy.contents.keys, first_revision(copy.rows_num)
     if revision != first:

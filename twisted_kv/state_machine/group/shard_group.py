@@ -62,7 +62,7 @@ from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Rows
 from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Pulling, is_frozen
-from twisted_kv.state_machine.shards.shard_table import ContentHashes, HeldShard, ShardTable
+from twisted_kv.state_machine.shards.shard_table import ContentHashes, LocalShard, ShardTable
 from twisted_kv.state_machine.shards.status import (
     AccessDenied,
     ConfigurationApplied,
@@ -350,12 +350,12 @@ class GroupMachine:
         return self._client_requests.wrong_group_outcomes(command)
 
     @property
-    def copies(self) -> list[HeldShard]:
+    def copies(self) -> list[LocalShard]:
         """All copies of shards, in any state."""
         return list(self.shard_table)
 
     @property
-    def served_copies(self) -> Iterable[HeldShard]:
+    def served_copies(self) -> Iterable[LocalShard]:
         """The copies of the shards that the group serves."""
         return self.shard_table.serving.values()
 

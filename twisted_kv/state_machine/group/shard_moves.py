@@ -53,7 +53,7 @@ from twisted_kv.state_machine.shards.migration import (
     is_frozen,
     next_state,
 )
-from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged, phase_events
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish
 
@@ -110,7 +110,7 @@ class ShardMoves:
             return refused
         if following.num != present.num + 1 or self.find_blocking(following, command.mine):
             return IGNORED
-        turns: list[tuple[int, HeldShard | None, int, State]] = []
+        turns: list[tuple[int, LocalShard | None, int, State]] = []
         for shard, copy, event in self._events_of(following, command.mine):
             num, state = (copy.num, copy.state) if copy is not None else (0, Absent())
             successor = next_state(state, event)
@@ -147,20 +147,20 @@ class ShardMoves:
     def _can_cancel(self) -> bool:
         return self.group_state.levels.level >= MOVES_LEVEL
 
-    def find_blocking(self, following: Configuration, mine: bool) -> list[HeldShard]:
+    def find_blocking(self, following: Configuration, mine: bool) -> list[LocalShard]:
         """Return the moving copies whose moves must end before the next configuration can be applied."""
         if not self._can_cancel:
             return [copy for copy in self.shard_table if type(copy.state) in BLOCKING_STATES]
         return [copy for copy, event in self._events_in_moves(following, mine) if event == "blocks"]
 
-    def _events_in_moves(self, following: Configuration, mine: bool) -> Iterator[tuple[HeldShard, Event | str]]:
+    def _events_in_moves(self, following: Configuration, mine: bool) -> Iterator[tuple[LocalShard, Event | str]]:
         for copy in self.shard_table if self._can_cancel else ():
             # A configuration of another size is refused.
             if isinstance(copy.state, Pulling | Handing | Leaving) and copy.shard < len(following.shards):
                 ours = mine and following.shards[copy.shard] == self._gid
                 yield copy, event_in_move(following, copy.shard, ours, copy.num, copy.state)
 
-    def _events_of(self, following: Configuration, mine: bool) -> Iterator[tuple[int, HeldShard | None, Event]]:
+    def _events_of(self, following: Configuration, mine: bool) -> Iterator[tuple[int, LocalShard | None, Event]]:
         """Yield shard, copy and event for all that a configuration may change."""
         cancelled = set()
         for moving, event in self._events_in_moves(following, mine):
@@ -271,7 +271,7 @@ class ShardMoves:
             return _refuse_taker(command)
         return APPLIED if self._apply_event(copy, Released()) else IGNORED
 
-    def _apply_event(self, copy: HeldShard, event: Event) -> bool:
+    def _apply_event(self, copy: LocalShard, event: Event) -> bool:
         """Apply an event to a copy. Returns whether its state changed."""
         successor = next_state(copy.state, event)
         assert successor is not None, "only configurations can contradict a state"

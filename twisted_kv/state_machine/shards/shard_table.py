@@ -50,16 +50,16 @@ class ShardTable:
     """
 
     def __init__(self) -> None:
-        self.serving: dict[int, HeldShard] = {}
+        self.serving: dict[int, LocalShard] = {}
         self.held: frozenset[int] = frozenset()
         self.on_history_growth: Callable[[History, int], Work[None] | None] | None = None
         self._first_change = 0
-        self._by_shard: dict[int, list[HeldShard]] = {}
+        self._by_shard: dict[int, list[LocalShard]] = {}
         self._deleted: list[tuple[int, int]] = []
-        self._garbage: list[HeldShard] = []
+        self._garbage: list[LocalShard] = []
         self._order: KeyOrder | None = None
 
-    def __iter__(self) -> Iterator[HeldShard]:
+    def __iter__(self) -> Iterator[LocalShard]:
         """In ascending order of (shard, rows_num), so that all replicas have the same order."""
         for _, copies in sorted(self._by_shard.items()):
             yield from sorted(copies, key=lambda copy: copy.rows_num)
@@ -101,21 +101,21 @@ class ShardTable:
             self._garbage.pop()
         return bool(self._garbage)
 
-    def current(self, shard: int) -> HeldShard | None:
+    def current(self, shard: int) -> LocalShard | None:
         """Return the copy of a shard that is not LEAVING, or None."""
         for copy in self._by_shard.get(shard, ()):
             if not isinstance(copy.state, Leaving):
                 return copy
         return None
 
-    def find(self, shard: int, num: int) -> HeldShard | None:
+    def find(self, shard: int, num: int) -> LocalShard | None:
         """Return the copy with this number, or None."""
         for copy in self._by_shard.get(shard, ()):
             if copy.num == num:
                 return copy
         return None
 
-    def set_state(self, shard: int, copy: HeldShard | None, num: int, state: State) -> None:
+    def set_state(self, shard: int, copy: LocalShard | None, num: int, state: State) -> None:
         """Set number and state of a copy; None: of a new one. A copy that becomes ABSENT is deleted with its rows."""
         if copy is None:
             copy = self._add(shard, num)
@@ -178,7 +178,7 @@ class ShardTable:
         gone, self._deleted = self._deleted, []
         return gone
 
-    def _serve(self, copy: HeldShard) -> None:
+    def _serve(self, copy: LocalShard) -> None:
         before = self.serving.get(copy.shard)
         self.serving[copy.shard] = copy
         if before is not copy:
@@ -186,24 +186,24 @@ class ShardTable:
                 self._reorder(before, None)
             self._reorder(copy, self._order)
 
-    def _reorder(self, copy: HeldShard, order: KeyOrder | None) -> None:
+    def _reorder(self, copy: LocalShard, order: KeyOrder | None) -> None:
         """Update the order of all served keys, since a copy is served from now on, or no longer (None)."""
         copy.contents.keys.group_order = order
         if self._order is not None:
             self._order.record_all(copy.contents.keys)
 
-    def _get_or_add(self, shard: int, rows_num: int) -> HeldShard:
+    def _get_or_add(self, shard: int, rows_num: int) -> LocalShard:
         copy = next((copy for copy in self._by_shard.get(shard, ()) if copy.rows_num == rows_num), None)
         return self._add(shard, rows_num) if copy is None else copy
 
-    def _add(self, shard: int, rows_num: int) -> HeldShard:
-        copy = HeldShard(shard, rows_num)
+    def _add(self, shard: int, rows_num: int) -> LocalShard:
+        copy = LocalShard(shard, rows_num)
         copy.contents.keys.history.on_growth = self.on_history_growth
         copy.number_changes_after(self._first_change)
         self._by_shard.setdefault(shard, []).append(copy)
         return copy
 
-    def _remove(self, copy: HeldShard) -> None:
+    def _remove(self, copy: LocalShard) -> None:
         copies = self._by_shard[copy.shard]
         copies.remove(copy)
         if not copies:
@@ -212,7 +212,7 @@ class ShardTable:
         self._garbage.append(copy)
 
 
-class HeldShard:
+class LocalShard:
     """The data of a shard in this group.
 
     Attributes:

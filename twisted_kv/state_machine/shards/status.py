@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Parked, Pulling, Serving, State
-from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
 
 PENDING_TOLD_MAX: Final = 256
 """Moving or waiting copies that a status lists."""
@@ -63,7 +63,7 @@ def phase_events(turns: Iterable[tuple[int, State]], num: int) -> list[PhaseChan
     return [PhaseChanged(phase, tuple(numbers), num) for phase, numbers in shards.items()]
 
 
-def shard_stats(copies: Iterable[HeldShard]) -> list[ShardStats]:
+def shard_stats(copies: Iterable[LocalShard]) -> list[ShardStats]:
     """Return size and number of operations of each copy."""
     return [
         ShardStats(copy.shard, len(contents.keys), contents.bytes, contents.writes, contents.reads)
@@ -124,7 +124,7 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
     }
 
 
-def shard_statuses(copies: Iterable[HeldShard]) -> list[dict[str, Any]]:
+def shard_statuses(copies: Iterable[LocalShard]) -> list[dict[str, Any]]:
     """Describe each copy: shard, num, phase with its fields (state_machine/shards/migration), keys, bytes, sessions."""
     return [
         {
