@@ -18,6 +18,7 @@ BACK = GroupEntry(100, 1, ("tcp:old:1",))
 
 
 class Answer:
+    claimed_by = ""
     configuration = Configuration(
         num=3,
         shards=(100, 100, 0, 0),
@@ -58,7 +59,7 @@ def test_a_controller_reports_its_newest_configuration() -> None:
         "version": __version__,
         "compiled": is_compiled(),
     }
-    assert member.queries == [-1]
+    assert member.queries == [-1, LEFT.joined, 1]
 
 
 def test_a_member_of_a_group_reports_its_operations() -> None:

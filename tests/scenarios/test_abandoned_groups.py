@@ -1,8 +1,10 @@
 """Abandoning a group loses only the writes that it had acknowledged (docs/internals/moving-shards.md)."""
 
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
+from twisted.internet.defer import fail, succeed
 
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv import Increment, LockHeld, OutcomeUnknown
@@ -11,7 +13,10 @@ from twisted_kv.admin.restore import announce_revision, raise_revisions
 from twisted_kv.client.controller_clerk import query_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.member_status import controller_status
+from twisted_kv.cluster_status.problems import warning_lines
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.interfaces import NotSent
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.controller.moves import Moves
@@ -163,6 +168,37 @@ def test_a_frozen_copy_that_will_not_fit_is_announced(tmp_path):
         store.run(clerk.put_many({store.key(shard): "x" * 1_000_000 for shard in range(store.shards)}))
         store.cluster.lose_group(LOST)
         assert f"group {HEALTHY} would have" in store.run(overflow_warning(store.admin, call_leader, LOST, 10))
+
+
+def status_lines(store):
+    """Return the messages of ``twisted-kv status``."""
+    cluster, statuses = store.cluster, {}
+    for gid, names in cluster.groups.items():
+        for name, endpoint in zip(names, cluster.endpoints(gid), strict=True):
+            if name in cluster.alive:
+                member = cluster.running(name).member
+                statuses[endpoint] = member.status() if gid else controller_status(member)
+    network = SimpleNamespace(ask=lambda at, *_, **__: succeed(statuses[at]) if at in statuses else fail(NotSent()))
+    return warning_lines(store.run(StatusCollector(network, cluster.endpoints(0)).collect()))
+
+
+def test_status_gives_no_advice_about_an_abandoned_group(store):
+    shard = store.join(SOURCE, HEALTHY, LOST).shards.index(SOURCE)
+    serve_beside_the_frozen_copy(store, shard)
+    for gid in (SOURCE, LOST):
+        store.cluster.lose_group(gid)
+    store.cluster.hub.heal()
+    store.move(shard, HEALTHY)
+    store.wait(3)
+    assert f"only group {LOST} has the data. Start its servers" in "".join(status_lines(store))
+    store.abandon(LOST)
+    [line] = [line for line in status_lines(store) if str(LOST) in line]
+    assert line == f"group {LOST} was abandoned, and the other groups are still taking over shard {shard}"
+    store.abandon(SOURCE)
+    store.wait(10)
+    assert status_lines(store) == []
+    lose(store, HEALTHY)
+    assert status_lines(store) == ["6 shards belong to no group"]
 
 
 def test_a_retired_source_is_not_awaited(store):

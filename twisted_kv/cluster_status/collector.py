@@ -56,7 +56,7 @@ from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 
 RATE_SECONDS: Final = 1.0
 
-_ABOUT_OTHERS: Final = ("config", "earlier", "former", "keepers", "peers", "placement", "waiting")
+_ABOUT_OTHERS: Final = ("abandoned", "config", "earlier", "former", "keepers", "peers", "placement", "waiting")
 """Fields of a status about other servers; not part of the report."""
 
 
@@ -132,7 +132,7 @@ class StatusCollector:
         by_group = {gid: by_group[gid] + moved.get(gid, []) for gid in by_group}
         ahead = await self._find_ahead(by_group) if members and is_confirmed else {}
 
-        left = removed_group_states(config.num or 0, listed, newest.former, newest.keepers, by_group)
+        left = removed_group_states(config.num or 0, listed, newest.former, newest.keepers, by_group, newest.abandoned)
         shown = {gid: by_group.get(gid, []) for gid in sorted({*listed, *left})}
         # A group that has left is needed until its shards have moved.
         needed = with_controllers(members, {gid: shown[gid] for gid in shown if left.get(gid) != FREE})
@@ -160,7 +160,7 @@ class StatusCollector:
             without_room=find_full_disks(members, by_group),
             ownerless=config.shards.count(NO_GROUP) if is_confirmed else 0,
             gone=find_gone_shards(by_group),
-            stalled_moves=find_stalled_moves(by_group, unserved, open_moves, config),
+            stalled_moves=find_stalled_moves(by_group, unserved, open_moves, config, newest.abandoned),
             not_joined=_find_not_joined(members, groups) if is_confirmed else {},
             ahead=ahead,
             joining=[learner for learner in learners if not learner.spare],

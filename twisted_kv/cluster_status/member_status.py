@@ -13,7 +13,8 @@ from typing import Any, Final
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.stats import REQUEST_SECONDS
-from twisted_kv.state_machine.configuration import NO_GROUP, plain_configuration
+from twisted_kv.state_machine.claims import LOST
+from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry, plain_configuration
 from twisted_kv.state_machine.controller_commands import QueryConfiguration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 
@@ -27,17 +28,25 @@ def controller_status(member: Member) -> dict[str, Any]:
     - ``former``: gid → endpoints of groups that left and may still hold data;
     - ``earlier``: the same for those to which no shard refers any more, if any; others may still copy from them;
     - ``keepers``: gids of groups that have the data of shards without an owner;
+    - ``abandoned``: gids of the groups in ``former`` and ``earlier`` that were abandoned, if any;
     - ``peers``: node → endpoint by which this controller connects to it;
     - ``version``: of twisted-kv; ``compiled``: whether it runs compiled modules.
     """
     configuration = member.machine.query(QueryConfiguration(-1)).configuration
     left = {group.gid: list(group.endpoints) for group in configuration.former if group.gid not in configuration.groups}
+    intact = {group.gid for group in configuration.former if group.gid in left and not _is_abandoned(member, group)}
+    abandoned = sorted(left.keys() - intact)
     former = {group.gid: left.pop(group.gid) for group in configuration.named_former if group.gid in left}
     owners = zip(configuration.shards, configuration.holders, strict=True)
     keepers = sorted({holder.gid for gid, holder in owners if gid == NO_GROUP and holder is not None})
     fields = {"config": plain_configuration(configuration), "former": former, "keepers": keepers}
     fields |= {"peers": dict(member.peers)} | ({"earlier": left} if left else {})
+    fields |= {"abandoned": abandoned} if abandoned else {}
     return member.status() | fields | _BUILD
+
+
+def _is_abandoned(member: Member, group: GroupEntry) -> bool:
+    return bool(member.machine.query(QueryConfiguration(group.joined, group.gid)).claimed_by == LOST)
 
 
 def group_status(member: Member) -> dict[str, Any]:

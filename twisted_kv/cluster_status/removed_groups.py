@@ -6,7 +6,7 @@ receiving group reports that, every group that could need it must answer before 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 
 from twisted_kv.cluster_status.report import WAITING, Groups, Members
@@ -27,7 +27,12 @@ class DataNeeds(NamedTuple):
 
 
 def removed_group_states(
-    num: int, listed: Iterable[int], former: Iterable[int], keepers: Iterable[int], groups: Groups
+    num: int,
+    listed: Iterable[int],
+    former: Iterable[int],
+    keepers: Iterable[int],
+    groups: Groups,
+    abandoned: Container[int],
 ) -> dict[int, str]:
     """Return gid → NEEDED, FREE or UNKNOWN for the groups that left; free groups that do not answer are omitted.
 
@@ -37,10 +42,13 @@ def removed_group_states(
         former: groups of earlier configurations that may have data.
         keepers: those of them that have the data of shards without a group.
         groups: gid → status of its members that answered, also of groups that left long ago.
+        abandoned: the groups that were abandoned. They are free, even while other groups still refer to them.
     """
     known = find_needs(num, listed, keepers, groups)
     removed = sorted({*former, *known.gids, *[gid for gid in groups if groups[gid]]} - {*listed})
-    states = {gid: removed_group_state(gid, num, groups.get(gid, ()), known) for gid in removed}
+    states = {
+        gid: FREE if gid in abandoned else removed_group_state(gid, num, groups.get(gid, ()), known) for gid in removed
+    }
     return {gid: state for gid, state in states.items() if groups.get(gid) or state != FREE}
 
 

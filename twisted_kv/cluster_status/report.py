@@ -195,6 +195,7 @@ class MemberStatus(ServerFields):
     former: dict[int, list[str]] = {}
     earlier: dict[int, list[str]] = {}
     keepers: list[int] = []
+    abandoned: list[int] = []
     waiting: dict[int, list[str]] = {}
     open_moves: list[int] = []  # shards whose move can still be cancelled
     placement: PlacementStatus | None = None  # only from the leader in a cluster of hosts
@@ -314,6 +315,7 @@ class StalledMove(Struct):
     is_served: bool
     can_cancel: bool
     shards: list[int]
+    is_abandoned: bool = False  # whether the group ``waits_for`` was abandoned
 
 
 class FailedReads(Struct):

@@ -13,12 +13,14 @@ def find_stalled_moves(
     unserved: Collection[object],
     open_moves: Mapping[int, int],
     config: ConfigurationStatus | None = None,
+    abandoned: Collection[int] = (),
 ) -> list[StalledMove]:
     """Return the moves to and from the groups that cannot serve, or of which no server responds.
 
     Args:
         open_moves: shard → destination of each move that can be cancelled, according to the controllers.
         config: the newest one. If only one destination is down, the shards that it already has are listed too.
+        abandoned: the groups that were abandoned.
     """
     working = {gid: representative_member(each) for gid, each in groups.items() if each and gid not in unserved}
     stalled = [(gid, copy) for gid in working for copy in working[gid].pending if copy.gid and copy.gid not in working]
@@ -37,7 +39,7 @@ def find_stalled_moves(
         for shard, gid in enumerate(config.shards):
             if gid in down and shard not in moving:
                 found.setdefault((gid, gid, False, False), []).append(shard)
-    return [StalledMove(*key, sorted({*shards})) for key, shards in sorted(found.items())]
+    return [StalledMove(*key, sorted({*shards}), key[0] in abandoned) for key, shards in sorted(found.items())]
 
 
 def stalled_move_text(move: StalledMove) -> str:
@@ -48,6 +50,8 @@ def stalled_move_text(move: StalledMove) -> str:
     """
     missing, is_single = move.waits_for, len(move.shards) == 1
     shards, them = f"{'shard' if is_single else 'shards'} {format_ranges(move.shards)}", "it" if is_single else "them"
+    if move.is_abandoned:
+        return f"group {missing} was abandoned, and the other groups are still taking over {shards}"
     if move.can_cancel:
         advice = f"Repair group {missing}, or cancel the move with twisted-kv move or twisted-kv leave {missing}"
     else:
