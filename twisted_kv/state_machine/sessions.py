@@ -511,8 +511,8 @@ class SessionEvictor:
 
     def __init__(self, sessions: Iterable[SessionInfo]) -> None:
         self._owners: dict[bytes, _Owner] = {}
-        for held in sorted(sessions, key=lambda held: held.used):
-            self._owner(held.owner).add(held)
+        for info in sorted(sessions, key=lambda info: info.used):
+            self._owner(info.owner).add(info)
         self._by_count = _Ranking(self._owners, "count")
         self._by_weight = _Ranking(self._owners, "weight")
 
@@ -580,9 +580,9 @@ class _Owner:
     def oldest(self) -> tuple[int, int]:
         return next(iter(self.sessions.items()))
 
-    def add(self, held: SessionInfo) -> None:
-        self.sessions[held.number] = held.used
-        self.weight += held.weight
+    def add(self, info: SessionInfo) -> None:
+        self.sessions[info.number] = info.used
+        self.weight += info.weight
 
     def record_use(self, number: int, used: int) -> None:
         self.sessions[number] = used

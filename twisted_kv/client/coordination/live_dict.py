@@ -112,7 +112,7 @@ class LiveDict(LiveMapping):
         self._present = PresentValues()
         # What the program does not see yet: all present keys after a resync, and later changes by shard and revision.
         self._next: dict[str, Any] | None = None
-        self._held: dict[tuple[int, int], dict[str, Any]] = {}
+        self._incomplete: dict[tuple[int, int], dict[str, Any]] = {}
         self._is_complete = False
         self._changes = 0
         self._changes_seen: WeakKeyDictionary[object, int] = WeakKeyDictionary()
@@ -209,23 +209,23 @@ class LiveDict(LiveMapping):
     async def _apply_changes(self) -> None:
         async for change in self._watch:
             if not change.resync:
-                self._held.setdefault(self._watch.revision_of(change), {})[change.key] = change.value
+                self._incomplete.setdefault(self._watch.revision_of(change), {})[change.key] = change.value
             elif not change.key:
-                self._next, self._held = {}, {}
+                self._next, self._incomplete = {}, {}
             elif self._next is not None:
                 self._next[change.key] = change.value
             self._publish()
 
     def _publish(self) -> None:
         """Show the program all revisions whose changes have arrived completely."""
-        if not self._watch.is_drained or (self._next is None and not self._held):
+        if not self._watch.is_drained or (self._next is None and not self._incomplete):
             return
         if self._is_revoked and (self._next is None or self._watch.permissions.is_blind):
             return
         partial = self._watch.partial_revisions()
         whole: dict[str, Any] = {}
-        for revision in [each for each in self._held if each not in partial]:
-            whole |= self._held.pop(revision)
+        for revision in [each for each in self._incomplete if each not in partial]:
+            whole |= self._incomplete.pop(revision)
         if self._next is not None:
             present = PresentValues()
             present.change(self._next | whole)

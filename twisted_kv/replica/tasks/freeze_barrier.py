@@ -35,7 +35,7 @@ class FreezeBarrier:
         self._uncopied: set[int] = set()
         self._progress_at: float | None = None
         # The waiting copies. None of them was frozen at its last chunk.
-        self._held: set[tuple[int, int]] = set()
+        self._delayed: set[tuple[int, int]] = set()
         self._exempt: set[tuple[int, int]] = set()
 
     def is_closed(self, task: Pull) -> bool:
@@ -62,16 +62,16 @@ class FreezeBarrier:
     def on_caught_up(self, task: Pull) -> None:
         """Record that a shard is not frozen, and may be ready for that."""
         if self.is_closed(task):
-            self._held.add((task.shard, task.num))
+            self._delayed.add((task.shard, task.num))
 
     def holds(self, task: Pull) -> bool:
         """Return whether a task has to wait."""
-        return task.freeze and (task.shard, task.num) in self._held and self.is_closed(task)
+        return task.freeze and (task.shard, task.num) in self._delayed and self.is_closed(task)
 
     def release(self, task: Pull) -> bool:
         """Return whether a task may request the freeze at once. After a wait, it fetches the new changes first."""
-        has_waited = (task.shard, task.num) in self._held
-        self._held.discard((task.shard, task.num))
+        has_waited = (task.shard, task.num) in self._delayed
+        self._delayed.discard((task.shard, task.num))
         return task.freeze and not has_waited and not self.is_closed(task)
 
     def _update(self) -> None:
@@ -82,4 +82,4 @@ class FreezeBarrier:
         uncopied = {task.shard for task in pulls if not task.cursor.walked}
         if uncopied != self._uncopied:
             self._uncopied, self._progress_at = uncopied, None
-        self._held &= {(task.shard, task.num) for task in pulls}
+        self._delayed &= {(task.shard, task.num) for task in pulls}

@@ -66,18 +66,18 @@ def check_lease(lease: int, ttl_ms: int | None) -> Refused | None:
 def change_lease(leases: ExpiryTable, change: LeaseChange, caller: str) -> Outcome:
     """Change a lease. If it was revoked, its keys are left to the caller."""
     name = str(change.lease)
-    held = leases.get(name)
-    if held is not None and held.owner != caller:
+    existing = leases.get(name)
+    if existing is not None and existing.owner != caller:
         return Refused("NotAuthorized", Reason.ANOTHER_OWNER.value)
     if change.action == "grant":
-        if held is not None:
+        if existing is not None:
             return Refused("BadRequest", Reason.NUMBER_IN_USE.value)
         leases.set(name, change.ttl_ms, owner=caller)
         return Done(change.ttl_ms)
-    if held is None:
+    if existing is None:
         return Done(None if change.action == "renew" else False)
     if change.action == "renew":
-        leases.set(name, held.ttl_ms, owner=held.owner)
-        return Done(held.ttl_ms)
+        leases.set(name, existing.ttl_ms, owner=existing.owner)
+        return Done(existing.ttl_ms)
     leases.set(name, 0)
     return Done(True)

@@ -99,9 +99,9 @@ class LockTable(TransactionRows[LockedPart]):
 
     def __init__(self) -> None:
         super().__init__(_LOCK_ROWS)
-        self._held = AccessSet()
-        self.locked = self._held.used
-        self.written = self._held.written
+        self._accesses = AccessSet()
+        self.locked = self._accesses.used
+        self.written = self._accesses.written
         self._decoded: dict[TransactionId, tuple[Transaction, Access]] = {}
 
     def blocks_read(self, footprint: Footprint) -> bool:
@@ -112,7 +112,7 @@ class LockTable(TransactionRows[LockedPart]):
         """Return whether an operation or another lock must wait, in a group of this feature level."""
         if level < SHARING_LEVEL:
             return self.locked.overlaps(access.used)
-        return bool(self.rows) and self._held.excludes(access)
+        return bool(self.rows) and self._accesses.excludes(access)
 
     def part_of(self, id_: TransactionId) -> tuple[Transaction, Access]:
         """Return the conditions and steps of a lock, and what it covers."""
@@ -121,12 +121,12 @@ class LockTable(TransactionRows[LockedPart]):
     def _replace(self, id_: TransactionId, row: LockedPart | None) -> None:
         super()._replace(id_, row)
         if id_ in self._decoded:
-            self._held.remove(self._decoded.pop(id_)[1])
+            self._accesses.remove(self._decoded.pop(id_)[1])
         if row is not None:
             part = TRANSACTIONS.decode(row.part)
             access = access_of(part.when + part.then + part.otherwise, row.leases)
             self._decoded[id_] = (part, access)
-            self._held.add(access)
+            self._accesses.add(access)
 
 
 def _name_of(id_: TransactionId) -> str:

@@ -384,8 +384,8 @@ class _Execution:
                     own.append(int(name))
                 yield KEY_WORK
             return sorted(own)
-        held = self._own_lease(str(lease))
-        if held is None:
+        existing = self._own_lease(str(lease))
+        if existing is None:
             return None
         keys = {key for key in self._keys.expiries.keys_of(lease) if key not in self.ends}
         yield len(keys) * KEY_WORK
@@ -394,12 +394,12 @@ class _Execution:
                 keys.add(key)
             yield KEY_WORK // 2
         self._count_result(total_size(keys))
-        return LeaseFacts(held.ttl_ms, self._keys.leases.remaining_ms(str(lease)) or 0, tuple(sorted(keys)))
+        return LeaseFacts(existing.ttl_ms, self._keys.leases.remaining_ms(str(lease)) or 0, tuple(sorted(keys)))
 
     def _own_lease(self, name: str) -> Expiry | None:
         """Return a lease of the caller. Those of others are not told, since the caller may not know their keys."""
-        held = self._keys.leases.get(name)
-        return None if held is None or held.owner != self._caller else held
+        existing = self._keys.leases.get(name)
+        return None if existing is None or existing.owner != self._caller else existing
 
     def _lease_of(self, key: str) -> int:
         return self.ends[key].lease if key in self.ends else self._keys.expiries.lease_of(key)
