@@ -110,7 +110,7 @@ class ShardMoves:
             return refused
         if following.num != present.num + 1 or self.find_blocking(following, command.mine):
             return IGNORED
-        turns: list[tuple[int, LocalShard | None, int, State]] = []
+        transitions: list[tuple[int, LocalShard | None, int, State]] = []
         for shard, copy, event in self._events_of(following, command.mine):
             num, state = (copy.num, copy.state) if copy is not None else (0, Absent())
             successor = next_state(state, event)
@@ -118,9 +118,11 @@ class ShardMoves:
                 return _refuse_contradiction(f"shard {shard} is {_to_json(state)} here")
             if successor is not state:
                 named = event.num if isinstance(event, StartedEmpty | Gained | Regained) else num
-                turns.append((shard, copy, named, successor if isinstance(event, Frozen) else self._offered(successor)))
+                transitions.append(
+                    (shard, copy, named, successor if isinstance(event, Frozen) else self._offered(successor))
+                )
         # Nothing was changed so far: a configuration is applied as a whole or not at all.
-        for shard, copy, named, successor in turns:
+        for shard, copy, named, successor in transitions:
             self.shard_table.set_state(shard, copy, named, successor)
             if copy is None and self._recoveries and shard in self.shard_table.serving:
                 # The group was recovered. Lost servers may have begun with this shard already.
@@ -133,7 +135,7 @@ class ShardMoves:
             self.shard_table.begin_generation(max(following.num << COPY_BITS, command.revision_floor))
             self.group_state.set_claimed_num(following.num)
         self._on_event(ConfigurationApplied(following.num, following.shards.count(self._gid) if command.mine else 0))
-        self._report_phases([(shard, successor) for shard, _, _, successor in turns])
+        self._report_phases([(shard, successor) for shard, _, _, successor in transitions])
         self._tasks = None
         if self.group_state.needs_claim:
             self.stop_serving()
@@ -184,14 +186,14 @@ class ShardMoves:
         Other servers may still serve the same shards, until the controllers have given the claim of the gid to this
         group.
         """
-        turns: list[tuple[int, State]] = []
+        transitions: list[tuple[int, State]] = []
         for shard, copy in sorted(self.shard_table.serving.items()):
             successor = next_state(copy.state, Frozen() if isinstance(copy.state, Handing) else Unowned())
             assert successor is not None, "a served copy can always stop to be served"
             self.shard_table.set_state(shard, copy, copy.num, self._offered(successor))
-            turns.append((shard, successor))
+            transitions.append((shard, successor))
         self._tasks = None
-        self._report_phases(turns)
+        self._report_phases(transitions)
 
     def _check_history(self, command: Configure) -> Refused | None:
         """Refuse the configuration of another cluster, or of controllers that lost data and created it anew."""
@@ -284,8 +286,8 @@ class ShardMoves:
             self._report_phases([(copy.shard, successor)])
         return True
 
-    def _report_phases(self, turns: Iterable[tuple[int, State]]) -> None:
-        for event in phase_events(turns, self.group_state.applied.configuration.num):
+    def _report_phases(self, transitions: Iterable[tuple[int, State]]) -> None:
+        for event in phase_events(transitions, self.group_state.applied.configuration.num):
             self._on_event(event)
 
     def dropped(self, command: Dropped) -> Done:

@@ -53,10 +53,10 @@ class ShardStats(NamedTuple):
     reads: int
 
 
-def phase_events(turns: Iterable[tuple[int, State]], num: int) -> list[PhaseChanged]:
+def phase_events(transitions: Iterable[tuple[int, State]], num: int) -> list[PhaseChanged]:
     """Return one event for each phase, since a configuration may move thousands of shards at once."""
     shards: dict[str, list[int]] = {}
-    for shard, state in turns:
+    for shard, state in transitions:
         phase = type(state).__struct_config__.tag
         assert isinstance(phase, str)
         shards.setdefault(phase, []).append(shard)
