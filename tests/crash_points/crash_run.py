@@ -72,9 +72,9 @@ def run(workload: Workload, scratch: Path, fault: Fault | None = None) -> Run:
     With a fault, the process in which it occurs is the last one of the workload. Then one more process opens the
     directory without faults and saves, like a restarted server.
     """
-    home = Path(tempfile.mkdtemp(dir=scratch))
+    coordinator = Path(tempfile.mkdtemp(dir=scratch))
     try:
-        root, log = home / "disk", home / "log"
+        root, log = coordinator / "disk", coordinator / "log"
         root.mkdir()
         processes = list(workload.processes)
         ended: list[str] = []
@@ -95,7 +95,7 @@ def run(workload: Workload, scratch: Path, fault: Fault | None = None) -> Run:
             why = why if ending == DONE else f"{why}; then {later_error}"
         return Run(list(records(str(log))), tuple(ended), why, triggered)
     finally:
-        shutil.rmtree(home)
+        shutil.rmtree(coordinator)
 
 
 def _restart(recorder: Recorder, path: str) -> None:

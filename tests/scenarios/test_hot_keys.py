@@ -75,7 +75,7 @@ def test_the_returned_sums_are_exact(monkeypatch, older):
     with opened_bank() as bank:
         sums = bank.cluster.run(gatherResults([purchase(bank, bank.ann, number) for number in range(30)]))
         assert sorted(sums) == [*range(11, 41)] and bank.balances() == [40, 10, 10]
-        assert bank.clerk.router.aborts.find_home([bank.ann]) == (None if older else bank.ann)
+        assert bank.clerk.router.aborts.find_coordinator_key([bank.ann]) == (None if older else bank.ann)
 
 
 def test_only_the_purchases_that_overflow_the_counter_fail(bank):

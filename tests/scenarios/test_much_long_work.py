@@ -45,7 +45,7 @@ class Store:
         assert self.cluster._pass_until(condition, seconds)
 
     def puts(self, prefix, *gids, number=KEYS):
-        """Return steps in these groups. The first group is their home."""
+        """Return steps in these groups. The first group coordinates them."""
 
         def keys_in(gid):
             return (key for n in count() if self.owners[shard_of(key := f"{prefix}{n}", SHARDS)] == gid)
@@ -233,7 +233,7 @@ def test_a_large_value_for_a_held_shard_is_refused_in_time(store):
 def test_a_large_value_does_not_wait_for_one_that_needs_a_dead_group(store):
     store.cluster.kill(store.cluster.leader(store.other_gid))
     store.keep_busy([Put(TAG, "x" * 700_000), *store.puts("far", store.other_gid, number=1)])
-    store.wait_until(lambda: store.machine().spanning.homed(), 5)
+    store.wait_until(lambda: store.machine().spanning.coordinated(), 5)
     store.run(store.clerk.put(other_tags(store)[0], "x" * 700_000, timeout=1))
 
 
@@ -385,7 +385,7 @@ def test_decisions_that_share_a_slow_command_match_the_model(store, monkeypatch)
 
 
 def lock_for_a_group_that_is_down(store, key):
-    """Leave a lock on a key of the busy group, whose home does not answer."""
+    """Leave a lock on a key of the busy group, whose coordinator shard does not answer."""
     steps = [*store.puts("home", store.other_gid, number=1), Put(key, "x")]
     store.run(store.clerk.transact((), steps))
     store.wait_until(lambda: not store.machine().spanning.has_locks, 5)
@@ -582,7 +582,7 @@ def test_transactions_that_need_a_group_which_is_down_do_not_keep_the_permits(st
 
 
 def send_very_large_transactions(store):
-    """Keep three transactions of 2 MB going. Because of that size, their home waits 15 s longer for each vote."""
+    """Keep three transactions of 2 MB going. At that size, their coordinator waits 15 s longer for each vote."""
     for number in range(3):
         *steps, last = store.puts(f"{number}/", store.gid, store.other_gid)
         store.keep_busy([*steps, Put(last.key, "x" * 2_000_000)])
@@ -606,7 +606,7 @@ def test_very_large_transactions_for_a_slow_group_that_answers_do_not_begin_toge
     monkeypatch.setattr(TransactionHandlers, "_lock", lock_slowly)
     send_very_large_transactions(store)
     store.cluster.pass_time(7)
-    assert len(store.machine().spanning.homed()) == 1
+    assert len(store.machine().spanning.coordinated()) == 1
 
 
 def test_the_text_of_a_key_does_not_change_a_stored_refusal(store):

@@ -62,7 +62,7 @@ def longest_of(bank, call, seconds=3.0):
 
 
 def leave_a_lock(bank, key):
-    """Lock a key of group 101 for a transaction whose home, group 102, then dies."""
+    """Lock a key of group 101 for a transaction whose coordinator, group 102, then dies."""
     bank.withheld.add(SHARD_FINISH)
     bank.cluster.run(bank.transfer(bank.eve, key))
     bank.cluster.kill(*bank.cluster.groups[102])
@@ -100,7 +100,7 @@ def test_transactions_that_wait_for_a_dead_group_leave_room_in_their_home(bank, 
     counts = []
     for _ in range(20):
         bank.cluster.pass_time(0.03)
-        counts.append(len(bank.state_of(101).homed()))
+        counts.append(len(bank.state_of(101).coordinated()))
     assert sum(counts) / len(counts) < 6
 
 

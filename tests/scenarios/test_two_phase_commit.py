@@ -60,8 +60,8 @@ def bank():
         yield opened
 
 
-def locking_at_home():
-    """Treat the transactions that begin in this block as large, so that their home's group locks its own part too."""
+def locking_at_coordinator():
+    """Treat transactions that begin in this block as large, so that the coordinating group locks its own part too."""
     return patch.object(coordinator, "SMALL_BYTES_MAX", 0)
 
 
@@ -127,7 +127,7 @@ def test_a_dead_client_blocks_nothing(bank):
 
 @pytest.mark.slow
 def test_no_key_is_locked_before_the_home_has_logged_the_transaction():
-    """Otherwise the home would answer "abort" for a lock whose transaction commits later."""
+    """Otherwise the coordinator shard would answer "abort" for a lock whose transaction commits later."""
     with opened_bank(members=3) as bank:
         bank.cluster.run(bank.clerk.transact((), [Increment(bank.bob, 0), Increment(bank.ann, 0)]))  # needs level 1
         bank.cluster.settle()
@@ -164,7 +164,7 @@ def test_the_home_is_asked_about_only_one_lock_of_an_open_transaction(bank, monk
     monkeypatch.setattr(StepSender, "send", sent)
     bank.withheld |= {SHARD_LOCK}
     bank.clerk.transact((), [Increment(bank.ann, 0), *steps], timeout=0.9).addErrback(lambda _: None)
-    with locking_at_home():
+    with locking_at_coordinator():
         bank.cluster.pass_time(0.9)
     assert len(asked) == 1
 
@@ -176,7 +176,7 @@ def test_a_part_that_is_refused_at_once_is_not_repeated_at_once(bank, monkeypatc
         SpanningTransactions, "vote", lambda *given: returning(None) if next(refusals, 99) < 99 else vote(*given)
     )
     bank.transfer(bank.ann, bank.bob, timeout=0.4).addErrback(lambda _: None)
-    with locking_at_home():
+    with locking_at_coordinator():
         bank.cluster.pass_time(0.5)
     assert 1 < next(refusals, 100) < 20
     monkeypatch.undo()
@@ -225,15 +225,20 @@ def test_a_session_that_is_lost_after_undecided_means_an_unknown_outcome(monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fault", "down", "home"), [("kill", 102, 100), ("pause", 102, 101), ("pause", 101, 102)])
-def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(bank, fault, down, home):
+@pytest.mark.parametrize(
+    ("fault", "down", "coordinating_gid"), [("kill", 102, 100), ("pause", 102, 101), ("pause", 101, 102)]
+)
+def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(bank, fault, down, coordinating_gid):
     getattr(bank.cluster, fault)(*bank.cluster.groups[down])
     accounts = dict(zip(bank.cluster.groups, bank.accounts, strict=True))
-    steps = [Increment(accounts[home]), *[Increment(key) for gid, key in accounts.items() if gid != home]]
+    steps = [
+        Increment(accounts[coordinating_gid]),
+        *[Increment(key) for gid, key in accounts.items() if gid != coordinating_gid],
+    ]
     del accounts[down]
     doomed, other = [bank.clerk.transact((), steps, timeout=6.0) for _ in range(3)], bank.cluster.clerk()
     ended = DeferredList(doomed, consumeErrors=True)
-    with locking_at_home() if home == 100 else nullcontext():
+    with locking_at_coordinator() if coordinating_gid == 100 else nullcontext():
         bank.wait_until(lambda: bank.is_locked(100))
     while not ended.called:
         bank.cluster.run(gatherResults([other.increment(key, 0, timeout=2.0) for key in accounts.values()]))
@@ -251,7 +256,7 @@ def test_a_transaction_without_any_vote_is_aborted(bank):
     with pytest.raises(KVError):
         bank.cluster.run(bank.transfer(bank.bob, bank.ann, timeout=0.5))
     bank.cluster.pass_time(2.0)
-    assert not bank.state_of(101).homed()
+    assert not bank.state_of(101).coordinated()
 
 
 def test_a_shard_with_a_lock_is_served_while_it_waits_for_a_group_of_level_0(bank):
@@ -506,7 +511,7 @@ def lock_ann(bank):
     """Begin a transfer, which keeps its lock on ``ann`` until the withheld requests are delivered."""
     bank.withheld.add(SHARD_LOCK)
     bank.cluster.start(bank.transfer(bank.ann, bank.bob)).addErrback(lambda failure: failure.trap(KVError))
-    with locking_at_home():
+    with locking_at_coordinator():
         bank.wait_until(lambda: bank.is_locked(100))
 
 

@@ -479,7 +479,7 @@ def keep_open_transactions(monkeypatch):
         steps = [Increment(store.key(shards.index(gid))) for gid in (100, 101)]
         store.partition(100, 101)
         store.cluster.clerk("payer").transact((), steps, timeout=60).addErrback(lambda _: None)
-        store.wait_until(store.machine(100).spanning.homed)
+        store.wait_until(store.machine(100).spanning.coordinated)
         store.move(shards.index(100), 102)
         store.wait_until(lambda: shards.index(100) in store.machine(102).serving)
         store.partition(100, 102)

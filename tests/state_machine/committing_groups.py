@@ -1,4 +1,4 @@
-"""Two groups for the steps of two-phase commit. The home is shard 0 in group 1, with ANN; BOB is in shard 1."""
+"""Two groups for two-phase commit. The coordinator shard is shard 0 in group 1, with ANN; BOB is in shard 1."""
 
 from tests.state_machine.group_examples import K0 as ANN
 from tests.state_machine.group_examples import K1 as BOB
@@ -28,13 +28,13 @@ class Store:
     def assign(self, *gids):
         self.history.assign(*gids)
         settle(self.groups, self.history)
-        self.home, self.other = (self.groups[gid] for gid in gids)
+        self.coordinator, self.other = (self.groups[gid] for gid in gids)
 
     def begin(self, *arguments):
-        return self.home.write(operation(*arguments))[0]
+        return self.coordinator.write(operation(*arguments))[0]
 
-    def at_home(self, step):
-        return self.home.apply(CommitSteps((step,)))[0]
+    def at_coordinator(self, step):
+        return self.coordinator.apply(CommitSteps((step,)))[0]
 
     def at_other(self, step):
         return self.other.apply(CommitSteps((step,)))[0]
@@ -54,4 +54,4 @@ class Store:
 
     @property
     def row(self):
-        return self.home.machine.spanning.row_of(ID)
+        return self.coordinator.machine.spanning.row_of(ID)

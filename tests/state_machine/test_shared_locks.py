@@ -93,4 +93,4 @@ def test_the_bytes_of_large_open_transactions_are_limited(store, monkeypatch):
     large = Transaction((), (Step("p", ANN, "v"), *[Step("p", BOB, "x" * 50)] * 400))
     outcomes = [store.begin(large, sequence) for sequence in (2, 3, 4)]
     assert outcomes[:2] == [UNDECIDED] * 2 and outcomes[2].error == "Overloaded"
-    assert store.home.write(operation(sequence=5))[0] == UNDECIDED, "a small one still begins"
+    assert store.coordinator.write(operation(sequence=5))[0] == UNDECIDED, "a small one still begins"

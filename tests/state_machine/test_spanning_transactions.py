@@ -1,6 +1,6 @@
 """The rows of two-phase commit follow the states in group/spanning_transactions.py, also while their shards move.
 
-The home is shard 0 in group 1, with the key ANN. BOB is in shard 1 in group 2.
+The coordinator shard is shard 0 in group 1, with the key ANN. BOB is in shard 1 in group 2.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ def store():
 
 # ── the table of states ────────────────────────────────────────────────────────────────────────────
 
-HOME_STATES = {type(None): "none", Begun: "open", Decided: "decided"}
-HOME_TRANSITIONS = {
+COORDINATOR_STATES = {type(None): "none", Begun: "open", Decided: "decided"}
+COORDINATOR_TRANSITIONS = {
     ("none", Operation): "open",
     ("open", Decide): "decided",
     ("open", Conclude): "decided",
@@ -93,14 +93,14 @@ def event_of(kind, token=0):
 def test_the_table_of_states_is_complete():
     """Each event in each state: it has the effect in the table, or none. A new kind of step fails here."""
     events = (Operation, *get_args(CommitStep))
-    for (steps, state), kind in product(enumerate(HOME_STATES.values()), events):
+    for (steps, state), kind in product(enumerate(COORDINATOR_STATES.values()), events):
         store = Store()
         for earlier in (Operation, Decide)[:steps]:
-            store.home.apply(event_of(earlier))
+            store.coordinator.apply(event_of(earlier))
         before = store.row
-        store.home.apply(event_of(kind))
-        assert HOME_STATES[type(store.row)] == HOME_TRANSITIONS.get((state, kind), state)
-        assert (store.row != before) == ((state, kind) in HOME_TRANSITIONS)
+        store.coordinator.apply(event_of(kind))
+        assert COORDINATOR_STATES[type(store.row)] == COORDINATOR_TRANSITIONS.get((state, kind), state)
+        assert (store.row != before) == ((state, kind) in COORDINATOR_TRANSITIONS)
     for state, kind in product(("none", "held"), events):
         store = Store()
         if state == "held":
@@ -114,15 +114,15 @@ def test_the_table_of_states_is_complete():
 def test_one_group_executes_a_transaction_as_one_entry(store):
     store.assign(1, 1)
     assert type(store.begin()) is Done and store.row is None
-    assert store.home.get(ANN) == store.home.get(BOB) == Done("v+")
+    assert store.coordinator.get(ANN) == store.coordinator.get(BOB) == Done("v+")
 
 
 def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
     store.begin()
-    store.at_home(LockPart(ID, TRANSACTIONS.encode(TO_BOTH.split({ANN: 0})[0]), ""))
-    [own] = store.home.machine.spanning.locks()
-    store.at_home(Decide(ID, ((own.shard, own.token), (1, 7)), "then", b"result"))
-    assert store.home.get(ANN) == Done("v+") and store.row == Decided(((1, 7),), "then")
+    store.at_coordinator(LockPart(ID, TRANSACTIONS.encode(TO_BOTH.split({ANN: 0})[0]), ""))
+    [own] = store.coordinator.machine.spanning.locks()
+    store.at_coordinator(Decide(ID, ((own.shard, own.token), (1, 7)), "then", b"result"))
+    assert store.coordinator.get(ANN) == Done("v+") and store.row == Decided(((1, 7),), "then")
 
 
 @pytest.mark.parametrize(
@@ -136,22 +136,22 @@ def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
 )
 def test_a_conclusion_executes_the_branch_of_all_parts_once(store, version, vote, value, branch):
     store.begin(Transaction((Condition(ANN, "version", "=", version),), TO_BOTH.then, (Step("a", ANN, "-"),)))
-    assert [store.at_home(conclusion(**vote)) for _ in range(2)] == [Done(True), Done(False)]
-    assert store.home.get(ANN) == Done(value) and store.row == Decided(((1, 7),), branch)
-    assert not store.home.machine.spanning.has_locks
+    assert [store.at_coordinator(conclusion(**vote)) for _ in range(2)] == [Done(True), Done(False)]
+    assert store.coordinator.get(ANN) == Done(value) and store.row == Decided(((1, 7),), branch)
+    assert not store.coordinator.machine.spanning.has_locks
 
 
 def test_a_conclusion_waits_for_a_lock(store):
     store.begin()
-    store.at_home(LockPart(OTHER_ID, TRANSACTIONS.encode(Transaction((), (Step("g", ANN),))), ""))
-    assert store.at_home(conclusion()) == LOCKED
-    assert store.home.get(ANN) == Done("v") and type(store.row) is Begun
+    store.at_coordinator(LockPart(OTHER_ID, TRANSACTIONS.encode(Transaction((), (Step("g", ANN),))), ""))
+    assert store.at_coordinator(conclusion()) == LOCKED
+    assert store.coordinator.get(ANN) == Done("v") and type(store.row) is Begun
 
 
 def test_a_backup_notices_a_conclusion(store):
     store.begin()
-    store.at_home(conclusion())
-    assert store.home.machine.spanning.locked == 1
+    store.at_coordinator(conclusion())
+    assert store.coordinator.machine.spanning.locked == 1
 
 
 def test_a_leader_votes_only_while_it_has_the_lock(store):
@@ -166,7 +166,7 @@ def test_a_leader_votes_only_while_it_has_the_lock(store):
 def test_a_refused_step_leaves_all_shards_unchanged(store):
     store.assign(1, 1)
     assert store.begin(Transaction((), (Step("a", ANN, "+"), Step("a", BOB, None, b"bytes")))).error == "WrongType"
-    assert store.home.get(ANN) == store.home.get(BOB) == Done("v")
+    assert store.coordinator.get(ANN) == store.coordinator.get(BOB) == Done("v")
 
 
 # ── exactly once ───────────────────────────────────────────────────────────────────────────────────
@@ -183,26 +183,26 @@ def test_a_retry_waits_for_its_row_although_one_group_has_all_shards_now(store):
     assert store.begin() == UNDECIDED
     store.assign(1, 1)
     assert store.begin() == UNDECIDED
-    assert store.home.get(BOB) == Done("v")
+    assert store.coordinator.get(BOB) == Done("v")
 
 
 def test_an_abort_is_stored_in_the_session(store):
     store.begin()
-    store.at_home(Decide(ID, (), "abort", refusal=ABORT))
+    store.at_coordinator(Decide(ID, (), "abort", refusal=ABORT))
     assert store.begin() == ABORT and store.row is None
 
 
 def test_the_first_decision_wins(store):
     store.begin()
-    assert store.at_home(Decide(ID, ((1, 7),), "then", b"result")) == Done(True)
-    assert store.at_home(Decide(ID, ((1, 7),), "abort", refusal=ABORT)) == Done(False)
-    assert store.begin() == Done(b"result") and store.at_home(AskHome(ID, 1, 7)) == Done("then")
+    assert store.at_coordinator(Decide(ID, ((1, 7),), "then", b"result")) == Done(True)
+    assert store.at_coordinator(Decide(ID, ((1, 7),), "abort", refusal=ABORT)) == Done(False)
+    assert store.begin() == Done(b"result") and store.at_coordinator(AskHome(ID, 1, 7)) == Done("then")
 
 
 def test_a_transaction_is_decided_after_its_session_was_closed(store):
     store.begin()
-    store.home.apply(CloseSessions(((0, 1),)))
-    assert store.at_home(Decide(ID, ((1, 7),), "then", b"result")) == Done(True)
+    store.coordinator.apply(CloseSessions(((0, 1),)))
+    assert store.at_coordinator(Decide(ID, ((1, 7),), "then", b"result")) == Done(True)
     assert store.begin() == Expired()
 
 
@@ -212,16 +212,16 @@ def test_a_late_lock_and_finish_do_not_write_twice(store):
     store.at_other(finish)
     store.lock()
     store.at_other(finish)
-    assert store.at_home(AskHome(ID, *store.tokens[0])) == Done("abort")
+    assert store.at_coordinator(AskHome(ID, *store.tokens[0])) == Done("abort")
     store.finish("abort")
     assert store.other.get(BOB) == Done("v+")
 
 
 def test_the_home_names_only_the_locks_of_its_decision(store):
     store.begin()
-    assert store.at_home(AskHome(ID, 1, 7)) == Done(None)
-    store.at_home(Decide(ID, ((1, 7),), "otherwise", b"result"))
-    assert [store.at_home(AskHome(ID, 1, token)) for token in (7, 8)] == [Done("otherwise"), Done("abort")]
+    assert store.at_coordinator(AskHome(ID, 1, 7)) == Done(None)
+    store.at_coordinator(Decide(ID, ((1, 7),), "otherwise", b"result"))
+    assert [store.at_coordinator(AskHome(ID, 1, token)) for token in (7, 8)] == [Done("otherwise"), Done("abort")]
     assert type(store.at_other(AskHome(ID, 1, 7))) is WrongGroup
 
 
@@ -281,7 +281,7 @@ def test_a_transaction_in_one_entry_waits_for_locks(store):
     store.lock()
     store.assign(1, 1)
     assert store.begin(TO_BOTH, 3) == LOCKED
-    assert store.home.get(ANN) == Done("v")
+    assert store.coordinator.get(ANN) == Done("v")
 
 
 def test_a_part_locks_all_its_keys_or_none(store):
@@ -316,10 +316,10 @@ def test_the_lease_of_a_locked_put_can_be_renewed_but_does_not_end(store):
 
 
 def test_the_home_checks_the_rights_for_all_keys(store):
-    store.home.apply(AdoptUsers(CLUSTER, Users(1, (User("ann", reads=(ANN,), writes=(ANN,)),))))
-    session = store.home.apply(Open((0,), b"a" * 16, caller="user:ann"))[0].value
-    [outcome] = store.home.apply(Write((operation(session=session),), "user:ann"))
-    assert outcome.error == "NotAuthorized" and not store.home.machine.spanning.homed()
+    store.coordinator.apply(AdoptUsers(CLUSTER, Users(1, (User("ann", reads=(ANN,), writes=(ANN,)),))))
+    session = store.coordinator.apply(Open((0,), b"a" * 16, caller="user:ann"))[0].value
+    [outcome] = store.coordinator.apply(Write((operation(session=session),), "user:ann"))
+    assert outcome.error == "NotAuthorized" and not store.coordinator.machine.spanning.coordinated()
 
 
 # ── moves and restarts ─────────────────────────────────────────────────────────────────────────────
@@ -330,7 +330,7 @@ def test_locks_and_rows_move_with_their_shards_and_survive_restarts(store):
     store.lock()
     row, tokens = store.row, store.tokens
     store.assign(2, 3)
-    for group in (store.home, store.other):
+    for group in (store.coordinator, store.other):
         group.checkpoint()
         group.restart()
     assert (store.row, store.tokens) == (row, tokens) and store.other.get(BOB) == LOCKED

@@ -38,7 +38,7 @@ LAG_MAX: Final = 1000
 STALL_MS_MAX: Final = 400.0
 """A longer block of the reactor causes an election."""
 LOCK_SECONDS_MAX: Final = 3.0
-"""If its home group works, a transaction has ended or was aborted before its lock is so old."""
+"""If its coordinating group works, a transaction has ended or was aborted before its lock is so old."""
 
 
 class Severity(IntEnum):

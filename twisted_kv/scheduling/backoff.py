@@ -33,7 +33,7 @@ ABORTED_TRANSACTION: Final = Backoff(0.15, 0.15)
 """Before a cross-group transaction is retried that its coordinator has aborted."""
 FULL_KEY_QUEUE: Final = Backoff(1.0, 4.0)
 """The same, if too many transactions were waiting for one of its keys."""
-FULL_HOME: Final = Backoff(0.1, 2.0, step=3)
+FULL_COORDINATOR: Final = Backoff(0.1, 2.0, step=3)
 """The same, if its coordinator shard had too many open transactions."""
 CONFLICT: Final = Backoff(0.004, 0.25)
 """Before an optimistic update is retried without a turn. Its jitter spans the whole delay."""

@@ -1,7 +1,8 @@
 """The commands, queries and rows of two-phase commit, for transactions whose shards are in several groups.
 
-The *home* of a transaction is the shard that has its session. The leader of the home's group locks a *part* of the
-transaction in each group, logs the decision, and has the parts finished (docs/internals/two-phase-commit.md).
+The *coordinator shard* of a transaction is the shard that has its session. The leader of the coordinating group locks a
+*part* of the transaction in each group, logs the decision, and has the parts finished
+(docs/internals/two-phase-commit.md).
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ SMALL_BYTES_MAX: Final = 256 * KIB
 """A larger transaction is neither concluded nor redirected."""
 
 TransactionId = tuple[int, int, int]
-"""The home, and the session and sequence number of the operation."""
+"""The coordinator shard, and the session and sequence number of the operation."""
 Branch = Literal["then", "otherwise", "abort"]
 Tokens = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SHARDS_MAX)]
 """Pairs of a shard and its revision when the lock was taken.
@@ -55,7 +56,7 @@ class LockPart(msgspec.Struct, frozen=True, array_like=True, tag="l", gc=False):
 
     Attributes:
         part: an encoded Transaction with the conditions and steps of some shards.
-        caller: the user whose leases the part may use. The home has checked the rights.
+        caller: the user whose leases the part may use. The coordinator shard has checked the rights.
     """
 
     id: TransactionId
@@ -75,14 +76,15 @@ class FinishPart(msgspec.Struct, frozen=True, array_like=True, tag="f", gc=False
 
 
 class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="d", gc=False):
-    """Decide an open transaction, store its result in its session, and finish the locks in the home's group.
+    """Decide an open transaction, store its result in its session, and finish the locks in the coordinating group.
 
     Outcome: Done(whether it was open), or WrongGroup.
 
     Attributes:
         tokens: of the votes.
         result: the encoded TransactionResult, unless there is a ``refusal``.
-        finishes_later: the locks in the home's group are left to FinishPart too, since they are long (PIECES_LEVEL).
+        finishes_later: the locks in the coordinating group are left to FinishPart too, since they are long
+            (PIECES_LEVEL).
     """
 
     id: TransactionId
@@ -152,7 +154,7 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
         is_probe: the LockParts take no lock. The outcome of each is Done(None), or LOCKED if it would meet an old lock.
             A server that does not know this field locks them.
         explains: the sender understands the outcome ``contended`` in place of LOCKED.
-        age: how long the transactions of the LockParts have already waited at their home.
+        age: how long the transactions of the LockParts have already waited at their coordinator shard.
     """
 
     steps: Annotated[tuple[CommitStep, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
@@ -180,7 +182,7 @@ def contention_in(outcome: object) -> tuple[str, int] | None:
 
 
 class Begun(msgspec.Struct, frozen=True, array_like=True, tag="open", gc=False):
-    """The row of an open transaction in its home. ``digest``: of its operation, for the session."""
+    """The row of an open transaction in its coordinator shard. ``digest``: of its operation, for the session."""
 
     transaction: bytes
     caller: str
@@ -188,7 +190,7 @@ class Begun(msgspec.Struct, frozen=True, array_like=True, tag="open", gc=False):
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided", gc=False):
-    """The row of a decided transaction in its home, with the tokens of the locks that may be left."""
+    """The row of a decided transaction in its coordinator shard, with the tokens of the locks that may be left."""
 
     tokens: Tokens
     branch: Branch

@@ -13,8 +13,8 @@ Level 1 has transactions over several shards, or with more than 128 steps. Level
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
 of Redis' collections, and consumer groups; and the memory limit. Level 3 divides long work, evicts sessions, keeps
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders. Level 4 can
-cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their home's group.
-Level 5 records finished moves and the revision floor in the controllers.
+cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their coordinating
+group. Level 5 records finished moves and the revision floor in the controllers.
 
 Apart from small cases that stay with their subject, the code for older versions is in these modules. Each line says
 when its module is used. Two of them also run between present versions. The module older_listeners does so because a
@@ -78,7 +78,7 @@ MOVES_LEVEL: Final = 4
 ROTATION_LEVEL: Final = 4
 """The user table stores previous passwords, which stay valid for a grace period."""
 CONCLUDE_LEVEL: Final = 4
-"""The home's group of a transaction executes its own part in the decision, without a lock."""
+"""The coordinating group of a transaction executes its own part in the decision, without a lock."""
 LOSSES_LEVEL: Final = 5
 """The controllers record finished moves and the revision floor, from which a recovered group continues."""
 

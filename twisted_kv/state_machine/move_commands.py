@@ -47,8 +47,9 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
 class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_defaults=True):
     """Stop serving a copy: HANDING becomes LEAVING.
 
-    ``spares_transactions``: the command is ignored while the copy has a lock or is the home of a transaction. A
-    destination of a lower level cannot take those rows, and nothing could delete them from a frozen copy.
+    ``spares_transactions``: the command is ignored while the copy has a lock or is the coordinator shard of a
+    transaction. A destination of a lower level cannot take those rows, and nothing could delete them from a frozen
+    copy.
 
     ``taker``: from the feature level MOVES_LEVEL on, the destination of the move that the controllers have committed.
     """

@@ -197,8 +197,8 @@ class Hints(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         turn: the number of its turn (replica/handlers/turns); 0: it has none.
-        follows_redirect: whether its client would retry it with another home. None: the client knows neither redirects
-            nor the backoff for a full queue (client/batching/aborts).
+        follows_redirect: whether its client would retry it with another coordinator shard. None: the client knows
+            neither redirects nor the backoff for a full queue (client/batching/aborts).
     """
 
     when: msgspec.Raw = _EMPTY_LIST

@@ -8,12 +8,12 @@ from typing import Final
 from twisted_kv.client.batching.batcher import RETRY_MARGIN_SECONDS
 from twisted_kv.client.batching.pending_calls import Call
 from twisted_kv.interfaces import Random
-from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, FULL_HOME, FULL_KEY_QUEUE
+from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, FULL_COORDINATOR, FULL_KEY_QUEUE
 from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT, TOO_MANY_OPEN
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.transactions import with_redirects
 
-HOMES_MAX: Final = 1000
+COORDINATOR_KEYS_MAX: Final = 1000
 SPARE_SECONDS: Final = 0.5
 SPARE_SHARE: Final = 1 / 8
 """A transaction that was rejected under overload is retried only while SPARE_SECONDS or this share of its timeout
@@ -23,18 +23,19 @@ remains, because a later attempt could still be undecided at the deadline. A ful
 class Aborts:
     """The hot keys to which coordinators have redirected a Clerk.
 
-    They need no expiry: a transaction can have any of its keys as its home, and is redirected if another one is hotter.
+    They need no expiry: a transaction can have any of its keys as its coordinator shard, and is redirected if another
+    one is hotter.
     """
 
     def __init__(self, random: Random) -> None:
         self._random = random
         self._count = 0
-        self._homes: dict[str, int] = {}
+        self._coordinator_keys: dict[str, int] = {}
 
-    def find_home(self, keys: Iterable[str]) -> str | None:
+    def find_coordinator_key(self, keys: Iterable[str]) -> str | None:
         """Return the key that a redirect has named most recently; None if none of these was named."""
-        homes = self._homes
-        return max([key for key in keys if key in homes], key=homes.__getitem__, default=None) if homes else None
+        known = self._coordinator_keys
+        return max([key for key in keys if key in known], key=known.__getitem__, default=None) if known else None
 
     def prepare_retry(self, call: Call, text: str, now: float, write_seconds: float) -> float | None:
         """Return the delay before an aborted call is retried; None if it is left to time out.
@@ -57,7 +58,7 @@ class Aborts:
             usable = call.deadline - now - 3 * write_seconds - RETRY_MARGIN_SECONDS
             return min(ABORTED_TRANSACTION.delay(0, self._random), usable / 4) if usable > 0 else None
         elif TOO_MANY_OPEN in text:
-            backoff = FULL_HOME
+            backoff = FULL_COORDINATOR
         else:
             return ABORTED_TRANSACTION.delay(0, self._random)
         spare = max(spare, min(3 * write_seconds, call.timeout / 2))
@@ -67,7 +68,7 @@ class Aborts:
 
     def _remember(self, key: str) -> None:
         self._count += 1
-        self._homes.pop(key, None)
-        self._homes[key] = self._count
-        if len(self._homes) > HOMES_MAX:
-            del self._homes[next(iter(self._homes))]
+        self._coordinator_keys.pop(key, None)
+        self._coordinator_keys[key] = self._count
+        if len(self._coordinator_keys) > COORDINATOR_KEYS_MAX:
+            del self._coordinator_keys[next(iter(self._coordinator_keys))]

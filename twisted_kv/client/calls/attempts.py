@@ -142,14 +142,17 @@ class Attempt:
         read = [*self.entries, *[start for start, _ in self.pages.values()]]
         return sorted(read, key=lambda key: key not in self.written)
 
-    def wanted(self, home: str | None = None) -> Wanted:
+    def wanted(self, coordinator_key: str | None = None) -> Wanted:
         """Return the turn for another attempt that does the same.
 
-        ``home`` is a hot key that the commit will not lock. Unless the attempt reads it, others need not wait for it.
+        ``coordinator_key`` is a hot key that the commit will not lock. Unless the attempt reads it, others need not
+        wait for it.
         """
         ranges: Any = merge_ranges(self.pages.values())
         changed = [bounds for bounds in ranges if self.written_in(*bounds)]
-        written = [key for key in self.written if check_key(key) is None and (key != home or key in self.entries)]
+        written = [
+            key for key in self.written if check_key(key) is None and (key != coordinator_key or key in self.entries)
+        ]
         return Wanted(self.entries, written, [bounds for bounds in ranges if bounds not in changed], changed)
 
 
@@ -396,7 +399,7 @@ class Attempts:
         attempt = Attempt(self._clock.seconds())
         turn = attempt.turn = self._new_turn(self._work_seconds, delays_locks=True)
         try:
-            await self._take(attempt, turn, last.wanted(self._router.aborts.find_home(last.written)))
+            await self._take(attempt, turn, last.wanted(self._router.aborts.find_coordinator_key(last.written)))
             if turn.is_refused:
                 pause = CONFLICT.delay(self._conflicts, None)
                 await self._router.pause_up_to(min(pause, self.timeout() - self._margin))

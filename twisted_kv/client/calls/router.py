@@ -76,7 +76,7 @@ class BulkWindow(NamedTuple):
 
 
 class Router(KeyRouter):
-    """Arguments as for KeyRouter. ``key`` is any key of the shard; of a spanning transaction, one of its home.
+    """Arguments as for KeyRouter. ``key`` is any key of the shard, or of a transaction's coordinator shard.
 
     Attributes:
         reader: reads ranges of keys.
@@ -189,7 +189,7 @@ class Router(KeyRouter):
         if refused := finish(check_spanning_limits(transaction, len(encoded), self.known_shards)):
             return fail(by_name(refused.error, refused.text))
         if len(encoded) < SMALL_BYTES_MAX:
-            key, encoded = self.aborts.find_home(keys) or key, with_redirects(encoded, True)
+            key, encoded = self.aborts.find_coordinator_key(keys) or key, with_redirects(encoded, True)
         return self.begin(TRANSACT_SPANNING, key, encoded, None, timeout)
 
     async def _send_when_configured(

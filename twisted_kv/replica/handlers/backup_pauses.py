@@ -75,7 +75,7 @@ class BackupPauses(Handlers):
         return self._counts(self._term()) if request.ends else ensureDeferred(self._begin(request.number))
 
     async def _begin(self, number: int) -> Any:
-        if self._ages.has_silent_home():  # that lock will stay, so a pause would only stop other transactions
+        if self._ages.has_silent_coordinator():  # that lock will stay, so a pause would only stop other transactions
             return Done(False)
         term, self._ends[number] = self._term(), self._clock.seconds() + PAUSE_SECONDS
         # The log of a new leader can contain locks that it has not applied yet.
@@ -83,7 +83,7 @@ class BackupPauses(Handlers):
         if confirmed == ():
             for _ in range(round(DRAIN_SECONDS / CHECK_SECONDS)):
                 await self._long_polls.wait_until(lambda: self._is_drained() and not self._copying, CHECK_SECONDS)
-                if self._ages.has_silent_home():
+                if self._ages.has_silent_coordinator():
                     break
             if self._is_drained():
                 return await self._counts(term)

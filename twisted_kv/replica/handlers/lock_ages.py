@@ -1,7 +1,7 @@
 """How long the leader has known each lock of two-phase commit. This is in memory only.
 
-Most locks last for a few commits. An *old* lock may stay for long, because its home is down. So the leader asks the
-home about it, and lets no call that waits for it delay other calls.
+Most locks last for a few commits. An *old* lock may stay for long, because its coordinator shard is down. So the leader
+asks the coordinator shard about it, and lets no call that waits for it delay other calls.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from twisted_kv.state_machine.keys.footprints import Access, AccessSet
 
 OLD_SECONDS = 0.5
 SILENT_SECONDS: Final = 1.0
-"""A home is silent if it has not answered about a lock for so long."""
+"""A coordinator shard is silent if it has not answered about a lock for so long."""
 
 
 @dataclass(slots=True)
@@ -24,14 +24,14 @@ class SeenLock:
 
     Attributes:
         access: what it covers; None until it is old.
-        answered_at: when its home has last answered; at first ``since``.
-        is_home_silent: as of the last update.
+        answered_at: when its coordinator shard has last answered; at first ``since``.
+        is_coordinator_silent: as of the last update.
     """
 
     since: float
     answered_at: float
     access: Access | None = None
-    is_home_silent: bool = False
+    is_coordinator_silent: bool = False
 
 
 class LockAges:
@@ -46,9 +46,9 @@ class LockAges:
         self._old = AccessSet()
         self.seen: dict[AskHome, SeenLock] = {}
 
-    def has_silent_home(self) -> bool:
+    def has_silent_coordinator(self) -> bool:
         """Return whether a lock waits for a group that does not answer."""
-        return any(seen.is_home_silent for seen in self.seen.values())
+        return any(seen.is_coordinator_silent for seen in self.seen.values())
 
     def is_behind_old_lock(self, access: Access) -> bool:
         """Return whether a call conflicts with a lock that was old at the last update."""
@@ -62,7 +62,7 @@ class LockAges:
                 self._old.remove(access)
         for lock in present:
             seen = self.seen.setdefault(lock, SeenLock(now, now))
-            seen.is_home_silent = now - seen.answered_at >= SILENT_SECONDS
+            seen.is_coordinator_silent = now - seen.answered_at >= SILENT_SECONDS
             if seen.access is None and now - seen.since >= OLD_SECONDS:
                 seen.access = self._spanning.access_of(lock)
                 self._old.add(seen.access)

@@ -30,8 +30,8 @@ from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprin
 from twisted_kv.state_machine.outcomes import LOCKED, Outcome
 
 AGE_SECONDS_MAX: Final = 0.5
-"""A transaction gets credit for up to this much time that it has waited at its home. Without that credit, a home with
-many callers would get the key no more often than a home with one."""
+"""A transaction gets credit for up to this much time that it has waited at its coordinator shard. Without that credit,
+a coordinator shard with many callers would get the key no more often than a coordinator shard with one."""
 _COPIED_NAMES_MAX: Final = 100
 _NO_KEYS: Final = Footprint()
 
@@ -53,7 +53,7 @@ class QueuedCall:
         blind: the ``blind_writes`` of a lock or a reservation.
         turn: the number of the attempt to which it belongs; 0: none.
         has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
-        age: how long its transaction has waited at its home.
+        age: how long its transaction has waited at its coordinator shard.
         since: its place in the queue, which is its arrival minus its age.
         behind: the turns of others for which it waits.
         is_next: whether it is a lock or a turn that has reached the head of the queue. Reads and writes that come later

@@ -3,9 +3,10 @@
 The protocol does not change (docs/internals/two-phase-commit.md): each shard has a lock of its own in any case, and a
 part can be locked or finished in only some of its shards if others are moving. A shard whose own work is long is held.
 
-A request locks pieces only for a short time, and then answers UNDECIDED for the parts that are not complete. The home
-repeats it if the transaction is still open. So the home sees the progress, and the work of an aborted transaction ends.
-The leader keeps the decoded part and the votes of its shards in between, so the next request repeats no work.
+A request locks pieces only for a short time, and then answers UNDECIDED for the parts that are not complete. The
+coordinator shard repeats it if the transaction is still open. So the coordinator shard sees the progress, and the work
+of an aborted transaction ends. The leader keeps the decoded part and the votes of its shards in between, so the next
+request repeats no work.
 """
 
 from __future__ import annotations
@@ -110,7 +111,8 @@ class LongParts(Handlers):
     async def lock(self, parts: Sequence[CheckedPart], refused: Mapping[int, Outcome], needed: Sequence[bool]) -> Any:
         """Lock parts, and answer with their votes. A part stops when one of its shards cannot be locked.
 
-        Its other locks then stay until the request is repeated, or until its home says that they are not needed.
+        Its other locks then stay until the request is repeated, or until its coordinator shard says that they are not
+        needed.
 
         Args:
             refused: the place of each part that the lock queue has not admitted → its outcome.

@@ -1,4 +1,4 @@
-"""Reserves the part of a transaction that its home's group executes in the decision (Conclude).
+"""Reserves the part of a transaction that its coordinating group executes in the decision (Conclude).
 
 A reservation takes the place of a lock in the order of the groups, so it cannot cause a deadlock. It delays only locks
 and turns. Any number of transactions can reserve a key together, and other reads and writes pass.

@@ -60,7 +60,7 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, tur
 from twisted_kv.transport.protocol import KV_WAIT, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
 STEP_VERBS: Final[Mapping[type, str]] = {LockPart: SHARD_LOCK, FinishPart: SHARD_FINISH, AskHome: SHARD_ASK}
-"""The steps that other groups may send. Only the home's own leader logs the others."""
+"""The steps that other groups may send. Only the coordinator shard's own leader logs the others."""
 
 
 class TransactionHandlers(Handlers):
@@ -160,7 +160,7 @@ class TransactionHandlers(Handlers):
 
     def _is_stuck(self, call: QueuedCall) -> bool:
         """Return whether a call probably waits for a group that is down."""
-        return self._ages.has_silent_home() and self._ages.is_behind_old_lock(call.access)
+        return self._ages.has_silent_coordinator() and self._ages.is_behind_old_lock(call.access)
 
     def _located(self, call: QueuedCall, *keys: str) -> QueuedCall:
         """Set the shards of a call to those of its keys and of further ones; return it."""
@@ -261,7 +261,8 @@ class TransactionHandlers(Handlers):
     def _check_parts(self, steps: Sequence[LockPart], is_own: bool) -> Work[Refused | list[CheckedPart]]:
         """Return the decoded parts, or why one is invalid.
 
-        The home has checked the whole transaction. But this group may be older than the one that was the home then.
+        The coordinator shard has checked the whole transaction. But this group may be older than the one that was the
+        coordinator shard then.
         """
         configuration, level = self._machine.configuration, self._machine.level
         checked = []

@@ -24,7 +24,7 @@ from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, bl
 from twisted_kv.state_machine.quoting import quote
 
 QUEUED_MAX = OPEN_MAX // 2
-"""This many transactions wait for one key. Further ones are aborted, so that their homes have room for others."""
+"""This many transactions wait for one key. Further ones are aborted, to free their coordinator shards."""
 HOT_FACTOR = 3
 """A transaction is redirected to a key that this many times more transactions want than any of its keys here."""
 

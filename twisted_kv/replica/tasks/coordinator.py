@@ -1,7 +1,8 @@
-"""Drives two-phase commit at the leader: for the transactions whose home is in its group, and for its old locks.
+"""Drives two-phase commit at the leader: for the transactions that its group coordinates, and for its old locks.
 
 The work is derived from the rows of the state machine, so a new leader, or the next owner of a shard, continues it. Two
-leaders at a time do no harm, since the first Decide in the home's log wins (docs/internals/two-phase-commit.md).
+leaders at a time do no harm, since the first Decide in the coordinator shard's log wins
+(docs/internals/two-phase-commit.md).
 
 Clients do not coordinate, as they do in Percolator, because others would have to clean up after a dead one. Timestamps,
 as in Spanner, would need a trusted clock or a central counter, for which every put would pay.
@@ -76,7 +77,7 @@ DOUBT_SECONDS = 30.0
 """For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
 PROBE_SECONDS: Final = 0.1
 DOUBTING_MAX = LEVEL_3_OPEN_MAX // 2
-"""So many transactions wait for doubted groups. Further ones are aborted, so that their homes have room for others."""
+"""So many transactions wait for doubted groups. Further ones are aborted, to free their coordinator shards."""
 OLD_CLIENT_SECONDS: Final = 0.1
 """The assumed time for an abort to reach a client older than 0.4. Newer clients allow for their own latency."""
 SUBSCRIBERS_MAX: Final = 4
@@ -177,7 +178,7 @@ class Coordinator:
         """Describe the lock that this leader has known longest; None if there is none.
 
         Returns:
-            its ``shard`` and its age in ``seconds``; the shard that is the ``home`` of its transaction, and that
+            its ``shard`` and its age in ``seconds``; the coordinator shard of its transaction, as ``home``, and that
             shard's group ``home_gid``; ``waits_for``: "home" if that group does not answer, else "decision".
         """
         for lock, seen in self._ages.seen.items():
@@ -186,7 +187,7 @@ class Coordinator:
                 "seconds": round(self._clock.seconds() - seen.since, 1),
                 "home": lock.id[0],
                 "home_gid": abs(self._sender.gid_of(lock.id[0])),
-                "waits_for": "home" if seen.is_home_silent else "decision",
+                "waits_for": "home" if seen.is_coordinator_silent else "decision",
             }
         return None
 
@@ -195,7 +196,7 @@ class Coordinator:
             self._cancel()
             return
         if not self._spanning.is_deciding:
-            self._continue([id_ for id_, _ in self._spanning.homed()])
+            self._continue([id_ for id_, _ in self._spanning.coordinated()])
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
             if now >= (voting.advanced_at + voting.abort_at) / 2:
@@ -210,7 +211,7 @@ class Coordinator:
         for lock, seen in self._ages.update(now):
             old.setdefault(lock.id, {})[lock] = seen
         for id_, locks in old.items():
-            self._run(self._ask_home, id_, locks)
+            self._run(self._ask_coordinator, id_, locks)
 
     def _continue(self, ids: list[TransactionId]) -> None:
         for id_ in ids:
@@ -236,7 +237,7 @@ class Coordinator:
         self._contention.stop()
         self._ages.clear()
 
-    # ── the home ───────────────────────────────────────────────────────────────────────────────────
+    # ── the coordinator shard ──────────────────────────────────────────────────────────────────────
 
     async def _collect_votes(self, id_: TransactionId, row: Begun) -> None:
         """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
@@ -476,7 +477,7 @@ class Coordinator:
     def _is_open(self, id_: TransactionId) -> bool:
         return type(self._spanning.row_of(id_)) is Begun
 
-    # ── the part of the home's group ───────────────────────────────────────────────────────────────
+    # ── the part of the coordinating group ─────────────────────────────────────────────────────────
 
     async def _can_reserve(self, voting: Voting, shards: tuple[int, ...]) -> bool:
         """Return whether a part of this group can be executed in the decision. A former leader may have locked it."""
@@ -511,10 +512,10 @@ class Coordinator:
 
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
 
-    async def _ask_home(self, id_: TransactionId, locks: dict[AskHome, SeenLock]) -> None:
+    async def _ask_coordinator(self, id_: TransactionId, locks: dict[AskHome, SeenLock]) -> None:
         """Resolve the old locks of a transaction. Unless they are aborted, one at a time is enough.
 
-        The home finishes the locks of a commit itself, which takes a while for a long transaction.
+        The coordinator shard finishes the locks of a commit itself, which takes a while for a long transaction.
         """
         first, *others = locks
         outcome = await self._resolve(first, locks[first])
@@ -525,7 +526,7 @@ class Coordinator:
                 locks[lock].answered_at = max(locks[lock].answered_at, locks[first].answered_at)
 
     async def _resolve(self, lock: AskHome, seen: SeenLock) -> Outcome:
-        """Finish a lock as its home says. It is never released because of its age: the home may have committed."""
+        """Finish a lock as its coordinator shard says. Age alone never releases it: it may have been committed."""
         outcome = await self._sender.send(self._sender.gid_of(lock.id[0]), lock)
         if type(outcome) is Done:
             seen.answered_at = self._clock.seconds()

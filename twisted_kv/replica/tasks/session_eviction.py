@@ -86,7 +86,7 @@ class SessionEviction(Periodic):
             unused = copy.contents.sessions.unused_since(mark.get(copy.shard, 0), nonce_start)
             if not unused:
                 continue
-            waiting = {number for _, number, _ in copy.contents.keys.homed.rows}
+            waiting = {number for _, number, _ in copy.contents.keys.coordinated.rows}
             for number, used, results in unused:
                 if number not in waiting:
                     found.append((copy.shard, number, used))

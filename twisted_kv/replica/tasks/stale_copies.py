@@ -16,7 +16,7 @@ from twisted_kv.replica.tasks.old_owners import FetchConfiguration
 from twisted_kv.state_machine.commit_commands import Begun
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE
-from twisted_kv.state_machine.keys.lock_table import HOME_ROWS, HOME_SPACE
+from twisted_kv.state_machine.keys.lock_table import COORDINATOR_ROWS, COORDINATOR_SPACE
 from twisted_kv.state_machine.leader_tasks import Pull
 from twisted_kv.state_machine.move_commands import PullAnswer
 from twisted_kv.state_machine.rows import COPY_BITS, Batch
@@ -65,10 +65,11 @@ def _without_retries(run: Run) -> Iterator[Run]:
     The coordinator would resume an open transaction, and a session would accept a client's retry as a new request.
     Without them, the transaction's remaining locks are released, and the client gets OutcomeUnknown.
     """
-    if run.space == HOME_SPACE:
+    if run.space == COORDINATOR_SPACE:
         batch = decode_run(run)
         rows = {
-            name: None if row and type(HOME_ROWS.decode(row)) is Begun else row for name, row in batch.values.items()
+            name: None if row and type(COORDINATOR_ROWS.decode(row)) is Begun else row
+            for name, row in batch.values.items()
         }
         yield from encode_batch(batch._replace(values=rows), 0)
     elif run.space != SESSION_SPACE:

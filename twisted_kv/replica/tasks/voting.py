@@ -29,7 +29,7 @@ class Voting:
         extra_seconds: the time that its size and ``--round-trip-ms`` add to each limit.
         written: the keys that it may write; empty unless it is small.
         blind: the ``blind_writes`` among these.
-        concludes: whether the home's group reserves its part instead of locking it.
+        concludes: whether the coordinating group reserves its part instead of locking it.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it has last made progress.
         deadline: the last moment at which an abort still reaches its client in time.

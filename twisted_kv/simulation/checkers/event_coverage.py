@@ -294,7 +294,7 @@ class _GroupCoverage:
     def _on_arrival(self, shard: int, machine: Any) -> None:
         if any(lock.shard == shard for lock in machine.spanning.locks()):
             self._coverage.reach("lock moved with its shard")
-        if any(home == shard for (home, _, _), _ in machine.spanning.homed()):
+        if any(coordinator == shard for (coordinator, _, _), _ in machine.spanning.coordinated()):
             self._coverage.reach("transaction moved with its home")
 
     def _on_user_write(self, command: bytes, outcomes: Any) -> None:

@@ -43,7 +43,7 @@ from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
-from twisted_kv.state_machine.keys.lock_table import HOME_SPACE, LOCK_SPACE
+from twisted_kv.state_machine.keys.lock_table import COORDINATOR_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.sessions import COUNTER_ROW
@@ -299,7 +299,7 @@ class MigrationChecker:
         frozen = min(versions.values(), key=lambda rows: len(copied.items() ^ rows.items()))
         wrong = sorted({row for row, _ in copied.items() ^ frozen.items()})
         if is_rescue:  # the reference model checks which sessions and transactions remain
-            wrong = [row for row in wrong if row[0] not in (SESSION_SPACE, HOME_SPACE)]
+            wrong = [row for row in wrong if row[0] not in (SESSION_SPACE, COORDINATOR_SPACE)]
         if machine.recoveries.identity:  # it leaves out the numbers of lost servers
             wrong = [row for row in wrong if row != (SESSION_SPACE, COUNTER_ROW)]
         if wrong:
@@ -367,7 +367,7 @@ class _GroupHistory:
 def _row_hashes(contents: Shard) -> Mapping[tuple[str, str], int]:
     """Return (space, name) → hash of the value, for all keys, sessions, locks and transactions of a copy."""
     rows = {(SESSION_SPACE, name): zlib.crc32(value) for name, value in contents.sessions.rows()}
-    for space, table in ((LOCK_SPACE, contents.keys.locks), (HOME_SPACE, contents.keys.homed)):
+    for space, table in ((LOCK_SPACE, contents.keys.locks), (COORDINATOR_SPACE, contents.keys.coordinated)):
         rows |= {(space, name): zlib.crc32(table.row_value(name) or b"") for name in table.names()}
     for key, record in contents.keys.records.items():
         rows[KEY_SPACE, key] = zlib.crc32(record.encode()) if isinstance(record, str) else ~zlib.crc32(record)

@@ -63,7 +63,7 @@ def wrong_decision(
     step: Decide, transaction: Transaction, keys_of: KeysOf, value_bytes_max: int, caller: str
 ) -> str | None:
     """Return what is wrong with a decision that has taken effect, or None."""
-    # Whether a group was full when it voted is not in the log of the home.
+    # Whether a group was full when it voted is not in the log of the coordinator shard.
     if step.refusal is not None and (step.refusal.error == ABORTED or is_refused_as_full(step.refusal)):
         return None if step.branch == "abort" else "it is an abort with writes"
     shards = shards_used(transaction, keys_of)

@@ -187,7 +187,8 @@ class ReferenceModel:
             expected = self._shard(shard).execute(operation, limit, write.caller, allowed, run, machine.full)
             self._compare(_is_equal(expected, outcome), operation, outcome, expected, name)
             changed[shard].add(operation.key)
-            # Begin uses only its home. It may overtake a long command that has changed a part of another shard.
+            # Begin uses only its coordinator shard. It may overtake a long command that has changed a part of another
+            # shard.
             for each in {shard} if isinstance(write, Begin) else shards & serving:
                 changed[each] |= self._shard(each).keys.changed
         for shard, names in changed.items():
@@ -195,13 +196,13 @@ class ReferenceModel:
                 self._compare_keys(shard, sorted(names), machine, name)
 
     def _execute_spanning(
-        self, home: int, transaction: Transaction, caller: str, machine: Any, is_long: bool
+        self, coordinator: int, transaction: Transaction, caller: str, machine: Any, is_long: bool
     ) -> Outcome:
         keys_of = partial(self._keys_of, machine)
         shards = {shard_of_key(part.key, len(machine.configuration.shards)) for part in transaction.parts()}
         if is_long or not shards <= machine.serving:
             limit = spanning_transactions.OPEN_MAX if machine.level >= 4 else min(spanning_transactions.OPEN_MAX, 256)
-            return UNDECIDED if len(self._shard(home).begun) < limit else _OVERLOADED
+            return UNDECIDED if len(self._shard(coordinator).begun) < limit else _OVERLOADED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
         return execute_together(transaction, keys_of, machine.configuration.value_bytes_max, caller, full=machine.full)
@@ -254,13 +255,13 @@ class ReferenceModel:
     def _check_decision(self, step: Decide, outcome: Outcome, machine: Any, name: str) -> None:
         if step.id[0] in self._forgotten:
             return
-        home = self._shard(step.id[0])
-        begun = home.begun.pop(step.id[1:], None)
+        coordinator = self._shard(step.id[0])
+        begun = coordinator.begun.pop(step.id[1:], None)
         self._compare(outcome == Done(begun is not None), step, outcome, f"open: {begun is not None}", name)
         if begun is None:
             return
         request, caller = begun
-        home.store_answer(*step.id[1:], request, step.refusal or Done(step.result))
+        coordinator.store_answer(*step.id[1:], request, step.refusal or Done(step.result))
         if not any(shard in self._forgotten for shard, _ in step.tokens):
             transaction, limit = TRANSACTIONS.decode(request[2]), machine.configuration.value_bytes_max
             if wrong := wrong_decision(step, transaction, partial(self._keys_of, machine), limit, caller):
@@ -275,8 +276,8 @@ class ReferenceModel:
         if self._forgotten & {*own, *dict(tokens)}:
             self.forget(own)
             return False
-        home, keys_of = self._shard(step.id[0]), partial(self._keys_of, machine)
-        if (begun := home.begun.get(step.id[1:])) is None:
+        coordinator, keys_of = self._shard(step.id[0]), partial(self._keys_of, machine)
+        if (begun := coordinator.begun.get(step.id[1:])) is None:
             self._compare(outcome == Done(False), step, outcome, "not open", name)
             return False
         self._follow_level(own, machine)
@@ -288,9 +289,9 @@ class ReferenceModel:
         self._compare(outcome == expected, step, outcome, expected, name)
         if outcome != Done(True):
             return False
-        del home.begun[step.id[1:]]
+        del coordinator.begun[step.id[1:]]
         answer, wrong = conclude(step, transaction, last, keys_of, limit, caller, machine)
-        home.store_answer(*step.id[1:], request, answer)
+        coordinator.store_answer(*step.id[1:], request, answer)
         if wrong:
             self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
         return True

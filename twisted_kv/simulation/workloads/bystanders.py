@@ -124,10 +124,11 @@ class Bystander(ClerkOwner):
         shards = self._cluster.newest_configuration().shards
         return shards[shard_of(key, len(shards))]
 
-    def _is_locked_by(self, key: str, home: int) -> bool:
+    def _is_locked_by(self, key: str, coordinator: int) -> bool:
         leader = self._leaders[self._gid_of(key)]
         assert leader is not None
         spanning, shards = self._cluster.machine(leader).spanning, self._cluster.newest_configuration().shards
         return any(
-            shards[lock.id[0]] == home and key in spanning.access_of(lock).used.names for lock in spanning.locks()
+            shards[lock.id[0]] == coordinator and key in spanning.access_of(lock).used.names
+            for lock in spanning.locks()
         )

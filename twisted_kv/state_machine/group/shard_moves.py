@@ -17,7 +17,7 @@ from twisted_kv.state_machine.commands import Configure, Done, Outcome, Refused
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import MOVES_LEVEL, lacks_transaction_rules
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
-from twisted_kv.state_machine.keys.lock_table import HOME_SPACE, LOCK_SPACE
+from twisted_kv.state_machine.keys.lock_table import COORDINATOR_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.leader_tasks import (
     AskDrop,
     DropTaken,
@@ -59,7 +59,7 @@ from twisted_kv.state_machine.slices import KEY_WORK, Work, finish
 
 APPLIED: Final = Done(True)
 IGNORED: Final = Done(False)
-_SPANNING_SPACES: Final = (LOCK_SPACE, HOME_SPACE)
+_SPANNING_SPACES: Final = (LOCK_SPACE, COORDINATOR_SPACE)
 
 
 class ShardMoves:
@@ -255,7 +255,7 @@ class ShardMoves:
             return IGNORED
         if taker is not None and taker != state.taker and not self._can_replace_taker(state, taker):
             return IGNORED
-        if not (command.spares_transactions and (keys.locks.rows or keys.homed.rows)):
+        if not (command.spares_transactions and (keys.locks.rows or keys.coordinated.rows)):
             self._apply_event(copy, Frozen(taker))
         return APPLIED if isinstance(copy.state, Leaving) else IGNORED
 

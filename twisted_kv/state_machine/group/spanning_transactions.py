@@ -3,10 +3,10 @@
 Every step of two-phase commit can be repeated or come late (docs/internals/two-phase-commit.md). The leader derives
 from the rows which step comes next (replica/tasks/coordinator).
 
-The row at the home is *open* after the operation, *decided* after Decide, and deleted by Forget. A Lock locks the keys
-of the conditions and of both branches, and a repeated one votes again. Finish must name the lock's *token*, the
-revision of its shard when it was taken. So late copies of a Lock and of its Finish cannot execute a part twice: the
-first Finish has raised the revision.
+The row at the coordinator shard is *open* after the operation, *decided* after Decide, and deleted by Forget. A Lock
+locks the keys of the conditions and of both branches, and a repeated one votes again. Finish must name the lock's
+*token*, the revision of its shard when it was taken. So late copies of a Lock and of its Finish cannot execute a part
+twice: the first Finish has raised the revision.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 OPEN_MAX = 1024
-"""Open transactions of one home. Further ones wait in their Clerks, and time out with Overloaded. Tests lower it."""
+"""Open transactions per coordinator shard. More wait in their Clerks, and time out with Overloaded. Tests lower it."""
 LEVEL_3_OPEN_MAX: Final = 256
-"""The limit below CONCLUDE_LEVEL, where the transactions on a hot key are not redirected to one home."""
+"""The limit below CONCLUDE_LEVEL, where the transactions on a hot key are not redirected to one coordinator shard."""
 OPEN_BYTES_MAX = 64 * MIB
 """A large transaction does not begin while the open ones of the group have so many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
@@ -106,54 +106,54 @@ class SpanningTransactions:
     def execute(
         self, operation: Operation, shard: int, refused: Refused | None, caller: str, is_long: bool
     ) -> Work[Outcome]:
-        """Execute or begin a transaction whose home is served here. A long one is always begun.
+        """Execute or begin a transaction whose coordinator shard is served here. A long one is always begun.
 
         The session and the row are checked before the grouping of the shards, which may have changed since the first
         attempt.
         """
-        home, digest = self.shard_table.serving[shard].contents, request_digest(operation)
-        id_, rows = (shard, operation.session, operation.sequence), home.keys.homed.rows
-        settled = home.recall(operation, digest, caller)
+        coordinator, digest = self.shard_table.serving[shard].contents, request_digest(operation)
+        id_, rows = (shard, operation.session, operation.sequence), coordinator.keys.coordinated.rows
+        settled = coordinator.recall(operation, digest, caller)
         # Overloaded would promise that the transaction has no effect.
         if id_ in rows and (settled is None or (type(settled) is Refused and settled.error == "Overloaded")):
             return UNDECIDED
         if settled is not None:
             return settled
         if refused is not None:
-            home.sessions.record(operation.session, operation.sequence, digest, refused)
+            coordinator.sessions.record(operation.session, operation.sequence, digest, refused)
             return refused
         assert isinstance(operation.value, bytes)
         if is_long:
-            return self._begin(home, id_, Begun(operation.value, caller, digest))
+            return self._begin(coordinator, id_, Begun(operation.value, caller, digest))
         transaction = TRANSACTIONS.decode(operation.value)
         tables = yield from self._tables_of(transaction)
         if isinstance(tables, WrongGroup):
-            return self._begin(home, id_, Begun(operation.value, caller, digest))
+            return self._begin(coordinator, id_, Begun(operation.value, caller, digest))
         if (yield from _is_blocked(transaction, tables, self._level)):
             return LOCKED
         effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller, self._level)
         if refusal := self._refuse_growth(transaction, effect, tables):
             effect = Effect({}, {}, refusal)
-        if type(effect.outcome) is Done and not home.sessions.has_room_for(id_[1], len(effect.outcome.value)):
+        if type(effect.outcome) is Done and not coordinator.sessions.has_room_for(id_[1], len(effect.outcome.value)):
             return TOO_MANY_RESULTS
         yield from self._store(effect)
-        home.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
+        coordinator.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
         return effect.outcome
 
-    def _begin(self, home: Shard, id_: TransactionId, begun: Begun) -> Outcome:
-        rows = home.keys.homed.rows
+    def _begin(self, coordinator: Shard, id_: TransactionId, begun: Begun) -> Outcome:
+        rows = coordinator.keys.coordinated.rows
         limit = OPEN_MAX if self._level >= CONCLUDE_LEVEL else min(OPEN_MAX, LEVEL_3_OPEN_MAX)
         if len(rows) >= limit and [*map(type, rows.values())].count(Begun) >= limit:
             return Refused("Overloaded", f"{limit}{TOO_MANY_OPEN}")
         if len(begun.transaction) > _LARGE_BYTES and self._level >= LARGE_LEVEL and self._is_full_of_open():
             return _TOO_LARGE_OPEN
-        home.keys.homed.set(id_, begun)
+        coordinator.keys.coordinated.set(id_, begun)
         self.begun += 1
         self.changed.append(id_)
         return UNDECIDED
 
     def _is_full_of_open(self) -> bool:
-        return sum([len(row.transaction) for _, row in self.homed() if type(row) is Begun]) >= OPEN_BYTES_MAX
+        return sum([len(row.transaction) for _, row in self.coordinated() if type(row) is Begun]) >= OPEN_BYTES_MAX
 
     def read(self, transaction: Transaction, caller: str) -> Work[Outcome]:
         """Execute a transaction that only reads, if the group serves all its shards."""
@@ -170,12 +170,12 @@ class SpanningTransactions:
         return tuple([self._decision(id_, query.caller) for id_ in query.ids])
 
     def _decision(self, id_: TransactionId, caller: str) -> Outcome:
-        home = self._served(id_[0])
-        if home is None:
+        coordinator = self._served(id_[0])
+        if coordinator is None:
             return self._wrong_group(id_[0])
-        if type(home.keys.homed.rows.get(id_)) is Begun:
+        if type(coordinator.keys.coordinated.rows.get(id_)) is Begun:
             return UNDECIDED
-        return home.sessions.stored_outcome(id_[1], id_[2], caller) or LOCKED
+        return coordinator.sessions.stored_outcome(id_[1], id_[2], caller) or LOCKED
 
     # ── steps of two-phase commit ──────────────────────────────────────────────────────────────────
 
@@ -252,17 +252,17 @@ class SpanningTransactions:
         return full.refusal
 
     def _decide(self, step: Decide) -> Work[Outcome]:
-        home = self._served(step.id[0])
-        if home is None:
+        coordinator = self._served(step.id[0])
+        if coordinator is None:
             return self._wrong_group(step.id[0])
-        row = home.keys.homed.rows.get(step.id)
+        row = coordinator.keys.coordinated.rows.get(step.id)
         if type(row) is not Begun:
             return Done(False)
-        home.sessions.record_if_awaited(step.id[1], step.id[2], row.digest, step.refusal or Done(step.result))
+        coordinator.sessions.record_if_awaited(step.id[1], step.id[2], row.digest, step.refusal or Done(step.result))
         left = step.tokens
         if not step.finishes_later:
             left = yield from self._finish_served(step.id, step.tokens, step.branch)
-        home.keys.homed.set(step.id, Decided(left, step.branch) if left else None)
+        coordinator.keys.coordinated.set(step.id, Decided(left, step.branch) if left else None)
         self.changed.append(step.id)
         if step.refusal is not None and step.refusal.error == ABORTED and not step.refusal.text.startswith(REDIRECT):
             self.aborted += 1
@@ -314,11 +314,11 @@ class SpanningTransactions:
         return tuple(left)
 
     def _forget(self, step: Forget) -> Outcome:
-        home = self._served(step.id[0])
-        if home is None:
+        coordinator = self._served(step.id[0])
+        if coordinator is None:
             return self._wrong_group(step.id[0])
-        if type(home.keys.homed.rows.get(step.id)) is Decided:
-            home.keys.homed.set(step.id, None)
+        if type(coordinator.keys.coordinated.rows.get(step.id)) is Decided:
+            coordinator.keys.coordinated.set(step.id, None)
         return _DONE
 
     def answer(self, step: AskHome) -> Outcome:
@@ -327,10 +327,10 @@ class SpanningTransactions:
         The row of a transaction exists from before its first lock until all locks of its decision are finished. So a
         lock that no row names was taken by a delayed request.
         """
-        home = self._served(step.id[0])
-        if home is None:
+        coordinator = self._served(step.id[0])
+        if coordinator is None:
             return self._wrong_group(step.id[0])
-        row = home.keys.homed.rows.get(step.id)
+        row = coordinator.keys.coordinated.rows.get(step.id)
         if type(row) is Begun:
             return Done(None)
         return Done(row.branch if type(row) is Decided and (step.shard, step.token) in row.tokens else "abort")
@@ -369,7 +369,7 @@ class SpanningTransactions:
         return self.shard_table.serving[lock.shard].contents.keys.locks.part_of(lock.id)[1]
 
     def are_open(self, ids: Iterable[TransactionId]) -> bool:
-        """Return whether all these transactions are open, in a home that is served here."""
+        """Return whether all these transactions are open, in a coordinator shard that is served here."""
         return all(type(self.row_of(id_)) is Begun for id_ in ids)
 
     def has_begun(self, id_: TransactionId, caller: str) -> bool:
@@ -381,13 +381,15 @@ class SpanningTransactions:
         return any(id_ in contents.keys.locks.rows for contents in map(self._served, shards) if contents is not None)
 
     def row_of(self, id_: TransactionId) -> Begun | Decided | None:
-        """Return the row of a transaction; None if there is none, or its home is not served here."""
-        home = self._served(id_[0])
-        return None if home is None else home.keys.homed.rows.get(id_)
+        """Return the row of a transaction; None if there is none, or its coordinator shard is not served here."""
+        coordinator = self._served(id_[0])
+        return None if coordinator is None else coordinator.keys.coordinated.rows.get(id_)
 
-    def homed(self) -> list[tuple[TransactionId, Begun | Decided]]:
-        """Return the transactions whose home is served here, with their rows."""
-        return [item for copy in self.shard_table.serving.values() for item in copy.contents.keys.homed.rows.items()]
+    def coordinated(self) -> list[tuple[TransactionId, Begun | Decided]]:
+        """Return the transactions whose coordinator shard is served here, with their rows."""
+        return [
+            item for copy in self.shard_table.serving.values() for item in copy.contents.keys.coordinated.rows.items()
+        ]
 
     def locks(self) -> Iterator[AskHome]:
         """Yield the locks in the served shards."""

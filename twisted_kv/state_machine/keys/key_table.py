@@ -19,7 +19,13 @@ from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.leases import LEASE_SPACE, End
-from twisted_kv.state_machine.keys.lock_table import HOME_ROWS, HOME_SPACE, LOCK_SPACE, LockTable, TransactionRows
+from twisted_kv.state_machine.keys.lock_table import (
+    COORDINATOR_ROWS,
+    COORDINATOR_SPACE,
+    LOCK_SPACE,
+    LockTable,
+    TransactionRows,
+)
 from twisted_kv.state_machine.keys.records import (
     FIRST_REVISION,
     entry_of,
@@ -90,7 +96,7 @@ class KeyTable:
         leases: when which leases expire; by number, as text.
         history: the last changes, if somebody watches the shard.
         locks: of transactions over several groups.
-        homed: the state of such transactions of which this shard is the home.
+        coordinated: the state of such transactions of which this shard is the coordinator shard.
         tables: space → the five tables above.
         group_order: the order of all keys that the group serves, if this table is among them and the order was needed.
         bytes: size of all keys and values; text is measured in UTF-8.
@@ -104,12 +110,12 @@ class KeyTable:
         "_order",
         "_split_keys",
         "bytes",
+        "coordinated",
         "creation_orders",
         "databases",
         "expiries",
         "group_order",
         "history",
-        "homed",
         "leases",
         "locks",
         "may_have_queues",
@@ -129,13 +135,13 @@ class KeyTable:
         self.leases = ExpiryTable()
         self.history = History()
         self.locks = LockTable()
-        self.homed = TransactionRows(HOME_ROWS)
+        self.coordinated = TransactionRows(COORDINATOR_ROWS)
         self.tables: Mapping[str, StoredTable] = {
             EXPIRY_SPACE: self.expiries,
             LEASE_SPACE: self.leases,
             HISTORY_SPACE: self.history,
             LOCK_SPACE: self.locks,
-            HOME_SPACE: self.homed,
+            COORDINATOR_SPACE: self.coordinated,
         }
         self._changed_records: MutableMapping[str, Value | None] = {}
         self._order: KeyOrder | None = None

@@ -1,4 +1,4 @@
-"""The rows of two-phase commit in one shard copy: its locks, and the transactions of which it is the home.
+"""The rows of two-phase commit in one shard copy: its locks, and the transactions of which it is the coordinator shard.
 
 Both tables are stored and move with the shard (state_machine/commit_commands).
 """
@@ -17,8 +17,8 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 LOCK_SPACE: Final = "lock"
-HOME_SPACE: Final = "transaction"
-HOME_ROWS: Final[Codec[Begun | Decided]] = Codec(Begun | Decided)
+COORDINATOR_SPACE: Final = "transaction"
+COORDINATOR_ROWS: Final[Codec[Begun | Decided]] = Codec(Begun | Decided)
 _LOCK_ROWS: Final[Codec[LockedPart]] = Codec(LockedPart)
 
 R = TypeVar("R")

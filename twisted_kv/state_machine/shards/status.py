@@ -79,7 +79,8 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
         - ``keys``, ``bytes``, ``sessions``: of all copies;
         - ``expiring``: number of keys with a time to live or a lease; ``leases``: of all copies; a lease with keys in
           several shards counts in each;
-        - ``locks``: of transactions over several groups; ``open_transactions``: such ones whose home is here;
+        - ``locks``: of transactions over several groups; ``open_transactions``: such ones whose coordinator shard is
+          here;
         - ``history_bytes``: size of the changes that are kept for watches;
         - ``shards``: number of copies that are served or parked; ``copies``: number of all copies;
         - ``migrations``: number of moving copies and pending drops. If all numbers are 0, the group has no data left;
@@ -119,7 +120,7 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
         "expiring": sum(len(copy.contents.keys.expiries) for copy in copies),
         "leases": sum(len(copy.contents.keys.leases) for copy in copies),
         "locks": sum(len(copy.contents.keys.locks) for copy in copies),
-        "open_transactions": sum(len(copy.contents.keys.homed) for copy in copies),
+        "open_transactions": sum(len(copy.contents.keys.coordinated) for copy in copies),
         "history_bytes": sum(copy.contents.keys.history.bytes for copy in copies),
     }
 
