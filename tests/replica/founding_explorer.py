@@ -1,6 +1,6 @@
 """Tries every order of the events in which three servers found a group, on the classes that real servers run.
 
-An event is a greeting or an answer that arrives, a save that ends, or a fault; a lost message is one that is late.
+An event is a handshake or an answer that arrives, a save that ends, or a fault; a lost message is one that is late.
 Timers are left out: each server always has a question on its way to each peer. A state is reached again by repeating
 its events.
 """
@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted_kv.consensus.types import Restored
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.membership.admission import Admission
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import read_membership
 from twisted_kv.transport.protocol import HELLO
@@ -41,7 +41,7 @@ class Facts(dict):
 
 
 class Question(NamedTuple):
-    """A greeting on its way."""
+    """A handshake on its way."""
 
     body: bytes
     done: Deferred
@@ -68,9 +68,9 @@ class Server:
         parts.peers, parts.directory = {each: str(each) for each in NODES}, SimpleNamespace(log=log)
         parts.random, parts.clock, parts.log_disk, parts.network = Random(name), self, self, self
         self.record = MemberRecord(parts)
-        self.greetings = Greetings(parts, self.record)
+        self.handshakes = Handshakes(parts, self.record)
         if self.record.phase == "waiting":
-            self.admission = Admission(parts, self.record, self.greetings)
+            self.admission = Admission(parts, self.record, self.handshakes)
             ensureDeferred(self.admission.run(Restored(), 0))
 
     def seconds(self):
@@ -94,7 +94,7 @@ class Server:
     def answer(self, body):
         if self.record.phase == "waiting":
             return HELLO.encode(self.admission.answer(HELLO.decode(body)))
-        return HELLO.encode(self.greetings.own(membership=self.record.membership))
+        return HELLO.encode(self.handshakes.own(membership=self.record.membership))
 
     def repeat_useless_questions(self):
         """Only a founder uses an answer without a record, and a question that is asked anew has at least its effect."""
@@ -117,7 +117,7 @@ class World:
 
     Attributes:
         served: the groups of which a majority had saved the record at some time.
-        late: receiver → the greeting that a founder had sent before it lost its directory.
+        late: receiver → the handshake that a founder had sent before it lost its directory.
     """
 
     def __init__(self, faults, has_twin, events):

@@ -56,7 +56,7 @@ class Closable(InlineDisk):
 class MemoryNetwork:
     """Delivers messages in the next turn of the clock, except to the endpoints in ``cut``.
 
-    The nodes in ``deaf`` get no answers to their greetings.
+    The nodes in ``deaf`` get no answers to their handshakes.
     """
 
     def __init__(self, clock):

@@ -111,14 +111,14 @@ def test_a_founder_that_is_wiped_founds_no_second_group(make_group):
     assert all(member.status()["voter"] for member in group.members.values())
 
 
-@pytest.mark.parametrize("has_late_greeting", [False, True])
-def test_the_late_answer_of_a_wiped_founder_is_dropped(group, has_late_greeting):
+@pytest.mark.parametrize("has_late_handshake", [False, True])
+def test_the_late_answer_of_a_wiped_founder_is_dropped(group, has_late_handshake):
     """The server has told the next founder that it waits, and is a voter of that one."""
     group.start(2)
-    greet = partial(
+    on_handshake = partial(
         group.network.handlers["e2"][PEER_HELLO], HELLO.encode(Hello("group", GID, 1, "wiped", "raft", "waiting"))
     )
-    greet()
+    on_handshake()
     late = Deferred()
     group.network.handlers["e1"] = {PEER_HELLO: lambda body: late}
     group.advance(0.2)
@@ -128,8 +128,8 @@ def test_the_late_answer_of_a_wiped_founder_is_dropped(group, has_late_greeting)
     group.network.deaf |= {2, 3}
     group.advance(0.5)
     former = Membership(formed_members({1: "wiped", **directories}, {}, "former"))
-    if has_late_greeting:
-        greet()
+    if has_late_handshake:
+        on_handshake()
     late.callback(HELLO.encode(Hello("group", GID, 1, "wiped", "raft", "member", former)))
     group.network.deaf.clear()
     group.advance(0.5)
@@ -137,7 +137,7 @@ def test_the_late_answer_of_a_wiped_founder_is_dropped(group, has_late_greeting)
 
 
 def test_a_number_that_is_started_twice_makes_no_second_group_that_serves(group):
-    """Nobody asks the second one, and its greetings count for nothing."""
+    """Nobody asks the second one, and its handshakes count for nothing."""
     group.start(2)
     group.start(3)
     group.start(1, path=group.path / "twin")

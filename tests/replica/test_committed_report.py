@@ -57,9 +57,9 @@ def read(answer: Any, restored: Restored = LOG, peers: Any = None) -> Position |
         members=Members(identity="ours"), cluster="cluster", listed=dict(enumerate(peers or ()))
     )
     hello = Hello("group", 7, 2, "x", "raft", "member", reported=(9, 3))
-    greetings: Any = SimpleNamespace(ask=lambda endpoint: succeed(hello))
+    handshakes: Any = SimpleNamespace(ask=lambda endpoint: succeed(hello))
     found: list[Position | None] = []
-    check = ReportCheck(parts, record, greetings, restored)
+    check = ReportCheck(parts, record, handshakes, restored)
     ensureDeferred(check.run()).addCallback(found.append)
     assert check.status() == ({} if found else {"unchecked": True})
     check.stop()
@@ -98,8 +98,8 @@ def test_the_only_voter_is_refused_if_a_copy_runs_where_clients_look(voters: dic
     answer = replace(REPORTED, configuration=replace(empty_configuration(), members=(GroupEntry(7, 1, ("new",)),)))
     parts: Any = SimpleNamespace(gid=7, ask_controllers=lambda *_: succeed(answer), log_fields={})
     record: Any = SimpleNamespace(members=formed_members(voters, {}, "ours"), cluster="cluster")
-    greetings: Any = SimpleNamespace(find_copy=lambda endpoints: succeed(StopReason(f"a copy at {endpoints[0]}")))
+    handshakes: Any = SimpleNamespace(find_copy=lambda endpoints: succeed(StopReason(f"a copy at {endpoints[0]}")))
     found: list[Any] = []
-    checked = ensureDeferred(ReportCheck(parts, record, greetings, LOG).run())
+    checked = ensureDeferred(ReportCheck(parts, record, handshakes, LOG).run())
     checked.addErrback(lambda failure: failure.trap(StartRefused) and failure.value.text).addCallback(found.append)
     assert found == ["a copy at new" if is_refused else Position(9, 3)]

@@ -14,7 +14,7 @@ from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 
 def check(member):
     results = []
-    ensureDeferred(check_recovery(member.parts, member.record, member.greetings)).addBoth(results.append)
+    ensureDeferred(check_recovery(member.parts, member.record, member.handshakes)).addBoth(results.append)
     return results[0]
 
 
@@ -53,7 +53,9 @@ def test_a_recovered_server_is_refused_while_another_recovery_runs(make_group):
     member = group.members[3]
     assert check(member) is None
     rival = Membership(replace(member.record.members, identity="recovered from node 1"))
-    group.network.handlers["e1"] = {PEER_HELLO: lambda _: succeed(HELLO.encode(member.greetings.own(membership=rival)))}
+    group.network.handlers["e1"] = {
+        PEER_HELLO: lambda _: succeed(HELLO.encode(member.handshakes.own(membership=rival)))
+    }
     assert check(member).value.text == RIVAL.format("e1")
     del group.network.handlers["e1"]
     assert check(member) is None

@@ -183,10 +183,10 @@ def test_a_server_that_begins_to_listen_between_two_questions_is_added(changing)
     group.start(4, joins=True)
     handlers, refusals = group.network.handlers["e4"], [NotSent("e4 cannot be reached")]
 
-    def greet(body):
+    def on_handshake(body):
         return fail(refusals.pop()) if refusals else handlers[PEER_HELLO](body)
 
-    group.network.handlers["e4"] = {**handlers, PEER_HELLO: greet}
+    group.network.handlers["e4"] = {**handlers, PEER_HELLO: on_handshake}
     assert 4 in changing.change(changing.admin.add(4, "e4")).incarnations
 
 

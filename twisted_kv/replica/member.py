@@ -30,7 +30,7 @@ from twisted_kv.replica.log.snapshots import Snapshots
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.admission import Admission
 from twisted_kv.replica.membership.committed_report import ReportCheck
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.lost_servers import check_recovery
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.member_requests import MemberRequests
@@ -61,7 +61,7 @@ class IPhase(Protocol):
     """A phase of a member."""
 
     def answer(self, hello: Hello) -> Hello:
-        """Return the answer to the greeting of another server."""
+        """Return the answer to the handshake of another server."""
 
     def stop(self) -> None:
         """End what this phase does in the background."""
@@ -107,7 +107,7 @@ class Member:
         self.meter = meter
         self.parts = parts
         self.record = MemberRecord(parts)
-        self.greetings = Greetings(parts, self.record)
+        self.handshakes = Handshakes(parts, self.record)
         self.long_polls = LongPolls(parts.clock)
         self._on_stopped = failed
         self._phase: IPhase | None = None
@@ -134,11 +134,11 @@ class Member:
             lambda: None if self._running is None else self._running.checkpoints,
             Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX, stats=parts.stats),
         )
-        self._requests = MemberRequests(context, parts, self.record, self.greetings, lambda: self.replica)
+        self._requests = MemberRequests(context, parts, self.record, self.handshakes, lambda: self.replica)
         service_handlers, self.make_tasks = make_service(context)
         finder = LeaderFinder(parts, self._answering, self.long_polls)
         self.handlers: Mapping[str, Handler] = {
-            PEER_HELLO: self._greet,
+            PEER_HELLO: self._on_handshake,
             PEER_STEP: self._receive,
             PEER_ROWS: self._snapshots.handle_rows,
             WHO: self._identify,
@@ -234,14 +234,14 @@ class Member:
         if record.phase == "removed":
             await self._leave()
         if record.phase == "waiting" and not self._stopped:
-            self._phase = admission = Admission(parts, record, self.greetings)
+            self._phase = admission = Admission(parts, record, self.handshakes)
             restored = await admission.run(restored, applied)
             admission.stop()
         if self._stopped:
             return
         if parts.kind == "controller":  # a group needs the claim of its gid first
-            await check_recovery(parts, record, self.greetings)
-        self._phase = check = ReportCheck(parts, record, self.greetings, restored)
+            await check_recovery(parts, record, self.handshakes)
+        self._phase = check = ReportCheck(parts, record, self.handshakes, restored)
         reported = await check.run()
         if reported is not None and not self._stopped:
             self._phase = self._running = RunningMember(self, restored, applied, reported)
@@ -256,7 +256,7 @@ class Member:
         if self._stopping is None:
             if self._phase is not None:
                 self._phase.stop()
-            self._phase = removal = Removal(self.parts, self.record, self.greetings)
+            self._phase = removal = Removal(self.parts, self.record, self.handshakes)
             await removal.run()
         if self._stopping is None:
             raise MemberRemoved(REMOVED)
@@ -301,14 +301,14 @@ class Member:
 
     # ── its own request handlers ───────────────────────────────────────────────────────────────────
 
-    def _greet(self, body: bytes) -> Deferred[bytes]:
-        hello = self.greetings.read(body)
-        answer = self.greetings.own() if hello is None or self._phase is None else self._phase.answer(hello)
+    def _on_handshake(self, body: bytes) -> Deferred[bytes]:
+        hello = self.handshakes.read(body)
+        answer = self.handshakes.own() if hello is None or self._phase is None else self._phase.answer(hello)
         asking = None if hello is None else hello.membership
         if self.parts.kind == "controller" and asking is not None and self.record.members.is_rival(asking.members):
             # Also while this one starts: of two that start together, at least one is refused
             # (replica/membership/verdict).
-            answer = self.greetings.own(membership=self.record.membership)
+            answer = self.handshakes.own(membership=self.record.membership)
         return succeed(HELLO.encode(answer))
 
     def _receive(self, body: bytes) -> Deferred[bytes]:

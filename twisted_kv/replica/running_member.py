@@ -30,7 +30,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.space_reclaimer import SpaceReclaimer
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_changes import MemberChanges
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.pair import Pair
@@ -53,7 +53,7 @@ class IServer(Protocol):
 
     parts: MemberParts
     record: MemberRecord
-    greetings: Greetings
+    handshakes: Handshakes
     long_polls: LongPolls
     make_tasks: Callable[[Replica], Tasks]
 
@@ -100,7 +100,7 @@ class RunningMember:
         self.checkpoints = Checkpoints(parts, replica, self._compact_log, server.on_failed, first_bytes)
         self._tasks = server.make_tasks(replica)
         self._reconciler = Reconciler(replica, self._due_tasks, self._tasks.work, parts.clock)
-        self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
+        self._changes = MemberChanges(parts, record, server.handshakes, epochs, self._may_act, self._stop_for_good)
         self._pair = Pair(parts, record, epochs, server.on_failed)
         self._background: list[IBackground] = [self._reconciler, self._tasks, self._changes, self._pair]
         self._expiry_clock: ExpiryClock | None = None
@@ -146,13 +146,13 @@ class RunningMember:
         await self.checkpoints.stop()
 
     def answer(self, hello: Hello) -> Hello:
-        """Return the answer to a greeting."""
+        """Return the answer to a handshake."""
         self._changes.on_hello(hello)
         # A server of the former group would stop for good, although it may have to take the place of this one.
         is_withheld = not self._may_act() and self._record.members.find(hello.node) is None
         membership = None if is_withheld else self._record.membership
         fetched = self.checkpoints.fetched_bytes
-        return self._server.greetings.own(membership=membership, fetched_bytes=fetched, reported=self._committed)
+        return self._server.handshakes.own(membership=membership, fetched_bytes=fetched, reported=self._committed)
 
     @property
     def answering(self) -> Replica | None:
@@ -290,7 +290,7 @@ class RunningMember:
         return ensureDeferred(self._learn_members(endpoint))
 
     async def _learn_members(self, endpoint: str) -> bool:
-        hello, own = await self._server.greetings.ask(endpoint), self._record.members
+        hello, own = await self._server.handshakes.ask(endpoint), self._record.members
         found = None if hello is None else hello.membership
         # A later epoch is entered after the next message of the leader, which cancels the snapshot anyway.
         if found is None or found.members.identity != own.identity or found.members.epoch > own.epoch:

@@ -30,7 +30,7 @@ from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Moment, refusal_of
 from twisted_kv.script_api import ScriptFunction
@@ -134,8 +134,14 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         arranger = make_arranger(controller, settings.data, reactor, network, failed)
         helpers = (announcement, arranger, admin, admins, clerks, lag, events)
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
-        greet = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.greetings, failed)
-        others = {**unjoined.handlers, **events.handlers, **arranger.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
+        on_handshake = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.handshakes, failed)
+        others = {
+            **unjoined.handlers,
+            **events.handlers,
+            **arranger.handlers,
+            ADM_MEMBERS: members,
+            PEER_HELLO: on_handshake,
+        }
         others[FIND_LEADER] = controller.handlers[FIND_LEADER]  # it can serve while the group is not ready
         others[CTL_QUERY] = naming_endpoint(controller.handlers[CTL_QUERY], settings.advertise or endpoint)
         return ServerParts((controller, group), helpers, plain, UserTable(controller), others)
@@ -244,26 +250,26 @@ def client_endpoint(host: Any, closed: bool = False) -> str:
 
 
 def stop_if_grown(
-    greet: Handler, record: MemberRecord, greetings: Greetings, failed: Callable[[Failure], None]
+    on_handshake: Handler, record: MemberRecord, handshakes: Handshakes, failed: Callable[[Failure], None]
 ) -> Handler:
-    """Return a handler of PEER_HELLO that answers like ``greet``, and stops a node whose copy has grown to a cluster.
+    """Return a PEER_HELLO handler that calls ``on_handshake``, and stops a node whose copy has grown to a cluster.
 
-    The node learns of that cluster if it has the address of a controller, because the other controllers greet it.
+    The node learns of that cluster if it has the address of a controller, because the other controllers contact it.
 
     Args:
-        record, greetings: of the controller.
+        record, handshakes: of the controller.
     """
 
     async def check(endpoint: str) -> None:
-        if verdict := greetings.judge(Moment.NODE, {endpoint: await greetings.ask(endpoint)}):  # only answers count
+        if verdict := handshakes.judge(Moment.NODE, {endpoint: await handshakes.ask(endpoint)}):  # only answers count
             await record.stop_for_good(verdict)
 
     def handle(body: bytes) -> Deferred[bytes]:
         with suppress(Malformed):
             hello = HELLO.decode(body)
             endpoint = hello.membership.members.endpoints.get(hello.node, "") if hello.membership else ""
-            if greetings.judge(Moment.NODE, {endpoint: hello}):
+            if handshakes.judge(Moment.NODE, {endpoint: hello}):
                 ensureDeferred(check(endpoint)).addErrback(failed)
-        return greet(body)
+        return on_handshake(body)
 
     return handle

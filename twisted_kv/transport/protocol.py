@@ -344,7 +344,7 @@ class HostsRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """What a server tells the others of its group about itself, as request and as answer (membership/greetings).
+    """What a server tells the others of its group about itself, as request and as answer (membership/handshakes).
 
     Attributes:
         kind: "controller" or "group".

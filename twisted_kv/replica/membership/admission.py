@@ -21,7 +21,7 @@ from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.replica.member_parts import AskControllers, MemberParts
 from twisted_kv.replica.membership.committed_report import READ_SECONDS
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -43,10 +43,10 @@ class NumberRemoved(StartRefused):
 class Admission:
     """The phase of a server whose directory has never been a member."""
 
-    def __init__(self, parts: MemberParts, record: MemberRecord, greetings: Greetings) -> None:
+    def __init__(self, parts: MemberParts, record: MemberRecord, handshakes: Handshakes) -> None:
         self._parts = parts
         self._record = record
-        self._greetings = greetings
+        self._handshakes = handshakes
         self._peers = {node: endpoint for node, endpoint in record.listed.items() if node != parts.node}
         # A directory that has copied the data of a group can only join that one.
         self._founds_with = tuple(sorted(record.listed)) if record.membership is None and not parts.joins else ()
@@ -95,16 +95,16 @@ class Admission:
         return restored
 
     def answer(self, hello: Hello) -> Hello:
-        """Return the answer to a greeting."""
+        """Return the answer to a handshake."""
         # A first record may be that of a founder which was started twice. A later one was committed by a majority.
         if hello.membership is not None and hello.membership.members.num:
             self._accept(hello.membership)
         if self._has_ended:
-            return self._greetings.own()
+            return self._handshakes.own()
         if (hello.node,) == self._founds_with[:1] and hello.incarnation != self._founder:
             self._founder = hello.incarnation
             self._asked_since_founder.clear()
-        return self._greetings.own(founds_with=self._founds_with)
+        return self._handshakes.own(founds_with=self._founds_with)
 
     def stop(self) -> None:
         """Stop asking."""
@@ -115,9 +115,9 @@ class Admission:
         await deferLater(self._parts.clock, 0)
         while not self._has_ended:
             self._asked_since_founder.add(node)
-            answer = await self._greetings.answer_of(endpoint)
+            answer = await self._handshakes.answer_of(endpoint)
             # Otherwise this server has told another founder meanwhile that it waits, and may be a voter of that one.
-            # Equal founders before and after would not show that: the greeting of a lost one can arrive late.
+            # Equal founders before and after would not show that: the handshake of a lost one can arrive late.
             if node in self._asked_since_founder:
                 self._on_answer(node, endpoint, answer)
             if not self._has_ended:

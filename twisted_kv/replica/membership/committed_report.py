@@ -30,7 +30,7 @@ from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PE
 
 if TYPE_CHECKING:
     from twisted_kv.replica.member_parts import MemberParts
-    from twisted_kv.replica.membership.greetings import Greetings
+    from twisted_kv.replica.membership.handshakes import Handshakes
     from twisted_kv.replica.membership.member_record import MemberRecord
 
 log: Final = Logger("twisted_kv.replica.committed_report")
@@ -45,10 +45,10 @@ class ReportCheck:
         restored: the log of its directory.
     """
 
-    def __init__(self, parts: MemberParts, record: MemberRecord, greetings: Greetings, restored: Restored) -> None:
+    def __init__(self, parts: MemberParts, record: MemberRecord, handshakes: Handshakes, restored: Restored) -> None:
         self._parts = parts
         self._record = record
-        self._greetings = greetings
+        self._handshakes = handshakes
         self._restored = restored
         self._attempts = 0
         self._stopped = False
@@ -88,8 +88,8 @@ class ReportCheck:
         return reported
 
     def answer(self, hello: Hello) -> Hello:
-        """Return the answer to a greeting."""
-        return self._greetings.own()
+        """Return the answer to a handshake."""
+        return self._handshakes.own()
 
     def status(self) -> dict[str, Any]:
         """Return the fields of ``twisted-kv status``."""
@@ -110,12 +110,12 @@ class ReportCheck:
                 raise StartRefused(ABANDONED)
             # No other member could tell the only voter where it has moved.
             expected = answer.configuration.groups.get(parts.gid, ())
-            if len(self._record.members.voters) == 1 and (verdict := await self._greetings.find_copy(expected)):
+            if len(self._record.members.voters) == 1 and (verdict := await self._handshakes.find_copy(expected)):
                 raise StartRefused(verdict.message)
             term, index = answer.committed
             return Position(index, term) if answer.claimed_by in ("", identity) else Position()
         for endpoint in sorted({*parts.peers.values(), *self._record.listed.values()}):
-            hello = await self._greetings.ask(endpoint) if await self._is_leader(endpoint) else None
+            hello = await self._handshakes.ask(endpoint) if await self._is_leader(endpoint) else None
             if hello is not None and hello.reported is not None:
                 return Position(*hello.reported)
         return None

@@ -10,7 +10,7 @@ import msgspec
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Moment, refusal_of
 
@@ -27,7 +27,7 @@ def lost_endpoints(parts: MemberParts, record: MemberRecord) -> Collection[str]:
     return sorted({*record.listed.values(), *msgspec.json.decode(lost, type=list[str])} - {""}) if lost else []
 
 
-async def check_recovery(parts: MemberParts, record: MemberRecord, greetings: Greetings) -> None:
+async def check_recovery(parts: MemberParts, record: MemberRecord, handshakes: Handshakes) -> None:
     """Ask the lost servers before a start: they stop when they learn of the recovery.
 
     Raises:
@@ -39,8 +39,8 @@ async def check_recovery(parts: MemberParts, record: MemberRecord, greetings: Gr
     if refusal := refusal_of(log.identity(), members.identity):
         raise StartRefused(refusal)
     is_first = log.identity().get(CHECKED_FACT) != members.identity
-    answers = dict(zip(lost, await greetings.ask_all(lost), strict=True))
-    if verdict := greetings.judge(Moment.RECOVERED_FIRST_START if is_first else Moment.RECOVERED_START, answers):
+    answers = dict(zip(lost, await handshakes.ask_all(lost), strict=True))
+    if verdict := handshakes.judge(Moment.RECOVERED_FIRST_START if is_first else Moment.RECOVERED_START, answers):
         await record.stop_for_good(verdict)
     if is_first:
         await parts.log_disk.run(partial(log.bind, {CHECKED_FACT: members.identity}))

@@ -22,7 +22,7 @@ from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.committed_report import READ_SECONDS
 from twisted_kv.replica.membership.epochs import Epochs
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.lost_servers import lost_endpoints
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
@@ -39,7 +39,7 @@ CHECK_SECONDS: Final = 0.5
 LEADERLESS_SECONDS: Final = 1.5
 """A member without a leader for so long asks the others."""
 LOST_SECONDS: Final = 10.0
-"""A recovered server greets the lost ones so often, in case they come back."""
+"""A recovered server contacts the lost ones so often, in case they come back."""
 
 
 class MemberChanges:
@@ -54,19 +54,19 @@ class MemberChanges:
         self,
         parts: MemberParts,
         record: MemberRecord,
-        greetings: Greetings,
+        handshakes: Handshakes,
         epochs: Epochs,
         may_act: Callable[[], bool],
         stop_server: Callable[[StopReason], None],
     ) -> None:
         self._parts = parts
         self._record = record
-        self._greetings = greetings
+        self._handshakes = handshakes
         self._epochs = epochs
         self._replica = epochs.replica
         self._may_act = may_act
         self._stop_server = stop_server
-        self._addresses = Addresses(parts, record, greetings.ask)
+        self._addresses = Addresses(parts, record, handshakes.ask)
         self._lost = lost_endpoints(parts, record)
         self._tells_lost_at = 0.0
         self._led_at = parts.clock.seconds()
@@ -86,7 +86,7 @@ class MemberChanges:
         self._checks.stop()
 
     def on_hello(self, hello: Hello) -> None:
-        """Another server has greeted this one, perhaps from a new address or with a later record."""
+        """Another server has contacted this one, perhaps from a new address or with a later record."""
         ensureDeferred(self._addresses.check(hello.node, hello.endpoint))
         members = None if hello.membership is None else hello.membership.members
         if members is not None and members.epoch > self._record.members.epoch:
@@ -99,9 +99,9 @@ class MemberChanges:
 
     async def ask(self, endpoint: str) -> Hello | None:
         """Ask a member, and use its record if that is later. Return its answer."""
-        hello = await self._greetings.ask(endpoint)
+        hello = await self._handshakes.ask(endpoint)
         if hello is not None and hello.membership is not None and not self._stopped:
-            if verdict := self._greetings.judge(Moment.RUNNING, {endpoint: hello}):
+            if verdict := self._handshakes.judge(Moment.RUNNING, {endpoint: hello}):
                 self._stop_server(verdict)
             elif self._record.members.relation_of(hello.membership.members) is Relation.SAME:
                 self._epochs.learn(hello.membership)
@@ -112,7 +112,7 @@ class MemberChanges:
         self._run(self._addresses.check_listed)
         if self._lost and now >= self._tells_lost_at and self._may_act():
             self._tells_lost_at = now + LOST_SECONDS
-            self._greetings.ask_all(each for each in self._lost if each not in self._parts.peers.values())
+            self._handshakes.ask_all(each for each in self._lost if each not in self._parts.peers.values())
         if replica.standing.leader != NOBODY:
             self._parts.commits.applied = replica.applied
             self._parts.commits.add(now, replica.status().known_commit, CAUGHT_UP_SECONDS + self._parts.extra_seconds)
@@ -141,8 +141,8 @@ class MemberChanges:
         others = [endpoint for node, endpoint in self._parts.peers.items() if node != self._parts.node]
         endpoints = dict.fromkeys([further, *others])
         answers = await gather([ensureDeferred(self.ask(each)) for each in endpoints])
-        other_group = self._greetings.judge(Moment.PEERS, dict(zip(endpoints, answers, strict=True)))
-        verdict = await self._greetings.find_copy([self._record.members.endpoints.get(self._parts.node, "")])
+        other_group = self._handshakes.judge(Moment.PEERS, dict(zip(endpoints, answers, strict=True)))
+        verdict = await self._handshakes.find_copy([self._record.members.endpoints.get(self._parts.node, "")])
         if other_group and not await self._may_have_claim():
             verdict = other_group
         if verdict and not self._stopped:
@@ -164,7 +164,7 @@ class MemberChanges:
     def _lead(self) -> None:
         members, progress = self._record.members, self.progress()
         silent = [node for node in members.endpoints if node != self._parts.node and not progress.of(node).answers]
-        # A learner that greets counts as answering for a moment, also if it gets no entries.
+        # A learner that sends a handshake counts as answering for a moment, also if it gets no entries.
         still = {node: since for node, since in self._silent_since.items() if progress.of(node).behind is None}
         self._silent_since = dict.fromkeys(silent, self._parts.clock.seconds()) | still
         for node in silent:
@@ -172,7 +172,7 @@ class MemberChanges:
         self._propose(self._next_change(members, silent))
 
     async def _ask_silent(self, node: NodeID) -> None:
-        """Send entries to a learner that greets, and give the place of a member to a new directory at its address."""
+        """Send entries to a learner after its handshake; give a member's place to a new directory at its address."""
         members = self._record.members
         hello = await self.ask(self._parts.peers.get(node, ""))
         if hello is None or hello.node != node or self._record.members is not members or self._stopped:
@@ -231,7 +231,7 @@ class Addresses:
     at the old one: otherwise somebody has copied it, and the server that is not at the address in the log stops.
 
     Args:
-        ask: returns the greeting of the server at an endpoint; None if there is none.
+        ask: returns the handshake of the server at an endpoint; None if there is none.
     """
 
     def __init__(self, parts: MemberParts, record: MemberRecord, ask: Callable[[str], Awaitable[Hello | None]]) -> None:

@@ -20,7 +20,7 @@ from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSen
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.replica.membership.greetings import CALL_SECONDS, Greetings, group_name
+from twisted_kv.replica.membership.handshakes import CALL_SECONDS, Handshakes, group_name
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.scheduling.waiting import gather
@@ -58,13 +58,13 @@ class MemberRequests(Handlers):
         context: HandlerContext,
         parts: MemberParts,
         record: MemberRecord,
-        greetings: Greetings,
+        handshakes: Handshakes,
         replica: Callable[[], Replica | None],
     ) -> None:
         super().__init__(replace(context, replica=replica))
         self._parts = parts
         self._record = record
-        self._greetings = greetings
+        self._handshakes = handshakes
         self._running = replica
         self._chosen_at: float | None = None
 
@@ -163,7 +163,7 @@ class MemberRequests(Handlers):
         progress = self._seen(replica).of(node)
         if not progress.answers or progress.has_caught_up or node in members.incarnations:
             return progress
-        hello = await self._greetings.ask(members.endpoints[node])
+        hello = await self._handshakes.ask(members.endpoints[node])
         if hello is None:
             return msgspec.structs.replace(progress, answers=False)
         total = int(self._parts.machine.status().get("bytes", 0)) if hello.fetched_bytes else 0
@@ -177,7 +177,7 @@ class MemberRequests(Handlers):
             members.check_number(request.node)
         elif present.endpoint == request.endpoint:
             return members
-        hello = await self._greetings.answer_of(request.endpoint)
+        hello = await self._handshakes.answer_of(request.endpoint)
         if isinstance(hello, str):
             return await self._refuse_silent(request.endpoint)
         if hello.node != request.node:
@@ -201,7 +201,7 @@ class MemberRequests(Handlers):
         """Return whether this server is not at its recorded address, and nothing else shows that it can be reached."""
         if len(members.voters) > 1 or self._node in self._record.listed:
             return False
-        hello = await self._greetings.ask(members.endpoints[self._node])
+        hello = await self._handshakes.ask(members.endpoints[self._node])
         return hello is None or hello.incarnation != self._record.incarnation
 
     def _with_replicas(self, members: Members, replicas: int) -> Members:
@@ -214,7 +214,7 @@ class MemberRequests(Handlers):
         return members.with_replicas(replicas)
 
     async def _refuse_silent(self, endpoint: str) -> Refused:
-        """Return why a server does not greet. With certificates, only servers of the same group may ask for that."""
+        """Return why a server does not answer a handshake. With certificates, only its own group may send one."""
         try:
             answer = await self._parts.network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), CALL_SECONDS)
             server = IAM.decode(answer)
@@ -224,7 +224,7 @@ class MemberRequests(Handlers):
             return Refused(
                 "Unavailable", f"{endpoint} does not answer: {error}. The new server must run there, with --join"
             )
-        problem = await self._greetings.answer_of(endpoint)
+        problem = await self._handshakes.answer_of(endpoint)
         if not isinstance(problem, str):
             return Refused("Unavailable", f"{endpoint} has only just begun to listen: try again")
         if (server.gid, server.node) == (self._parts.gid, self._node):

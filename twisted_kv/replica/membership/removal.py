@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.members import REMOVED_FACT, Relation
@@ -39,10 +39,10 @@ class MemberRemoved(StartRefused):
 class Removal:
     """The phase of a server whose directory is no member any more."""
 
-    def __init__(self, parts: MemberParts, record: MemberRecord, greetings: Greetings) -> None:
+    def __init__(self, parts: MemberParts, record: MemberRecord, handshakes: Handshakes) -> None:
         self._parts = parts
         self._record = record
-        self._greetings = greetings
+        self._handshakes = handshakes
         self._telling = RunningTasks()
         self._stopped = False
 
@@ -53,9 +53,9 @@ class Removal:
         return succeed(None)
 
     def answer(self, hello: Hello) -> Hello:
-        """Return the answer to a greeting."""
+        """Return the answer to a handshake."""
         remains = self._record.members.find(hello.node) is not None
-        return self._greetings.own(membership=self._record.membership if remains else None)
+        return self._handshakes.own(membership=self._record.membership if remains else None)
 
     def stop(self) -> None:
         """Stop asking."""
@@ -84,7 +84,7 @@ class Removal:
         members = self._record.members
         epochs = {
             answer.node: answer.membership.members.epoch
-            for answer in await self._greetings.ask_all(voter.endpoint for voter in members.voters)
+            for answer in await self._handshakes.ask_all(voter.endpoint for voter in members.voters)
             if answer is not None and answer.membership is not None
             if members.relation_of(answer.membership.members) is not Relation.OTHER
         }

@@ -1,4 +1,4 @@
-"""Decides whether a server must stop, from what other servers answer to its greetings and from its stored facts.
+"""Decides whether a server must stop, from what other servers answer to its handshakes and from its stored facts.
 
 Directories can be copied, and a group can be recovered while its old servers still exist. Two servers then believe that
 they have the same place, and one of them must stop before it acknowledges writes. ``RULES`` lists which checks apply at
@@ -69,20 +69,20 @@ OUTDATED: Final = (
 
 
 class Moment(Enum):
-    """When a server greets others, and which ones."""
+    """When a server contacts others, and which ones."""
 
     RUNNING = auto()
-    """A running member has greeted any other member."""
+    """A running member has contacted any other member."""
     PEERS = auto()
-    """A member has greeted all its peers, because it has just started or has no leader."""
+    """A member has contacted all its peers, because it has just started or has no leader."""
     OWN_ADDRESS = auto()
-    """A member has greeted the address at which the others expect it, and which is not its own."""
+    """A member has contacted the address at which the others expect it, and which is not its own."""
     RECOVERED_FIRST_START = auto()
-    """A recovered controller has greeted the lost servers before its first start."""
+    """A recovered controller has contacted the lost servers before its first start."""
     RECOVERED_START = auto()
     """The same before a later start."""
     NODE = auto()
-    """A kv-node has greeted a controller that had greeted it."""
+    """A kv-node has contacted a controller that had contacted it."""
 
 
 class StopReason(NamedTuple):
@@ -93,10 +93,10 @@ class StopReason(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    """What a server knows after its greetings.
+    """What a server knows after its handshakes.
 
     Attributes:
-        own: its own greeting.
+        own: its own handshake.
         members: by its own record.
         answers: endpoint → the answer of the server there.
     """

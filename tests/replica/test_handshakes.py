@@ -35,11 +35,11 @@ def test_a_greeting_of_another_group_is_logged_once(make_group, events):
 
 @pytest.mark.parametrize("endpoint", ["", "nobody"])
 def test_silence_is_no_answer(make_group, endpoint):
-    assert ensureDeferred(make_group(size=1).members[1].greetings.ask(endpoint)).result is None
+    assert ensureDeferred(make_group(size=1).members[1].handshakes.ask(endpoint)).result is None
 
 
 def test_forged_greetings_do_not_stop_a_member(make_group):
-    """Found by fuzzing: two greetings with the names of two peers stopped a member of a formed group."""
+    """Found by fuzzing: two handshakes with the names of two peers stopped a member of a formed group."""
     group = make_group()
     group.leader()
     members = group.members[1].record.members
@@ -56,4 +56,4 @@ def test_every_greeting_of_a_spare_says_that_it_is_one(make_group):
     """Also the one that it gives while it loads its directory: else ``member add`` would let it vote."""
     member = make_group(size=1).members[1]
     object.__setattr__(member.parts, "is_spare", True)
-    assert member.greetings.own().is_spare
+    assert member.handshakes.own().is_spare

@@ -35,8 +35,8 @@ def group_name(gid: int) -> str:
     return "the controllers" if gid == CONTROLLERS else f"group {gid}"
 
 
-class Greetings:
-    """Sends and reads the greetings of one server."""
+class Handshakes:
+    """Sends and reads the handshakes of one server."""
 
     def __init__(self, parts: MemberParts, record: MemberRecord) -> None:
         self._parts = parts
@@ -46,21 +46,21 @@ class Greetings:
         self._other_versions: set[str] = set()
 
     def own(self, **fields: Any) -> Hello:
-        """Return the greeting of this server, with these further fields."""
+        """Return the handshake of this server, with these further fields."""
         parts, record = self._parts, self._record
         sender = (parts.kind, parts.gid, parts.node, record.incarnation, parts.consensus)
         options = {"endpoint": record.listed.get(parts.node, ""), "is_spare": parts.is_spare}
         return msgspec.structs.replace(Hello(*sender, record.phase, started_at=self._started_at), **options, **fields)
 
     def read(self, body: bytes) -> Hello | None:
-        """Return the greeting in a request; None if it is not that of a server for this group."""
+        """Return the handshake in a request; None if it is not that of a server for this group."""
         try:
             hello = HELLO.decode(body)
         except Malformed:
             return None
         if self._is_for_this_group(hello):
             return hello
-        if not self._has_logged_other_group:  # only once: anybody can send such a greeting
+        if not self._has_logged_other_group:  # only once: anybody can send such a handshake
             self._has_logged_other_group = True
             _log.error(
                 "Node {node} is of {kind} {gid} with {consensus}, not of this group; its messages are ignored",
@@ -73,7 +73,7 @@ class Greetings:
         return None
 
     async def answer_of(self, endpoint: str) -> Hello | str:
-        """Return the greeting of the server at an endpoint, or why there is none for this group."""
+        """Return the handshake of the server at an endpoint, or why there is none for this group."""
         body = HELLO.encode(self.own(membership=self._record.membership))
         try:
             hello = HELLO.decode(await self._parts.network.call(endpoint, PEER_HELLO, body, CALL_SECONDS))
@@ -93,7 +93,7 @@ class Greetings:
         return f"{endpoint} is node {hello.node} of {group_name(hello.gid)}{core}"
 
     async def ask(self, endpoint: str) -> Hello | None:
-        """Return the greeting of the server at an endpoint; None if there is none for this group."""
+        """Return the handshake of the server at an endpoint; None if there is none for this group."""
         answer = await self.answer_of(endpoint) if endpoint else None
         return answer if isinstance(answer, Hello) else None
 
@@ -102,7 +102,7 @@ class Greetings:
         return gather([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints])
 
     def judge(self, moment: Moment, answers: Mapping[str, Hello | None]) -> StopReason | None:
-        """Return why this server must stop, given the answers to its greetings by endpoint; None if it may go on."""
+        """Return why this server must stop, given the answers to its handshakes by endpoint; None if it may go on."""
         received = {endpoint: hello for endpoint, hello in answers.items() if hello is not None}
         return must_stop(moment, Evidence(self.own(), self._record.members, received))
 
