@@ -105,7 +105,7 @@ def test_duties_go_before_pieces_and_pieces_before_callers():
     queue.run(Share(), 100 * KIB, *requests.of("first"))
     queue.run(Share(), 100 * KIB, *requests.of("caller"))
     queue.run_piece(0, *requests.of("piece"))
-    queue.run_duty(*requests.of("duty"))
+    queue.run_system_command(*requests.of("duty"))
     requests.blocked = set()
     requests.end("first")
     assert [*requests.running] == ["duty", "piece", "caller"]
@@ -116,7 +116,7 @@ def test_pieces_and_callers_cannot_stop_each_other():
     for number in range(3):
         requests.queue.run_piece(50 * KIB, *requests.of(f"piece {number}"))
         requests.queue.run(Share(), 100 * KIB, *requests.of(f"caller {number}"))
-    requests.queue.run_duty(*requests.of("duty"))
+    requests.queue.run_system_command(*requests.of("duty"))
     assert [*requests.running] == ["piece 0", "caller 0", "duty"]
     requests.end("caller 0", "piece 0", "piece 1")
     assert [*requests.running] == ["duty", "caller 1", "piece 2"]

@@ -9,7 +9,7 @@ from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.admin.backup_snapshots import GroupSnapshots
 from twisted_kv.simulation.runner.overload_run import OverloadPlan, run_overload
-from twisted_kv.simulation.workloads.overload import DUTY_SECONDS, HeavyCaller, timing_pauses
+from twisted_kv.simulation.workloads.overload import SYSTEM_COMMAND_SECONDS, HeavyCaller, timing_pauses
 
 
 def test_only_the_pauses_of_a_backup_are_excused_and_only_for_a_while(monkeypatch):
@@ -22,7 +22,7 @@ def test_only_the_pauses_of_a_backup_are_excused_and_only_for_a_while(monkeypatc
             for passed in (1, 5):
                 clock.advance(passed)
                 found.append(paused_seconds())
-    assert found == [1, 1, 2, DUTY_SECONDS]
+    assert found == [1, 1, 2, SYSTEM_COMMAND_SECONDS]
 
 
 ENDS_EARLY = """

@@ -2,7 +2,7 @@
 
 Three ranks go in this order:
 
-1. The *duties* of the group, and the commands whose turn has come while they were blocked.
+1. The *system commands* of the group, and the commands whose turn has come while they were blocked.
 2. The *pieces* of work that has begun, in the order of their arrival.
 3. The commands of callers. That of the caller that has used least goes first, however many the others have sent. This
    is start-time fair queueing (Goyal, Vin and Cheng, 1996).
@@ -11,8 +11,9 @@ Pieces and callers each have a *window*: only so many bytes of them are in progr
 a small command waits behind little. The windows do not follow the measured delay, because a leader cannot tell a slow
 link from a long queue. The window of the pieces is halved while callers send commands.
 
-A duty starts at once, and so does a small command of a caller that has few of them in progress. A command that is
-*blocked*, for example by a held shard, is passed over and takes no room in a window. Reads have a queue of their own.
+A system command starts at once, and so does a small command of a caller that has few of them in progress. A command
+that is *blocked*, for example by a held shard, is passed over and takes no room in a window. Reads have a queue of
+their own.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ QUIET_WINDOWS: Final = 2
 """After a caller's command, the window of the pieces stays halved for this many windows of bytes."""
 RETRY_SECONDS: Final = 0.05
 _OVERLOADED: Final = "the leader has more requests than it can execute"
-_DUTY: Final = 0
+_SYSTEM: Final = 0
 _PIECE: Final = 1
 _CALLER: Final = 2
 
@@ -88,9 +89,9 @@ class FairQueue:
         self._waiting: list[tuple[int, int, int, int, _Waiting]] = []
         self._is_advancing = self._has_changed = False
 
-    def run_duty(self, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
+    def run_system_command(self, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
         """Run a command of the group itself."""
-        return self._add(_DUTY, None, 0, start, is_blocked).done if is_blocked() else start()
+        return self._add(_SYSTEM, None, 0, start, is_blocked).done if is_blocked() else start()
 
     def run_piece(self, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
         """Run a command of work that has begun. With the size 0, it needs no room in the window."""
@@ -107,7 +108,7 @@ class FairQueue:
         cost = size + REQUEST_BYTES
         self._halved_for_bytes = QUIET_WINDOWS * self._window
         if share.small_bytes + cost <= SMALL_BYTES and self._small_bytes < ALL_SMALL_BYTES:
-            done = self.run_duty(start, is_blocked) if is_blocked() else start()
+            done = self.run_system_command(start, is_blocked) if is_blocked() else start()
             share.small_bytes += cost
             self._small_bytes += cost
             return done.addBoth(self._end_small, share, cost)
@@ -152,7 +153,7 @@ class FairQueue:
             piece_window = self._window // 2 if self._halved_for_bytes > 0 else self._window
             is_full = rank == _PIECE and request.cost > 0 and self._piece_bytes >= piece_window
             if is_full or request.is_blocked():
-                passed.append((_PIECE if rank == _PIECE else _DUTY, begins_at, number, count, request))
+                passed.append((_PIECE if rank == _PIECE else _SYSTEM, begins_at, number, count, request))
             else:
                 self._stop_waiting(request)
                 started = maybeDeferred(self._start, begins_at, request.share, request.cost, start)

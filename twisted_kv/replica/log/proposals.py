@@ -144,7 +144,7 @@ class Proposals:
     def _enqueue(self, proposal: _Proposal, caller: Caller | None, size: int) -> Deferred[Any]:
         start, is_blocked = partial(self._start, proposal), partial(self._is_blocked, proposal, caller)
         if caller is None:
-            done = self._queue.run_duty(start, is_blocked)
+            done = self._queue.run_system_command(start, is_blocked)
         elif caller is not BEGUN_WORK and not proposal.is_large:
             done = self._queue.run(caller.writes, size, start, is_blocked)
         else:  # a hold lasts long, and a large command needs the window for its fragments

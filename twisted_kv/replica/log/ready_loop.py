@@ -229,7 +229,7 @@ class Replica:
         """Append a command to the log, when it is its turn (proposals).
 
         Args:
-            caller: whose share it uses, or BEGUN_WORK; None: it is a duty of the group.
+            caller: whose share it uses, or BEGUN_WORK; None: it is a system command of the group.
             hold: given if the command takes long.
             keys: the number of keys that it visits, as far as its size does not show them.
         Returns:

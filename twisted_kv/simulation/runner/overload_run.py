@@ -1,8 +1,8 @@
 """Runs one seed in which many callers send more long work than a group can do, and checks that every party advances.
 
 Machines and limits are those of runner/neighbours_run.py. The parties are each heavy caller, a light client, and the
-duties of the group (workloads/overload.py). The run lasts until all duties are done, and each caller has finished some
-work. Together the callers must finish nearly as much as they would one after the other.
+system commands of the group (workloads/overload.py). The run lasts until all system commands are done, and each caller
+has finished some work. Together the callers must finish nearly as much as they would one after the other.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from twisted_kv.simulation.runner.reports import NEMESIS, RUN, Report
 from twisted_kv.simulation.runner.run_parameters import draw_consensus
 from twisted_kv.simulation.runner.single_run import ClusterRun, execute_run
 from twisted_kv.simulation.workloads.neighbours import SCALE, WORK_SECONDS_MAX, LightClient
-from twisted_kv.simulation.workloads.overload import IMPATIENT_SECONDS, DutyTimer, HeavyCaller, timing_pauses
+from twisted_kv.simulation.workloads.overload import IMPATIENT_SECONDS, HeavyCaller, SystemCommandTimer, timing_pauses
 from twisted_kv.simulation.world.world import Event, World, chance, one_of
 
 KNOBS: Final = Knobs(fragment_bytes=proposals.FRAGMENT_BYTES // SCALE)
@@ -78,16 +78,16 @@ class OverloadRun(ClusterRun):
         recovery = RecoveryPhase(world, cluster, GROUPS, CallHistory(), self.recorded_violations)
         recovery.form_cluster()
         light = LightClient(client_context(world, cluster, LIGHT_CLIENT), cluster)
-        duties = DutyTimer(client_context(world, cluster, "operator"), cluster)
+        commands = SystemCommandTimer(client_context(world, cluster, "operator"), cluster)
         kinds = {caller: kind for kind, caller in self._make_callers()}
 
         def problems() -> list[Violation]:
-            texts = [*duties.violations, *[text for caller in kinds for text in caller.violations]]
+            texts = [*commands.violations, *[text for caller in kinds for text in caller.violations]]
             found = [Violation(ALL_ADVANCE, f"beside {self._count} times {self._kind}, {text}") for text in texts]
             return found + [Violation(LIGHT_CALLS, text) for text in light.violations]
 
         with taking_time(world.clock, SCALE), timing_pauses(world.clock.seconds) as light.paused_seconds:
-            self._finish(duties.prepare())
+            self._finish(commands.prepare())
             Machines(cluster, Speeds(SCALE), world.random_for(NEMESIS), LIGHT_CLIENT).set_speeds()
             alone = {kind: self._seconds_alone(caller) for kind, caller in {k: c for c, k in kinds.items()}.items()}
             light.set_bound(LIGHT_SECONDS)
@@ -95,7 +95,7 @@ class OverloadRun(ClusterRun):
                 actor.start()
             began = world.clock.seconds()
             world.run_for(1.0)
-            self._finish(duties.time_all(), lambda: bool(problems()))
+            self._finish(commands.time_all(), lambda: bool(problems()))
             patient = [caller for caller in kinds if caller.is_patient]
             world.run_until(lambda: bool(problems()) or all(each.finished for each in patient), WORK_SECONDS_MAX, 0.1)
             share = sum([alone[kind] * caller.finished for caller, kind in kinds.items()])

@@ -1,4 +1,4 @@
-"""Callers that send more long work than a group can do, and an operator who times the group's own duties meanwhile.
+"""Callers that send more long work than a group can do, and an operator who times its system commands meanwhile.
 
 The sizes are those of real programs, divided by ``SCALE`` (workloads/neighbours.py).
 """
@@ -32,10 +32,10 @@ LONG_KEYS: Final = 3000 // SCALE
 LARGE_BYTES: Final = 2_000_000 // SCALE
 IMPATIENT_SECONDS: Final = 5.0
 """The timeout of a caller whose work often cannot begin in time."""
-DUTY_SECONDS: Final = 3.0
-"""For a duty that takes one log entry."""
+SYSTEM_COMMAND_SECONDS: Final = 3.0
+"""For a system command that takes one log entry."""
 TRANSFER_SECONDS: Final = 12.0
-"""For a duty that copies data."""
+"""For a system command that copies data."""
 LEASE_SECONDS: Final = 1.0
 MOVED_TAG: Final = "{moved}"
 POLL_SECONDS: Final = 0.05
@@ -48,7 +48,7 @@ def busy_gid(cluster: Cluster) -> int:
 
 @contextmanager
 def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]:
-    """Yield a function that returns for how long backups have been taking snapshots, but at most DUTY_SECONDS.
+    """Yield a function that returns how long backups have been taking snapshots, at most SYSTEM_COMMAND_SECONDS.
 
     The groups are paused for nearly all of that time: until the transactions that have locks have ended, also a long
     one, and all snapshots exist.
@@ -63,7 +63,7 @@ def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]
             pause[1] = seconds()
 
     with patch.object(GroupSnapshots, "take", take_timed):
-        yield lambda: min(DUTY_SECONDS, sum([min(ended, seconds()) - began for began, ended in pauses]))
+        yield lambda: min(SYSTEM_COMMAND_SECONDS, sum([min(ended, seconds()) - began for began, ended in pauses]))
 
 
 class HeavyCaller(Actor):
@@ -116,11 +116,11 @@ class HeavyCaller(Actor):
                 self.violations.append(f"{self.name} failed at {self._clock.seconds():.2f} s: {error!r}")
 
 
-class DutyTimer:
-    """Gives the busy group each of its duties, and waits for the effect.
+class SystemCommandTimer:
+    """Gives the busy group each of its system commands, and waits for the effect.
 
     Attributes:
-        violations: the duties that have taken too long, as texts.
+        violations: the system commands that have taken too long, as texts.
     """
 
     def __init__(self, context: ClientContext, cluster: Cluster) -> None:
@@ -135,10 +135,10 @@ class DutyTimer:
         await self._clerk.put_many({f"{MOVED_TAG}{number}": "x" * 100 for number in range(LONG_KEYS)})
 
     async def time_all(self) -> None:
-        """Time one duty after the other, and stop at the first one that is late."""
-        for duty in (self._move, self._move, self._change_user, self._expire, self._back_up, self._add, self._fill):
+        """Time one system command after the other, and stop at the first one that is late."""
+        for command in (self._move, self._move, self._change_user, self._expire, self._back_up, self._add, self._fill):
             if not self.violations:
-                await duty()
+                await command()
 
     async def _move(self) -> None:
         shard, owners = shard_of(MOVED_TAG, self._cluster.shards), self._cluster.newest_configuration().shards
@@ -153,11 +153,11 @@ class DutyTimer:
 
     async def _expire(self) -> None:
         """The lease is in the shard that is held most."""
-        lease = await self._clerk.lease(DUTY_SECONDS)
+        lease = await self._clerk.lease(SYSTEM_COMMAND_SECONDS)
         await self._clerk.put(LARGE_PREFIX, "", lease=lease)
         lease.close()
         has_expired = lambda: not self._machine().count_leased(LARGE_PREFIX, lease.number)  # noqa: E731
-        await self._wait("the expiry of a lease", has_expired, 2 * DUTY_SECONDS)
+        await self._wait("the expiry of a lease", has_expired, 2 * SYSTEM_COMMAND_SECONDS)
 
     async def _back_up(self) -> None:
         async def back_up() -> None:
@@ -174,11 +174,11 @@ class DutyTimer:
             self._gid, cluster.endpoints(self._gid), call_leader, self._clock, WORK_SECONDS_MAX, lambda _: None
         )
         adding = admin.add_learner(cluster.node_of(name), cluster.peer_endpoint(name))
-        await self._finish("a change of the members", adding, DUTY_SECONDS)
+        await self._finish("a change of the members", adding, SYSTEM_COMMAND_SECONDS)
         stats = cluster.running(name).member.parts.stats
         await self._wait("the transfer of a snapshot", lambda: stats.snapshots_installed > 0, TRANSFER_SECONDS)
         cluster.expect_removal(name)
-        await self._finish("a change of the members", admin.remove(cluster.node_of(name)), DUTY_SECONDS)
+        await self._finish("a change of the members", admin.remove(cluster.node_of(name)), SYSTEM_COMMAND_SECONDS)
         cluster.forget(name)
 
     async def _fill(self) -> None:
@@ -194,15 +194,15 @@ class DutyTimer:
             self._cluster.leader(gid or self._gid) or self._cluster.groups[gid or self._gid][0]
         )
 
-    async def _finish(self, duty: str, work: Any, seconds: float = TRANSFER_SECONDS) -> None:
+    async def _finish(self, command: str, work: Any, seconds: float = TRANSFER_SECONDS) -> None:
         results: list[Any] = []
         ensureDeferred(work).addBoth(results.append)
-        await self._wait(duty, lambda: bool(results), seconds)
-        self.violations += [f"{duty} has failed: {each.value!r}" for each in results if hasattr(each, "value")]
+        await self._wait(command, lambda: bool(results), seconds)
+        self.violations += [f"{command} has failed: {each.value!r}" for each in results if hasattr(each, "value")]
 
-    async def _wait(self, duty: str, is_done: Callable[[], bool], seconds: float = DUTY_SECONDS) -> None:
+    async def _wait(self, command: str, is_done: Callable[[], bool], seconds: float = SYSTEM_COMMAND_SECONDS) -> None:
         began = self._clock.seconds()
         while not is_done() and not self.violations:
             if self._clock.seconds() > began + seconds:
-                self.violations.append(f"{duty} from {began:.2f} s on took more than {seconds:g} s")
+                self.violations.append(f"{command} from {began:.2f} s on took more than {seconds:g} s")
             await deferLater(self._clock, POLL_SECONDS)
