@@ -251,7 +251,7 @@ class Batcher(ABC):
     def _handle_answer(self, answer: Any, request: Request) -> None:
         kind = type(answer)
         if kind is Outcomes:
-            self.level = answer.caught_up or self.level
+            self.level = answer.level or self.level
             if answer.servers_num > self._servers_num:
                 if self._servers_num:
                     self._router.on_servers_changed()
