@@ -1,4 +1,4 @@
-"""Holds the source of the package against its map, docs/internals/packages.md."""
+"""The import contracts in ``.importlinter``, their agreement with the package map, and other rules for the source."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from configparser import ConfigParser
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -18,25 +19,42 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "twisted_kv"
 
-SHARED, PURE, IO, REPLICAS, TOP = range(5)
-_MAP, _, _ = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Backward compatibility")
-_SECTIONS = _MAP.split("\n### ")[1:]
-ROWS = [
-    (layer, re.findall(r"`([\w/]+)`", cell))
-    for layer, section in enumerate(_SECTIONS)
-    for cell in re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
-]
-LAYERS = {name: layer for layer, names in ROWS for name in names} | {"": TOP}
-ORDER = [name for _, names in ROWS for name in names]
-PARTS = {
-    part: (int(lines.replace(",", "")), set(re.findall(r"`(\w+)`", packages)))
-    for part, lines, packages in re.findall(r"^\| (\w+).* \| ([\d,]+) \| (.+) \|$", _MAP, re.MULTILINE)
-}
-"""Part → its number of lines, and its packages."""
-CORE = PARTS["core"][1]
-CORE.update(name for name, layer in LAYERS.items() if layer == SHARED)
-MESSAGES = "twisted_kv.transport.protocol"
-"""All that replicas and clients import of storage and transport; the rest is given to them by interface."""
+CONTRACTS = ConfigParser()
+CONTRACTS.read_string((ROOT / ".importlinter").read_text())
+MAP = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Backward compatibility")[0]
+
+
+def names_in_contract(contract: str, option: str) -> list[str]:
+    """Return the modules that an option of a contract lists, relative to the package."""
+    words = CONTRACTS[f"importlinter:contract:{contract}"][option].split()
+    return [word.removeprefix("twisted_kv.") for word in words if word != "|"]
+
+
+PACKAGES = names_in_contract("packages", "layers")[::-1]
+"""From the lowest layer to the highest."""
+
+
+def layers_of_map() -> dict[str, list[str]]:
+    """Return the packages and folders under each heading of the map's import order."""
+    return {
+        section.partition("\n")[0]: [
+            name
+            for cell in re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
+            for name in re.findall(r"`([\w/]+)`", cell)
+        ]
+        for section in MAP.split("\n### ")[1:]
+    }
+
+
+def parts_of_map() -> dict[str, tuple[int, set[str]]]:
+    """Return the number of lines and the packages of each part that the map lists."""
+    parts = {
+        part: (int(lines.replace(",", "")), set(re.findall(r"`(\w+)`", packages)))
+        for part, lines, packages in re.findall(r"^\| (\w+).* \| ([\d,]+) \| (.+) \|$", MAP, re.MULTILINE)
+    }
+    parts["core"][1].update(layers_of_map()["Shared definitions"])
+    return parts
+
 
 FORMER_NAMES = {
     "twisted_kv.admin.__main__": "twisted_kv.cli.__main__",
@@ -45,7 +63,7 @@ FORMER_NAMES = {
     "twisted_kv.client_environment": "twisted_kv.settings.client_environment",
     "twisted_kv.machines": "twisted_kv.state_machine",
     "twisted_kv.service": "twisted_kv.server",
-    "twisted_kv.transport.wire": MESSAGES,
+    "twisted_kv.transport.wire": "twisted_kv.transport.protocol",
 }
 """Modules that only import others under a name of an earlier release."""
 
@@ -175,49 +193,61 @@ def imports_in(tree: ast.Module, module: str) -> Iterator[str]:
             waiting += ast.iter_child_nodes(node)
 
 
-def modules_of(*layers: int) -> list[str]:
-    return [module for module in MODULES if LAYERS[package_of(module)] in layers]
-
-
 def package_imports_of(module: str) -> set[str]:
     """Return the imported modules of this package."""
     return {name for name in imports_of(module) if name in MODULES} - {module}
 
 
-def row_of(module: str) -> str:
-    """Return the name under which the map lists a module: its folder, or else its package."""
-    folder = "/".join(module.split(".")[1:3])
-    return folder if folder in ORDER else package_of(module)
+def folder_of(module: str) -> str:
+    """Return the first two parts of a module's path in the package, such as ``consensus/raft``."""
+    return "/".join(module.split(".")[1:3])
+
+
+@pytest.mark.process
+def test_the_import_contracts_are_kept() -> None:
+    pytest.importorskip("importlinter", reason="it needs the extra lint, which .ci/run installs")
+    program = "from importlinter.cli import lint_imports_command; lint_imports_command()"
+    command = [sys.executable, "-c", program, "--no-cache"]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
 def test_the_map_lists_every_package_and_folder() -> None:
-    folders = {"/".join(module.split(".")[1:3]) for module, path in MODULES.items() if path.name == "__init__.py"}
-    assert (folders | {package_of(module) for module in MODULES}) - {"", "mapreduce/examples"} == set(ORDER)
+    folders = {folder_of(module) for module, path in MODULES.items() if path.name == "__init__.py"}
+    listed = {name for names in layers_of_map().values() for name in names}
+    assert (folders | {package_of(module) for module in MODULES}) - {"", "mapreduce/examples"} == listed
 
 
-@pytest.mark.slow
-def test_imports_go_down() -> None:
-    """``twisted_kv/__init__.py`` is exempt: it imports each public name when it is first used."""
-    for module in MODULES.keys() - {"twisted_kv"}:
-        for imported in package_imports_of(module) - {"twisted_kv"}:
-            own, other = row_of(module), row_of(imported)
-            assert own == package_of(imported) or ORDER.index(other) <= ORDER.index(own), f"{module} imports {imported}"
-            if LAYERS[own] == REPLICAS and LAYERS[other] == IO and other != "interfaces":
-                assert imported in {MESSAGES, f"twisted_kv.{other}"}, f"{module} imports {imported}"
+def test_the_map_has_the_import_order_of_the_contracts() -> None:
+    ordered = []
+    for package in PACKAGES:
+        ordered.append(package)
+        if CONTRACTS.has_section(f"importlinter:contract:{package}"):
+            ordered += [f"{package}/{folder}" for folder in reversed(names_in_contract(package, "layers"))]
+    listed = [name for names in layers_of_map().values() for name in names]
+    listed.remove("cli/commands")  # the only folder of its package
+    assert listed == ordered
+
+
+@pytest.mark.parametrize(("heading", "contract"), [("Pure logic", "pure"), ("Members and clients", "injected")])
+def test_the_layers_of_the_map_are_those_of_the_contracts(heading: str, contract: str) -> None:
+    packages = [name for name in layers_of_map()[heading] if "/" not in name]
+    assert packages == names_in_contract(contract, "source_modules")
+
+
+def test_the_core_of_the_map_is_that_of_the_contract() -> None:
+    _, core = parts_of_map()["core"]
+    assert set(names_in_contract("core", "source_modules")) == core
+    assert set(names_in_contract("core", "forbidden_modules")) == set(PACKAGES) - core
 
 
 def test_each_package_is_in_one_part_whose_size_is_roughly_right() -> None:
-    listed = [package for _, packages in PARTS.values() for package in packages]
+    parts = parts_of_map()
+    listed = [package for _, packages in parts.values() for package in packages]
     assert sorted(listed) == sorted({package_of(module) for module in MODULES} - {""})
-    for part, (lines, packages) in PARTS.items():
+    for part, (lines, packages) in parts.items():
         counted = sum(path.read_text().count("\n") for name, path in MODULES.items() if package_of(name) in packages)
         assert counted == pytest.approx(lines, rel=0.1), part
-
-
-@pytest.mark.slow
-def test_the_core_imports_only_the_core() -> None:
-    for module in (module for module in MODULES if package_of(module) in CORE):
-        assert {package_of(name) for name in package_imports_of(module)} - {""} <= CORE, module
 
 
 PLAIN_GROUP = """
@@ -248,12 +278,12 @@ def test_a_plain_group_loads_no_optional_part(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PLAIN_GROUP, *options.split()]
     first, *loaded = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120).split()
     assert first == "listening" and "twisted_kv.replica.member" in loaded
-    unneeded = PARTS["optional"][1] | {"admin", "placement", "hosts", "cli"}
+    unneeded = parts_of_map()["optional"][1] | {"admin", "placement", "hosts", "cli"}
     assert [name for name in loaded if name in MODULES and package_of(name) in unneeded] == []
 
 
 def test_the_code_and_the_tests_of_the_courses_exist() -> None:
-    rows = re.findall(r"^\| .+ \| (`.+`) \| (`.+`) \|$", _MAP.partition("## Course assignments")[2], re.MULTILINE)
+    rows = re.findall(r"^\| .+ \| (`.+`) \| (`.+`) \|$", MAP.partition("## Course assignments")[2], re.MULTILINE)
     assert len(rows) == 7
     for row in rows:
         for folder, cell in zip((PACKAGE, ROOT / "tests"), row, strict=True):
@@ -277,7 +307,7 @@ def test_no_two_classes_have_the_same_name() -> None:
         name
         for name, found in modules.items()
         if len(found) > 1
-        and not any(all({row_of(each), package_of(each)} & kind for each in found) for kind in counterparts)
+        and not any(all({folder_of(each), package_of(each)} & kind for each in found) for kind in counterparts)
     }
     assert repeated == {"Options", *PUBLIC_TWICE}
 
@@ -308,41 +338,19 @@ def test_the_code_for_older_versions_is_listed() -> None:
     assert listed == {*FORMER_NAMES, "twisted_kv.storage.conversion", *(name for name in MODULES if ".older_" in name)}
 
 
-def test_the_command_line_does_not_import_the_servers() -> None:
-    for module in (module for module in MODULES if package_of(module) == "cli"):
-        assert not [name for name in package_imports_of(module) if package_of(name) == "server"], module
-
-
 def test_administration_is_a_library() -> None:
     """It does not print, read from the terminal or handle signals, so the console and the simulator can call it."""
     for module in (module for module in MODULES if package_of(module) == "admin"):
-        assert not {name.partition(".")[0] for name in imports_of(module)} & {"click", "rich"}, module
         assert not {call for call, _ in source_of(module).calls} & {"print", "input", "signal.signal"}, module
         assert not source_of(module).names & {"stdin", "stdout", "stderr"}, module
-
-
-def test_consensus_cores_do_not_import_each_other() -> None:
-    """Replicas run either of them; what both need is in the package above."""
-    for module in MODULES:
-        for core, other in (("raft", "paxos"), ("paxos", "raft")):
-            if module.startswith(f"twisted_kv.consensus.{core}"):
-                assert not any(
-                    name.startswith(f"twisted_kv.consensus.{other}") for name in package_imports_of(module)
-                ), module
-
-
-def test_consensus_and_state_machine_are_pure() -> None:
-    """No Twisted, no database, no clock; random numbers come from a Random that is passed in."""
-    impure = {"twisted", "sqlite3", "sqlite_utils", "time", "datetime", "os", "secrets", "threading", "socket", "gc"}
-    for module in modules_of(PURE):
-        assert not {name.partition(".")[0] for name in imports_of(module)} & impure, module
 
 
 def test_dependencies_are_passed_in_below_the_top_layer() -> None:
     """No global reactor, clock, randomness, threads or print, so that the simulator can replace them."""
     forbidden = {"print", "input", "os.urandom", "Random"}
     simulated = [f"twisted_kv.admin.{name}" for name in ("group_changes", "group_servers", "member_admin")]
-    for module in [*modules_of(SHARED, PURE, IO, REPLICAS), *simulated]:
+    lower = PACKAGES[: PACKAGES.index(names_in_contract("injected", "source_modules")[-1]) + 1]
+    for module in [*(module for module in MODULES if package_of(module) in lower), *simulated]:
         imported = imports_of(module)
         random = {name for name in imported if name.partition(".")[0] == "random"}
         assert not imported & {"twisted.internet.reactor", "time", "threading", "secrets", "uuid", "datetime"}, module
@@ -402,7 +410,7 @@ def test_every_module_is_reachable() -> None:
 
 def test_every_package_has_a_package_of_tests() -> None:
     """For a folder without ``__init__.py``, pytest would add the folder itself to the import path."""
-    packages = {name for _, names in PARTS.values() for name in names if (PACKAGE / name).is_dir()}
+    packages = {name for name in PACKAGES if (PACKAGE / name).is_dir()}
     folders = {ROOT / "tests" / name for name in packages if f"twisted_kv.{name}" not in FORMER_NAMES}
     folders |= {path.parent for path in (ROOT / "tests").rglob("test_*.py")}
     assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []
