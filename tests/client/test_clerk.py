@@ -320,7 +320,7 @@ def test_results_missing_in_an_answer_are_fetched_by_a_retry(cluster: FakeCluste
     "fault",
     [fake.refused, fake.dropped, fake.silent, fake.lost, fake.unsettled, fake.unsettled_done, fake.busy, fake.nonsense],
 )
-def test_hazard_40_a_retry_has_the_same_ids(cluster: FakeCluster, fault):
+def test_a_retry_has_the_same_ids(cluster: FakeCluster, fault):
     """Hazard 40, scenario 11: the write is executed once, with any fault in the first attempts."""
     clerk = warm(cluster)
     cluster.faults = [fault, fault]
@@ -329,7 +329,7 @@ def test_hazard_40_a_retry_has_the_same_ids(cluster: FakeCluster, fault):
     assert cluster.result(clerk.get("k")) == "warm+"
 
 
-def test_hazard_41_a_retry_at_the_new_owner_is_not_executed_again():
+def test_a_retry_at_the_new_owner_is_not_executed_again():
     """Hazard 41, scenarios 14 and 15: executed by one group, answered by another one, with the same ids."""
     cluster = FakeCluster(gids=(1, 2))
     clerk = warm(cluster)
@@ -345,7 +345,7 @@ def test_hazard_41_a_retry_at_the_new_owner_is_not_executed_again():
     assert cluster.result(clerk.get("k")) == "warm+"
 
 
-def test_hazard_42_two_clerks_never_share_a_session(cluster: FakeCluster):
+def test_two_clerks_never_share_a_session(cluster: FakeCluster):
     """Hazard 42, scenario 12: ids are random, so writes of a second Clerk are not taken for repeats."""
     first, second = cluster.clerk(seed=1), cluster.clerk(seed=2)
     cluster.result(first.append("k", "a"))

@@ -28,7 +28,7 @@ def test_writes_in_flight_are_limited_to_the_results_that_a_server_stores(cluste
     assert 256 <= most <= 512
 
 
-def test_hazard_42_a_late_retry_in_a_lost_session_is_not_executed_again(cluster: FakeCluster):
+def test_a_late_retry_in_a_lost_session_is_not_executed_again(cluster: FakeCluster):
     """Hazard 42: the session is lost, and an attempt may have been executed, so the outcome is unknown."""
     clerk = warm(cluster)
     cluster.faults = [fake.lost, fake.sessions_lost]
@@ -37,7 +37,7 @@ def test_hazard_42_a_late_retry_in_a_lost_session_is_not_executed_again(cluster:
     assert cluster.times_executed("+") == 1
 
 
-def test_hazard_42_a_lost_session_is_replaced_if_no_attempt_can_have_been_executed(cluster: FakeCluster):
+def test_a_lost_session_is_replaced_if_no_attempt_can_have_been_executed(cluster: FakeCluster):
     """``Expired`` at the first attempt means that nothing was executed."""
     clerk = warm(cluster)
     cluster.faults = [fake.refused, fake.sessions_lost]
@@ -47,7 +47,7 @@ def test_hazard_42_a_lost_session_is_replaced_if_no_attempt_can_have_been_execut
     assert cluster.result(clerk.append("k", "!")) is None
 
 
-def test_hazard_42_a_lost_session_is_replaced_with_another_nonce(cluster: FakeCluster):
+def test_a_lost_session_is_replaced_with_another_nonce(cluster: FakeCluster):
     """Hazard 42: the new session needs a new nonce, else the servers return the old one."""
     clerk = warm(cluster)
     cluster.faults = [fake.answering(Outcomes(1, (Expired(),)))]

@@ -1,7 +1,7 @@
 """Known bugs of consensus implementations, one schedule each for Paxos, since random tests may miss them for thousands
 of runs.
 
-The numbers in the names are those of the table "Hazards" in tests/RULES.md. Numbers 4 and 10 to 13 concern logs without
+The table "Hazards" in tests/RULES.md lists the tests of each bug. Its items 4 and 10 to 13 concern logs without
 gaps; ``test_paxos_acceptor``, ``test_paxos_election`` and ``test_paxos_learner`` have the rules for slots instead.
 """
 
@@ -65,7 +65,7 @@ def reads(node):
 # ── ballots and leadership ─────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_01_promises_and_prepare_requests_follow_their_save():
+def test_promises_and_prepare_requests_follow_their_save():
     """Paxos Made Simple §2.5."""
     acceptor = Node()
     acceptor.core.step(Prepare(2, 1, 1002, 1, False))
@@ -79,7 +79,7 @@ def test_hazard_01_promises_and_prepare_requests_follow_their_save():
     assert ready.hard_state == HardState(1001) and not ready.early and len(select(Prepare, list(ready.messages))) == 2
 
 
-def test_hazard_01_the_own_promise_counts_only_after_its_save():
+def test_the_own_promise_counts_only_after_its_save():
     """Otherwise a node could lead with one other promise, crash, and start the ballot again."""
     node = Node()
     node.time_out()
@@ -91,13 +91,13 @@ def test_hazard_01_the_own_promise_counts_only_after_its_save():
     assert node.status.role is Role.LEADER
 
 
-def test_hazard_01_a_restart_keeps_the_promise_and_starts_no_ballot_twice():
+def test_a_restart_keeps_the_promise_and_starts_no_ballot_twice():
     node = Node(disk=restored(term=3001))
     assert node.step(Prepare(2, 1, 2002, 1, False)) == [BallotRefused(1, 2, 3001)]
     assert {prepare.ballot for prepare in select(Prepare, node.campaign())} == {4001}
 
 
-def test_hazard_02_compaction_snapshot_and_restart_keep_the_promise():
+def test_compaction_snapshot_and_restart_keep_the_promise():
     node = Node(disk=restored(*[6003] * 3))
     node.step(Heartbeat(3, 1, 6003, 3, 0, 1))
     node.core.compact(2)
@@ -106,7 +106,7 @@ def test_hazard_02_compaction_snapshot_and_restart_keep_the_promise():
     assert Node(disk=Restored(HardState(6003), Position(9, 5002))).status.term == 6003
 
 
-def test_hazard_03_a_pre_vote_saves_nothing_and_its_answer_names_the_ballot():
+def test_a_pre_vote_saves_nothing_and_its_answer_names_the_ballot():
     """This holds for both sides."""
     node = Node(disk=restored(1002, term=5002))
     assert node.step(PrePromiseRequest(3, 1, 9003)) == [PrePromiseAnswer(1, 3, 5002, 9003, True, 0)]
@@ -114,7 +114,7 @@ def test_hazard_03_a_pre_vote_saves_nothing_and_its_answer_names_the_ballot():
     assert node.status.term == 5002 and not [ready for ready in node.readies if ready.must_save]
 
 
-def test_hazard_05_promises_count_in_their_ballot_once_per_acceptor_and_from_voters_only():
+def test_promises_count_in_their_ballot_once_per_acceptor_and_from_voters_only():
     node = Node(voters=frozenset({1, 2, 3, 4, 5}))
     node.campaign()
     first = [node.promise(peer) for peer in (2, 3, 4, 5)]
@@ -126,7 +126,7 @@ def test_hazard_05_promises_count_in_their_ballot_once_per_acceptor_and_from_vot
     assert node.status.role is Role.LEADER
 
 
-def test_hazard_05_an_answer_to_an_earlier_pre_vote_does_not_count():
+def test_an_answer_to_an_earlier_pre_vote_does_not_count():
     node = Node()
     node.time_out()
     before = node.pre_promise_answer(2)
@@ -149,7 +149,7 @@ def test_hazard_05_an_answer_to_an_earlier_pre_vote_does_not_count():
     ],
     ids=str,
 )
-def test_hazard_06_the_timer_runs_after_any_end_of_leadership_in_paxos(end):
+def test_the_timer_runs_after_any_end_of_leadership_in_paxos(end):
     node = leading()
     node.tick(3)
     if end == "silence":
@@ -163,7 +163,7 @@ def test_hazard_06_the_timer_runs_after_any_end_of_leadership_in_paxos(end):
     assert select(PrePromiseRequest, node.time_out())
 
 
-def test_hazard_07_a_leader_without_quorum_or_disk_steps_down():
+def test_a_leader_without_quorum_or_disk_steps_down():
     disconnected, stalled = leading(), leading()
     disconnected.tick(disconnected.settings.election_ticks)
     stalled.step(SaveStalled())
@@ -173,7 +173,7 @@ def test_hazard_07_a_leader_without_quorum_or_disk_steps_down():
             node.core.propose(b"a")
 
 
-def test_hazard_08_a_returning_node_cannot_depose_an_active_leader():
+def test_a_returning_node_cannot_depose_an_active_leader():
     """The leader and its followers answer neither pre-vote nor prepare requests."""
     acceptor = Node()
     acceptor.step(Heartbeat(2, 1, 1002, 0, 0, 1))
@@ -184,11 +184,11 @@ def test_hazard_08_a_returning_node_cannot_depose_an_active_leader():
         )
 
 
-def test_hazard_08_a_returning_node_leaves_ballot_and_leader_as_they_are():
+def test_a_returning_node_leaves_ballot_and_leader_as_they_are():
     check_returning_node(PaxosGroup)
 
 
-def test_hazard_09_a_member_that_lost_its_disk_never_promises_counts_or_campaigns():
+def test_a_member_that_lost_its_disk_never_promises_counts_or_campaigns():
     """The member returns with its negative number."""
     copy = Node(node=-3)
     assert copy.tick(100) == [] and copy.step(Prepare(2, -3, 1002, 1, True), PrePromiseRequest(2, -3, 1002)) == []
@@ -209,7 +209,7 @@ def test_hazard_09_a_member_that_lost_its_disk_never_promises_counts_or_campaign
 # ── accepting and deciding ─────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_14_answers_to_an_earlier_leadership_change_nothing():
+def test_answers_to_an_earlier_leadership_change_nothing():
     """Node 1 leads twice; answers of the first time arrive in the second."""
     node = leading()
     for _ in range(3):
@@ -223,7 +223,7 @@ def test_hazard_14_answers_to_an_earlier_leadership_change_nothing():
     assert [peer.matched for peer in node.status.peers] == [0, 0] and node.status.commit == 1
 
 
-def test_hazard_15_saves_of_an_earlier_ballot_do_not_count_in_a_later_one():
+def test_saves_of_an_earlier_ballot_do_not_count_in_a_later_one():
     """A save ends after leadership was lost and a new campaign has begun."""
     node = leading()
     node.core.propose(b"a")
@@ -243,7 +243,7 @@ def test_hazard_15_saves_of_an_earlier_ballot_do_not_count_in_a_later_one():
     )
 
 
-def test_hazard_15_a_slot_saved_in_an_earlier_ballot_does_not_count_in_this_one():
+def test_a_slot_saved_in_an_earlier_ballot_does_not_count_in_this_one():
     """The node leads again, with promises of two others, before its earlier save ends."""
     node = leading()
     node.core.propose(b"a")
@@ -260,7 +260,7 @@ def test_hazard_15_a_slot_saved_in_an_earlier_ballot_does_not_count_in_this_one(
     assert state.role.undecided == {2: set(), 3: set()}
 
 
-def test_hazard_16_the_leaders_own_acceptance_counts_only_after_its_save():
+def test_the_leaders_own_acceptance_counts_only_after_its_save():
     node = leading()
     node.core.propose(b"a")
     ready = node.core.ready()
@@ -270,7 +270,7 @@ def test_hazard_16_the_leaders_own_acceptance_counts_only_after_its_save():
     assert node.status.commit == 2
 
 
-def test_hazard_16_the_leader_applies_a_slot_only_after_its_own_save():
+def test_the_leader_applies_a_slot_only_after_its_own_save():
     """The other two decide the slot without it."""
     node = leading()
     node.core.propose(b"a")
@@ -282,7 +282,7 @@ def test_hazard_16_the_leader_applies_a_slot_only_after_its_own_save():
     assert node.core.ready().committed == (Entry(2, 1001, (b"a",)),)
 
 
-def test_hazard_16_acceptances_in_answers_to_heartbeats_do_not_count():
+def test_acceptances_in_answers_to_heartbeats_do_not_count():
     """An answer to a heartbeat may be sent before the save, so what it lists as accepted decides nothing."""
     node = leading()
     node.core.propose(b"a")
@@ -291,13 +291,13 @@ def test_hazard_16_acceptances_in_answers_to_heartbeats_do_not_count():
     assert node.status.commit == 1
 
 
-def test_hazard_19_entries_in_the_checkpoint_are_not_applied_again():
+def test_entries_in_the_checkpoint_are_not_applied_again():
     node = Node(disk=restored(1002, 1002, boundary=Position(3, 1002)), applied=4)
     node.step(Heartbeat(2, 1, 1002, 5, 0, 1))
     assert [entry.index for ready in node.readies for entry in ready.committed] == [5]
 
 
-def test_hazard_31_installing_a_snapshot_keeps_later_slots():
+def test_installing_a_snapshot_keeps_later_slots():
     """This acceptor belongs to the quorum that decided slot 12, and may have the last copy of its value."""
     decided = Entry(12, 1002, (b"acknowledged",))
     node = Node()
@@ -311,7 +311,7 @@ def test_hazard_31_installing_a_snapshot_keeps_later_slots():
 # ── reads ──────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_21_a_new_leader_confirms_no_read_before_its_barrier_is_decided():
+def test_a_new_leader_confirms_no_read_before_its_barrier_is_decided():
     """Until then, an earlier leader may have acknowledged more than this one knows."""
     node = Node()
     node.lead(Entry(1, 7, (b"a",)), Entry(2, 7, (b"b",)))
@@ -324,7 +324,7 @@ def test_hazard_21_a_new_leader_confirms_no_read_before_its_barrier_is_decided()
     assert reads(node) == [ReadIndex(7, 3)]
 
 
-def test_hazard_22_an_answer_to_a_heartbeat_sent_before_the_read_confirms_nothing_in_paxos():
+def test_an_answer_to_a_heartbeat_sent_before_the_read_confirms_nothing_in_paxos():
     """The answer is on its way when the read arrives."""
     node = leading()
     beats = select(Heartbeat, node.tick(node.settings.heartbeat_ticks))
@@ -337,7 +337,7 @@ def test_hazard_22_an_answer_to_a_heartbeat_sent_before_the_read_confirms_nothin
     assert reads(node) == [ReadIndex(7, 1)]
 
 
-def test_hazard_22_waiting_reads_are_lost_with_the_leadership():
+def test_waiting_reads_are_lost_with_the_leadership():
     """This is so even if the same node leads again."""
     node = leading()
     node.core.read(1)
@@ -349,7 +349,7 @@ def test_hazard_22_waiting_reads_are_lost_with_the_leadership():
     assert not reads(node)
 
 
-def test_hazard_23_there_are_no_lease_reads_and_no_clock():
+def test_there_are_no_lease_reads_and_no_clock():
     node = leading()
     node.step(*(HeartbeatAck(peer, 1, 1001, 0, 1, 0) for peer in (2, 3)))
     node.core.read(1)
@@ -360,7 +360,7 @@ def test_hazard_23_there_are_no_lease_reads_and_no_clock():
         assert not {name.name for each in imports for name in each.names} & {"time", "datetime"}
 
 
-def test_hazard_25_a_paused_leader_answers_no_stale_read():
+def test_a_paused_leader_answers_no_stale_read():
     """The leader is stopped with SIGSTOP until another leads. Messages from before cannot confirm its read."""
     node = leading()
     node.core.propose(b"own")
@@ -375,7 +375,7 @@ def test_hazard_25_a_paused_leader_answers_no_stale_read():
     assert node.readies[-1].committed == (other,)
 
 
-def test_hazard_28_a_node_with_a_full_disk_neither_promises_nor_campaigns():
+def test_a_node_with_a_full_disk_neither_promises_nor_campaigns():
     node = Node()
     node.step(DiskFull())
     assert node.tick(100) == [] and node.step(Prepare(2, 1, 1002, 1, True)) == []
@@ -386,7 +386,7 @@ def test_hazard_28_a_node_with_a_full_disk_neither_promises_nor_campaigns():
 # ── whole groups ───────────────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_25_paused_hosts_in_a_whole_paxos_group():
+def test_an_isolated_paxos_leader_serves_no_stale_read_and_commits_no_write():
     check_paused_leader(PaxosGroup)
 
 

@@ -1,6 +1,6 @@
 """Known bugs of Raft implementations, one schedule each, since random tests may miss them for thousands of runs.
 
-The numbers in the names are those of the table "Hazards" in tests/RULES.md.
+The table "Hazards" in tests/RULES.md lists the tests of each bug.
 """
 
 import ast
@@ -61,7 +61,7 @@ def leading(voters=VOTERS, disk=None):
 # ── elections and terms ────────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_01_votes_and_vote_requests_are_sent_after_their_save():
+def test_votes_and_vote_requests_are_sent_after_their_save():
     """Term and vote are in the same Ready, and the messages follow its save."""
     voter = Node()
     voter.core.step(VoteRequest(2, 1, 5, 0, 0, False))
@@ -77,14 +77,14 @@ def test_hazard_01_votes_and_vote_requests_are_sent_after_their_save():
     assert len(select(VoteRequest, list(ready.messages))) == 2
 
 
-def test_hazard_01_a_vote_is_also_saved_if_the_term_is_not_new():
+def test_a_vote_is_also_saved_if_the_term_is_not_new():
     voter = Node(disk=restored(term=5))
     voter.core.step(VoteRequest(2, 1, 5, 0, 0, False))
     ready = voter.core.ready()
     assert (ready.hard_state, ready.messages) == (HardState(5, 2), (VoteAnswer(1, 2, 5, True),))
 
 
-def test_hazard_01_the_own_vote_counts_only_once_it_is_durable():
+def test_the_own_vote_counts_only_once_it_is_durable():
     """Otherwise a node could lead with one other vote, crash, and vote for another candidate."""
     node = Node()
     node.time_out()
@@ -96,14 +96,14 @@ def test_hazard_01_the_own_vote_counts_only_once_it_is_durable():
     assert node.status.role is Role.LEADER
 
 
-def test_hazard_01_the_vote_is_kept_after_a_restart():
+def test_the_vote_is_kept_after_a_restart():
     """No node votes twice in a term."""
     node = Node(disk=restored(term=5, vote=2))
     assert node.step(VoteRequest(3, 1, 5, 99, 5, False)) == [VoteAnswer(1, 3, 5, False)]
     assert node.step(VoteRequest(2, 1, 5, 99, 5, False)) == [VoteAnswer(1, 2, 5, True)]
 
 
-def test_hazard_01_stepping_down_within_a_term_keeps_the_vote():
+def test_stepping_down_within_a_term_keeps_the_vote():
     """A node that voted for itself may not vote for another in the same term."""
     candidate = Node()
     candidate.campaign()
@@ -118,7 +118,7 @@ def test_hazard_01_stepping_down_within_a_term_keeps_the_vote():
         ]
 
 
-def test_hazard_02_compaction_snapshot_and_restart_keep_term_and_vote():
+def test_compaction_snapshot_and_restart_keep_term_and_vote():
     node = Node(disk=restored(1, 1, 1, term=6, vote=3))
     node.step(Heartbeat(2, 1, 6, 3, 0))
     node.core.compact(2)
@@ -129,7 +129,7 @@ def test_hazard_02_compaction_snapshot_and_restart_keep_term_and_vote():
     assert (again.status.term, again.core.state.vote) == (6, 3)
 
 
-def test_hazard_03_a_pre_vote_changes_nothing_and_its_answer_has_the_requested_term():
+def test_a_pre_vote_changes_nothing_and_its_answer_has_the_requested_term():
     """Neither term nor vote changes, on either side."""
     node = Node(disk=restored(1, term=5, vote=2))
     assert node.step(PreVoteRequest(3, 1, 9, 7, 4)) == [PreVoteAnswer(1, 3, 5, 9, True)]
@@ -140,7 +140,7 @@ def test_hazard_03_a_pre_vote_changes_nothing_and_its_answer_has_the_requested_t
     assert not [ready for ready in node.readies if ready.must_save]
 
 
-def test_hazard_03_a_stale_term_with_the_longer_log_does_not_deadlock_the_group():
+def test_a_stale_term_with_the_longer_log_does_not_deadlock_the_group():
     """Node 1 has the longer log, node 2 the higher term. Each refuses the other at first, then 1 wins."""
     long, high = Node(disk=restored(3, 3)), Node(node=2, disk=restored(3, term=10))
     for _ in range(3):
@@ -157,7 +157,7 @@ def test_hazard_03_a_stale_term_with_the_longer_log_does_not_deadlock_the_group(
     [(13, 4, True), (12, 4, True), (11, 4, False), (99, 3, False), (1, 5, True)],
 )
 @pytest.mark.parametrize("ask", [VoteRequest, PreVoteRequest])
-def test_hazard_04_logs_are_compared_by_last_term_and_then_by_last_index(ask, last_index, last_term, granted):
+def test_logs_are_compared_by_last_term_and_then_by_last_index(ask, last_index, last_term, granted):
     """§5.4.1: this log consists of its boundary (12, 4) only."""
     node = Node(disk=Restored(HardState(6, 0), Position(12, 4)))
     rest = (False,) if ask is VoteRequest else ()
@@ -165,7 +165,7 @@ def test_hazard_04_logs_are_compared_by_last_term_and_then_by_last_index(ask, la
     assert answer.granted is granted
 
 
-def test_hazard_05_votes_count_in_their_term_once_per_voter_and_from_voters_only():
+def test_votes_count_in_their_term_once_per_voter_and_from_voters_only():
     node = Node(voters=frozenset({1, 2, 3, 4, 5}))
     node.campaign()
     first = node.status.term
@@ -180,7 +180,7 @@ def test_hazard_05_votes_count_in_their_term_once_per_voter_and_from_voters_only
     assert node.status.role is Role.LEADER
 
 
-def test_hazard_05_an_answer_to_an_earlier_pre_vote_does_not_count():
+def test_an_answer_to_an_earlier_pre_vote_does_not_count():
     """A vote for an earlier request does not count for this one."""
     node = Node()
     node.time_out()
@@ -202,7 +202,7 @@ def test_hazard_05_an_answer_to_an_earlier_pre_vote_does_not_count():
     ],
     ids=str,
 )
-def test_hazard_06_the_timer_runs_after_any_end_of_leadership(end):
+def test_the_timer_runs_after_any_end_of_leadership(end):
     node = leading()
     node.tick(3)
     if end == "silence":
@@ -216,7 +216,7 @@ def test_hazard_06_the_timer_runs_after_any_end_of_leadership(end):
     assert select(PreVoteRequest, node.time_out())
 
 
-def test_hazard_06_a_full_timeout_follows_a_failed_candidacy():
+def test_a_full_timeout_follows_a_failed_candidacy():
     """A node that has just lost must not campaign again before others can."""
     node = Node()
     node.campaign()
@@ -226,7 +226,7 @@ def test_hazard_06_a_full_timeout_follows_a_failed_candidacy():
     assert select(PreVoteRequest, node.time_out())
 
 
-def test_hazard_07_a_leader_without_quorum_or_disk_steps_down():
+def test_a_leader_without_quorum_or_disk_steps_down():
     disconnected, stalled = leading(), leading()
     disconnected.tick(disconnected.settings.election_ticks)
     stalled.step(SaveStalled())
@@ -236,7 +236,7 @@ def test_hazard_07_a_leader_without_quorum_or_disk_steps_down():
             node.core.propose(b"a")
 
 
-def test_hazard_08_a_returning_node_cannot_depose_an_active_leader():
+def test_a_returning_node_cannot_depose_an_active_leader():
     """The leader and its followers ignore the request, including its term."""
     follower = Node(disk=restored(1))
     follower.step(Heartbeat(2, 1, 1, 1, 0))
@@ -248,11 +248,11 @@ def test_hazard_08_a_returning_node_cannot_depose_an_active_leader():
     assert select(VoteAnswer, follower.step(VoteRequest(3, 1, 20, 99, 19, False)))
 
 
-def test_hazard_08_a_returning_node_leaves_term_and_leader_as_they_are():
+def test_a_returning_node_leaves_term_and_leader_as_they_are():
     check_returning_node(RaftGroup)
 
 
-def test_hazard_09_a_member_that_lost_its_disk_never_votes_counts_or_campaigns():
+def test_a_member_that_lost_its_disk_never_votes_counts_or_campaigns():
     """The member returns with its negative number."""
     copy = Node(node=-3)
     assert copy.tick(100) == []
@@ -273,7 +273,7 @@ def test_hazard_09_a_member_that_lost_its_disk_never_votes_counts_or_campaigns()
 # ── replication and commit ─────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_10_only_entries_of_the_own_term_commit_by_counting():
+def test_only_entries_of_the_own_term_commit_by_counting():
     """Figure 8: a majority has the entry of term 2, but it is committed only with one of term 4."""
     node = Node(disk=restored(1, 2, term=3), voters=frozenset({1, 2, 3, 4, 5}))
     node.lead()
@@ -284,7 +284,7 @@ def test_hazard_10_only_entries_of_the_own_term_commit_by_counting():
     assert node.status.commit == 3
 
 
-def test_hazard_11_a_follower_commits_only_up_to_the_end_of_the_append():
+def test_a_follower_commits_only_up_to_the_end_of_the_append():
     """Later entries may be of another leader."""
     node = Node(disk=restored(1, 1, 1, 1))
     node.step(Append(2, 1, 2, 1, 1, 4, entries(2, 1)))
@@ -293,13 +293,13 @@ def test_hazard_11_a_follower_commits_only_up_to_the_end_of_the_append():
     assert node.status.commit == 2, "the commit index never decreases"
 
 
-def test_hazard_12_a_follower_acknowledges_only_entries_that_match_the_leader():
+def test_a_follower_acknowledges_only_entries_that_match_the_leader():
     node = Node(disk=restored(1, 1, 1, 1))
     assert node.step(Append(2, 1, 2, 1, 1, 0, entries(2, 1))) == [AppendAck(1, 2, 2, 2)]
     assert node.step(Append(2, 1, 2, 1, 1, 0, ())) == [AppendAck(1, 2, 2, 1)]
 
 
-def test_hazard_13_late_and_reordered_appends_truncate_nothing():
+def test_late_and_reordered_appends_truncate_nothing():
     """An older, shorter append of the same leader matches the log, so nothing is truncated."""
     node = Node()
     node.step(Append(2, 1, 2, 0, 0, 0, entries(1, 1, 2, 2, 2)))
@@ -307,7 +307,7 @@ def test_hazard_13_late_and_reordered_appends_truncate_nothing():
     assert node.status.last == 4 and not [ready for ready in node.readies if ready.cut]
 
 
-def test_hazard_13_committed_entries_are_never_truncated():
+def test_committed_entries_are_never_truncated():
     """Not even by a conflicting message, which no correct leader sends."""
     node = Node(disk=restored(1, 1, 1))
     node.step(Heartbeat(2, 1, 1, 2, 0), Append(3, 1, 5, 0, 0, 0, entries(1, 4, 4, 4)))
@@ -315,7 +315,7 @@ def test_hazard_13_committed_entries_are_never_truncated():
     assert [ready.cut for ready in node.readies if ready.cut] == [3]
 
 
-def test_hazard_13_a_late_refusal_does_not_move_the_leader_back():
+def test_a_late_refusal_does_not_move_the_leader_back():
     node = leading()
     node.core.propose(b"a")
     node.settle()
@@ -325,7 +325,7 @@ def test_hazard_13_a_late_refusal_does_not_move_the_leader_back():
     assert node.core.state.role.peers[2].next == before
 
 
-def test_hazard_14_answers_to_an_earlier_leadership_change_nothing():
+def test_answers_to_an_earlier_leadership_change_nothing():
     """Node 1 leads term 1 and a later one; acknowledgments of term 1 arrive late."""
     node = leading()
     for _ in range(3):
@@ -340,7 +340,7 @@ def test_hazard_14_answers_to_an_earlier_leadership_change_nothing():
     assert [peer.matched for peer in node.status.peers] == [0, 0] and node.status.commit == 1
 
 
-def test_hazard_14_an_older_leadership_confirms_no_read():
+def test_an_older_leadership_confirms_no_read():
     """Node 1 leads again and counts rounds from 1, when answers to heartbeats of term 1 arrive."""
     node = leading()
     node.core.read(1)
@@ -359,7 +359,7 @@ def test_hazard_14_an_older_leadership_confirms_no_read():
     assert [read.token for ready in node.readies for read in ready.reads] == [2]
 
 
-def test_hazard_15_saves_of_an_earlier_term_do_not_count_in_a_later_one():
+def test_saves_of_an_earlier_term_do_not_count_in_a_later_one():
     """A save ends after the leadership was lost."""
     node = leading()
     node.core.propose(b"a")
@@ -372,7 +372,7 @@ def test_hazard_15_saves_of_an_earlier_term_do_not_count_in_a_later_one():
     assert (following.cut, following.entries) == (2, entries(2, 9))
 
 
-def test_hazard_15_a_late_save_of_the_own_vote_does_not_count():
+def test_a_late_save_of_the_own_vote_does_not_count():
     """The save of a candidacy in term 1 ends when term 7 has begun."""
     node = Node()
     node.time_out()
@@ -384,7 +384,7 @@ def test_hazard_15_a_late_save_of_the_own_vote_does_not_count():
     assert node.status.role is Role.FOLLOWER and node.status.term == 7
 
 
-def test_hazard_15_a_saved_candidacy_counts_for_its_own_term_only():
+def test_a_saved_candidacy_counts_for_its_own_term_only():
     """The node campaigns again in term 2 before the save of term 1 ends."""
     node = Node()
     node.time_out()
@@ -400,7 +400,7 @@ def test_hazard_15_a_saved_candidacy_counts_for_its_own_term_only():
     assert node.status.role is Role.LEADER
 
 
-def test_hazard_16_the_leaders_own_entries_count_only_after_its_save():
+def test_the_leaders_own_entries_count_only_after_its_save():
     """Thesis §10.2.1: one follower and an unsaved leader are no majority of three."""
     node = leading()
     node.core.propose(b"a")
@@ -411,7 +411,7 @@ def test_hazard_16_the_leaders_own_entries_count_only_after_its_save():
     assert node.status.commit == 2
 
 
-def test_hazard_16_the_leader_applies_an_entry_only_after_its_own_save():
+def test_the_leader_applies_an_entry_only_after_its_own_save():
     """A node applies only entries that it has saved."""
     node = leading()
     node.core.propose(b"a")
@@ -423,7 +423,7 @@ def test_hazard_16_the_leader_applies_an_entry_only_after_its_own_save():
     assert node.core.ready().committed == (Entry(2, 1, (b"a",)),)
 
 
-def test_hazard_19_applied_entries_are_not_applied_again_after_a_restart():
+def test_applied_entries_are_not_applied_again_after_a_restart():
     node = Node(disk=restored(1, 1), applied=5)
     assert node.status.commit == 2
     node.step(Append(2, 1, 1, 2, 1, 6, entries(3, 1, 1, 1, 1)))
@@ -434,7 +434,7 @@ def test_hazard_19_applied_entries_are_not_applied_again_after_a_restart():
 # ── reads ──────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_21_a_new_leader_confirms_no_read_before_its_own_no_op_is_committed():
+def test_a_new_leader_confirms_no_read_before_its_own_no_op_is_committed():
     """Until then its commit index may be lower than that of an earlier leader."""
     node = Node(disk=restored(1, 1))
     node.lead()
@@ -447,7 +447,7 @@ def test_hazard_21_a_new_leader_confirms_no_read_before_its_own_no_op_is_committ
     assert node.readies[-1].reads == (ReadIndex(7, 3),)
 
 
-def test_hazard_22_an_answer_to_a_heartbeat_sent_before_the_read_confirms_nothing():
+def test_an_answer_to_a_heartbeat_sent_before_the_read_confirms_nothing():
     """The answer is on its way when the read arrives."""
     node = leading()
     beats = select(Heartbeat, node.tick(node.settings.heartbeat_ticks))
@@ -460,7 +460,7 @@ def test_hazard_22_an_answer_to_a_heartbeat_sent_before_the_read_confirms_nothin
     assert node.readies[-1].reads == (ReadIndex(7, 1),)
 
 
-def test_hazard_22_a_read_during_a_round_waits_for_the_next_one():
+def test_a_read_during_a_round_waits_for_the_next_one():
     """It must return writes that were acknowledged after the first round began."""
     node = leading()
     node.core.read(1)
@@ -476,7 +476,7 @@ def test_hazard_22_a_read_during_a_round_waits_for_the_next_one():
     assert node.readies[-1].reads == (ReadIndex(2, 2),)
 
 
-def test_hazard_22_waiting_reads_are_lost_with_the_leadership():
+def test_waiting_reads_are_lost_with_the_leadership():
     """Rounds of an earlier leadership confirm nothing, even if the same node leads again."""
     node = leading()
     node.core.read(1)
@@ -488,7 +488,7 @@ def test_hazard_22_waiting_reads_are_lost_with_the_leadership():
     assert not [ready for ready in node.readies if ready.reads]
 
 
-def test_hazard_22_one_round_serves_all_reads_of_a_turn():
+def test_one_round_serves_all_reads_of_a_turn():
     """Reads add no entries to the log."""
     node = leading()
     for token in range(50):
@@ -500,7 +500,7 @@ def test_hazard_22_one_round_serves_all_reads_of_a_turn():
 
 
 @pytest.mark.slow
-def test_hazard_23_there_are_no_lease_reads():
+def test_there_are_no_lease_reads():
     """Although a quorum has just answered, a read waits for its own round. No module of the core imports a clock."""
     node = leading()
     node.step(*(HeartbeatAck(peer, 1, node.status.term, 0) for peer in (2, 3)))
@@ -517,7 +517,7 @@ def test_hazard_23_there_are_no_lease_reads():
         assert not names & {"time", "datetime"}
 
 
-def test_hazard_25_a_paused_leader_answers_no_stale_read():
+def test_a_paused_leader_answers_no_stale_read():
     """The leader is stopped with SIGSTOP until another leads. Messages from before cannot confirm its read."""
     node = leading()
     node.core.propose(b"own")
@@ -535,7 +535,7 @@ def test_hazard_25_a_paused_leader_answers_no_stale_read():
     assert node.readies[-1].committed == (Entry(2, 2, (b"other",)),)
 
 
-def test_hazard_25_paused_hosts_in_a_whole_group():
+def test_an_isolated_raft_leader_serves_no_stale_read_and_commits_no_write():
     check_paused_leader(RaftGroup)
 
 

@@ -133,7 +133,7 @@ def test_only_entries_that_may_be_on_disk_are_deleted_there():
     assert log.take_unsaved() == (1, tuple(entries(1, 2, 2)))
 
 
-def test_hazard_16_a_truncation_during_a_save_lowers_the_saved_index():
+def test_a_truncation_during_a_save_lowers_the_saved_index():
     log = Log()
     log.append(entries(1, 1, 1, 1))
     log.take_unsaved()

@@ -33,7 +33,7 @@ def test_a_stream_is_limited_in_messages_and_bytes():
     assert peer.on_ack(13, 0) and peer.may_send(15, 1, 1)
 
 
-def test_hazard_14_an_old_answer_changes_nothing():
+def test_an_old_answer_changes_nothing():
     peer = streaming(10)
     peer.on_sent(12, 5)
     assert not peer.on_ack(3, 0)
@@ -42,7 +42,7 @@ def test_hazard_14_an_old_answer_changes_nothing():
     assert peer.is_current_refusal(12)
 
 
-def test_hazard_13_a_repeated_refusal_does_not_probe_twice():
+def test_a_repeated_refusal_does_not_probe_twice():
     peer = streaming(10)
     peer.on_sent(20, 5)
     assert peer.is_current_refusal(20)

@@ -118,7 +118,7 @@ def test_an_offer_of_present_entries_is_answered_from_the_log():
     assert node.status.commit == 3
 
 
-def test_hazard_33_a_snapshot_replaces_a_contradicting_log():
+def test_a_snapshot_replaces_a_contradicting_log():
     """The caller has reset the log on disk, so no entry after the snapshot may count as saved."""
     node = Node(disk=restored(1, 1, 1, 1))
     node.step(SnapshotOffer(2, 1, 3, 2, 2), SnapshotInstalled(2, 2))
@@ -153,7 +153,7 @@ def test_a_node_that_fetches_a_snapshot_does_not_campaign():
     assert select(PreVoteRequest, node.time_out())
 
 
-def test_hazard_02_a_snapshot_of_a_later_term_raises_the_term():
+def test_a_snapshot_of_a_later_term_raises_the_term():
     node = Node(disk=restored(term=4, vote=3))
     node.step(SnapshotOffer(2, 1, 4, 10, 2), SnapshotInstalled(10, 2))
     assert node.readies[-1].hard_state is None and node.core.state.vote == 3

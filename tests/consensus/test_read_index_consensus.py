@@ -14,7 +14,7 @@ def test_all_waiting_reads_share_a_round():
     assert reads.confirm(1) == []
 
 
-def test_hazard_22_a_read_is_confirmed_by_its_own_round_or_a_later_one_only():
+def test_a_read_is_confirmed_by_its_own_round_or_a_later_one_only():
     reads = ReadQueue()
     reads.add(1)
     reads.start_round(7)

@@ -42,7 +42,7 @@ def step(tmp_path, monkeypatch):
 
 @pytest.mark.long
 @process_test
-async def test_hazard_24_the_wall_clock_steps(tmp_path, step):
+async def test_steps_of_the_wall_clock_do_not_affect_writes_or_elections(tmp_path, step):
     """The wall clocks of all servers jump by an hour, then repeatedly: the leader stays, and writes continue.
 
     Then they stay an hour behind, and the leader is killed. The followers must still count missed heartbeats and elect

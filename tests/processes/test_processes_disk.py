@@ -75,7 +75,7 @@ def shim(tmp_path, monkeypatch):
 
 @pytest.mark.long
 @process_test
-async def test_hazard_16_a_majority_has_synced_between_request_and_answer(tmp_path, shim):
+async def test_a_majority_has_synced_between_request_and_answer(tmp_path, shim):
     """For every put, two of three members sync their log between request and answer; gets sync nothing.
 
     Fails with ``synchronous=NORMAL``, and if a leader counts members before they have saved.
@@ -120,7 +120,7 @@ async def test_hazard_16_a_majority_has_synced_between_request_and_answer(tmp_pa
 @pytest.mark.long
 @pytest.mark.parametrize("speed", ["fast", "slow"])
 @process_test
-async def test_hazard_27_a_write_is_not_acknowledged_if_its_sync_fails(tmp_path, monkeypatch, shim, speed):
+async def test_a_write_is_not_acknowledged_if_its_sync_fails(tmp_path, monkeypatch, shim, speed):
     """A single server stops by itself when a sync fails, without an answer.
 
     On a slow disk, the sync fails in a thread, which must end with the process.
@@ -141,7 +141,7 @@ async def test_hazard_27_a_write_is_not_acknowledged_if_its_sync_fails(tmp_path,
 
 @pytest.mark.long
 @process_test
-async def test_hazard_27_a_leader_whose_sync_fails_stops_and_is_replaced(tmp_path, shim):
+async def test_a_leader_whose_sync_fails_stops_and_is_replaced(tmp_path, shim):
     """No acknowledged write is lost, and after a restart it is a voter again."""
     async with ProcessHarness(tmp_path) as harness:
         await harness.join(100)
@@ -164,7 +164,7 @@ async def test_hazard_27_a_leader_whose_sync_fails_stops_and_is_replaced(tmp_pat
 
 @pytest.mark.long
 @process_test
-async def test_hazard_07_a_leader_whose_disk_hangs_is_replaced_and_can_be_stopped(tmp_path, monkeypatch, shim):
+async def test_a_leader_whose_disk_hangs_is_replaced_and_can_be_stopped(tmp_path, monkeypatch, shim):
     """A sync does not return: another member leads, and SIGTERM ends the server in time although a thread is blocked.
 
     Fails if the process waits for the disk thread, or if the watchdog considers only completed saves.
@@ -193,7 +193,7 @@ async def test_hazard_07_a_leader_whose_disk_hangs_is_replaced_and_can_be_stoppe
 
 
 @process_test
-async def test_hazard_28_a_member_with_a_full_disk_neither_leads_nor_votes(tmp_path, shim):
+async def test_a_member_with_a_full_disk_neither_leads_nor_votes(tmp_path, shim):
     """The leader's disk is full: another member leads. With one more member down there is no majority, until the disk
     has room again."""
     async with ProcessHarness(tmp_path) as harness:

@@ -63,7 +63,7 @@ async def test_a_stopped_leader_hands_over(tmp_path):
 
 @pytest.mark.long
 @process_test
-async def test_hazard_25_a_resumed_leader_returns_no_old_value(tmp_path):
+async def test_a_resumed_leader_returns_no_old_value(tmp_path):
     """After SIGCONT, the old leader answers a read with the newest value or not at all."""
     async with ProcessHarness(tmp_path) as harness:
         await harness.join(100)

@@ -37,7 +37,7 @@ def with_option(child, option, value):
 
 @pytest.mark.long
 @process_test
-async def test_hazard_9_a_wiped_member_catches_up_but_never_votes(tmp_path):
+async def test_a_wiped_member_catches_up_but_never_votes(tmp_path):
     """It becomes a learner, applies the leader's entries, and forms no majority with one voter."""
     async with ProcessHarness(tmp_path) as harness:
         await harness.join(100)
@@ -76,7 +76,7 @@ async def test_hazard_9_a_wiped_member_catches_up_but_never_votes(tmp_path):
 
 @pytest.mark.long
 @process_test
-async def test_hazard_37_a_directory_of_another_member_is_refused(tmp_path):
+async def test_a_directory_of_another_member_is_refused(tmp_path):
     """Directories of another node, another group, or another kind of server."""
     async with ProcessHarness(tmp_path) as harness:
         await harness.join(100)
@@ -102,7 +102,7 @@ async def test_hazard_37_a_directory_of_another_member_is_refused(tmp_path):
 
 @pytest.mark.long
 @process_test
-async def test_hazard_46_a_directory_of_another_cluster_is_refused(tmp_path):
+async def test_a_directory_of_another_cluster_is_refused(tmp_path):
     """A group that contacts the controller of another cluster stops its server."""
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     for path in (theirs, ours):
@@ -118,7 +118,7 @@ async def test_hazard_46_a_directory_of_another_cluster_is_refused(tmp_path):
 
 @pytest.mark.long
 @process_test
-async def test_hazard_37_a_directory_of_the_same_member_of_another_cluster_is_refused(tmp_path, monkeypatch):
+async def test_a_directory_of_the_same_member_of_another_cluster_is_refused(tmp_path, monkeypatch):
     """The peers have another group identity, so the server stops; the peers continue.
 
     The disk is slow, because its threads must also end with the server.

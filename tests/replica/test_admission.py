@@ -151,7 +151,7 @@ def test_a_number_that_is_started_twice_makes_no_second_group_that_serves(group)
     assert [failure.value.text for failure in group.failures] == [OTHER_GROUP]
 
 
-def test_hazard_09_a_wiped_member_has_no_vote_before_the_leader_gives_it_one(make_group, events):
+def test_a_wiped_member_has_no_vote_before_the_leader_gives_it_one(make_group, events):
     """With one other server it is no majority."""
     group = make_group()
     group.initialize(3)

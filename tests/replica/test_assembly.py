@@ -45,7 +45,7 @@ def run(task, **answers):
 
 @pytest.mark.parametrize("foreign", FOREIGN)
 @pytest.mark.parametrize("task", [NextConfiguration(2), FollowUsers(3)])
-def test_hazard_46_controllers_of_another_cluster_stop_the_server(task, foreign):
+def test_controllers_of_another_cluster_stop_the_server(task, foreign):
     """It adopts neither their configuration nor their users."""
     logged, errors, [reason] = run(task, c1=foreign, c2=foreign)
     assert (logged, errors) == ([], [Unavailable])

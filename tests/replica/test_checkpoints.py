@@ -180,7 +180,7 @@ class Full:
         return opened
 
 
-def test_hazard_28_rows_of_a_refused_checkpoint_are_written_by_the_next(env, logged_errors):
+def test_rows_of_a_refused_checkpoint_are_written_by_the_next(env, logged_errors):
     """The replica continues meanwhile."""
     env.data = Full(env.directory.data)
     env.checkpoints = env.make()
@@ -208,7 +208,7 @@ def test_a_full_disk_is_logged_once(env):
     assert logged_at == [1, 5]
 
 
-def test_hazard_27_a_failed_checkpoint_stops_the_replica(env):
+def test_a_failed_checkpoint_stops_the_replica(env):
     class Broken(Full):
         def checkpoint(self, fresh=False, key_counts=()):
             raise OSError(5, "EIO")

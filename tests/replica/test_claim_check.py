@@ -16,7 +16,7 @@ from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_
 
 
 @pytest.mark.parametrize("claimed_by", ["other", ""])
-def test_scenario_34_a_gid_claimed_by_another_group_is_not_ours(claimed_by):
+def test_a_group_does_not_own_the_shards_of_a_gid_that_another_group_claimed(claimed_by):
     """The first group that claims the gid owns its shards."""
     answer = ConfigurationAnswer("C", configuration(), claimed_by)
     env = Env([NextConfiguration(1)], **{CTL_NEXT: answer, CTL_CLAIM: Done("other")})

@@ -128,7 +128,7 @@ def test_without_a_configuration_no_write_is_too_large(replica):
         assert answer == Outcomes(1, (WrongGroup(0, 0),))
 
 
-def test_scenario_31_misdirected_writes_do_not_grow_the_log(group, replica):
+def test_misdirected_writes_do_not_grow_the_log(group, replica):
     """Clients retry them until the shard has moved."""
     write = GROUP_COMMANDS.encode(Write((put(key="elsewhere"),)))
     assert decoded(group["kv_write"](write)) == Outcomes(1, (WrongGroup(3, 9),), feature_level=1)

@@ -51,7 +51,7 @@ def test_next_configuration_is_claimed_and_logged():
     assert CONTROLLER_COMMANDS.decode(env.client.requests[1][2]) == Claim(7, 1, "me", "C")
 
 
-def test_scenario_21_configurations_are_not_skipped():
+def test_configurations_are_not_skipped():
     env = Env([NextConfiguration(2)], **{CTL_NEXT: ConfigurationAnswer("C", configuration(1), "me")})
     env.reconciler.poke()
     assert env.logged() == []

@@ -44,7 +44,7 @@ def test_all_members_report_the_same_identity(make_group):
     assert len({iam.identity for iam in answers}) == 1
 
 
-def test_hazard_18_a_restart_restores_data_and_sessions(make_group):
+def test_a_restart_restores_data_and_sessions(make_group):
     """Hazards 18, 19, 41: rows and sessions are those of one index, and later entries are applied once."""
     group = make_group(size=1, log_bytes_max=300)
     group.initialize(10)
@@ -116,7 +116,7 @@ def test_the_members_write_checkpoints_at_different_times(make_group):
 
 
 @pytest.mark.slow
-def test_hazard_31_a_follower_that_needs_compacted_entries_gets_a_snapshot(make_group):
+def test_a_follower_that_needs_compacted_entries_gets_a_snapshot(make_group):
     """Hazards 31 to 33: the snapshot contains the sessions, and the log continues after it."""
     group = make_group(log_bytes_max=500)
     group.initialize(2)
@@ -138,7 +138,7 @@ def test_hazard_31_a_follower_that_needs_compacted_entries_gets_a_snapshot(make_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("refused", ["append", "commit"])
-def test_hazard_28_a_snapshot_that_meets_a_full_disk_is_requested_again(make_group, refused):
+def test_a_snapshot_that_meets_a_full_disk_is_requested_again(make_group, refused):
     """The follower does not stop, and catches up when there is disk space again."""
     group = make_group(log_bytes_max=500)
     group.initialize(2)
@@ -203,7 +203,7 @@ def test_a_stopping_leader_transfers_its_leadership(make_group):
     assert group.members[second].replica.status().term == term + 1
 
 
-def test_hazard_27_stop_waits_until_the_files_of_a_failed_member_are_closed(make_group):
+def test_stop_waits_until_the_files_of_a_failed_member_are_closed(make_group):
     """The threads of open disks would keep the process running."""
     group = make_group(size=1)
     group.leader()
@@ -225,7 +225,7 @@ def test_reads_return_earlier_writes(make_group):
 
 
 @pytest.mark.parametrize(("node", "gid"), [(2, GID), (1, GID + 1)])
-def test_hazard_37_a_directory_of_another_member_is_refused(make_group, node, gid):
+def test_a_directory_of_another_member_is_refused(make_group, node, gid):
     group = make_group(size=3)
     group.leader()
     group.stop(1)
@@ -243,7 +243,7 @@ def test_a_full_disk_refuses_the_start(make_group, tmp_path, monkeypatch):
         group.start(1, path=tmp_path / "new")
 
 
-def test_hazard_16_a_minority_acknowledges_nothing(make_group):
+def test_a_minority_acknowledges_nothing(make_group):
     group = make_group()
     group.initialize(1)
     leader = group.leader()

@@ -245,7 +245,7 @@ def test_a_lost_directory_that_turns_up_stops(changing):
     assert "with a newer directory" in group.failures.pop().value.text
 
 
-def test_hazard_37_a_directory_of_another_group_is_refused(make_group):
+def test_a_directory_of_another_group_is_refused(make_group):
     """The other members continue."""
     group, other = make_group(), make_group(seed=1)
     other.leader()

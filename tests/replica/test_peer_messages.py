@@ -48,11 +48,11 @@ def test_messages_are_batched_by_receiver_in_order():
     assert [note.text for note in make_messenger(2)[0].decode(network.sent[0][2])] == ["a", "c"]
 
 
-def test_hazard_37_messages_of_another_group_are_ignored():
+def test_messages_of_another_group_are_ignored():
     assert make_messenger(2)[0].decode(body_from(1, 2, gid=8)) == ()
 
 
-def test_hazard_09_messages_of_a_wiped_member_do_not_count_as_the_voters():
+def test_messages_of_a_wiped_member_do_not_count_as_the_voters():
     assert make_messenger(2)[0].decode(body_from(1, 2, incarnation="new")) == ()
 
 

@@ -136,7 +136,7 @@ def test_commands_are_answered_when_they_are_applied(env):
     assert [answer.result for answer in answers] == [b"did a", b"did b"]
 
 
-def test_hazard_15_requests_fail_when_leadership_is_lost(env):
+def test_requests_fail_when_leadership_is_lost(env):
     """Hazards 15, 22; scenario 18: the outcome of a command is then unknown."""
     env.lead()
     written, read = env.replica.submit(b"a"), env.replica.read("q")
@@ -176,7 +176,7 @@ def test_the_only_voter_reads_at_once_unless_it_must_wait(env, obstacle):
     assert env.replica.read_at_once("q") is None
 
 
-def test_hazard_21_a_read_waits_until_its_index_is_applied(env):
+def test_a_read_waits_until_its_index_is_applied(env):
     env.lead()
     answer = env.replica.read("q")
     env.core.readys.append(Ready(reads=(ReadIndex(1, 1),)))
@@ -199,7 +199,7 @@ def test_the_answer_to_a_read_may_cancel_another_one(env):
     assert env.counts.reads == 1
 
 
-def test_hazard_21_a_follower_reads_when_it_has_applied_the_index_of_the_leader(env):
+def test_a_follower_reads_when_it_has_applied_the_index_of_the_leader(env):
     answer, abandoned = env.replica.read_at(1, "q"), env.replica.read_at(1, "other")
     abandoned.cancel()
     abandoned.addErrback(lambda _: None)
@@ -261,7 +261,7 @@ def test_elections_and_leader_changes_are_counted(env):
 
 
 @pytest.mark.parametrize("error", [sqlite3.OperationalError("disk I/O error"), OSError(5, "EIO")])
-def test_hazard_27_after_a_failed_save_nothing_is_sent(env, error, logged_errors):
+def test_after_a_failed_save_nothing_is_sent(env, error, logged_errors):
     """It is unknown what is on disk, so the replica stops."""
     env.lead()
     waiting = env.replica.submit(b"a")
@@ -278,7 +278,7 @@ def test_hazard_27_after_a_failed_save_nothing_is_sent(env, error, logged_errors
     assert env.core.ticks == 0
 
 
-def test_hazard_28_a_full_disk_ends_leadership_until_it_has_space(env):
+def test_a_full_disk_ends_leadership_until_it_has_space(env):
     """Then the same Ready is saved again."""
     env.lead()
     env.replica.start()
@@ -296,7 +296,7 @@ def test_hazard_28_a_full_disk_ends_leadership_until_it_has_space(env):
     assert (env.replica.disk_full, env.replica.disk_stalled) == (False, False)
 
 
-def test_hazard_07_a_leader_with_a_hung_disk_steps_down(env):
+def test_a_leader_with_a_hung_disk_steps_down(env):
     """A disk is taken for hung when a save takes longer than an election timeout."""
     env.lead()
     env.replica.start()
@@ -311,7 +311,7 @@ def test_hazard_07_a_leader_with_a_hung_disk_steps_down(env):
 
 
 @pytest.mark.parametrize("end", ["stop", "hang"])
-def test_hazard_07_and_15_confirmed_reads_fail_when_a_replica_stops_or_its_disk_hangs(env, end):
+def test_confirmed_reads_fail_when_a_replica_stops_or_its_disk_hangs(env, end):
     """Their index would never be applied."""
     env.lead()
     env.replica.start()

@@ -27,7 +27,7 @@ def test_a_task_is_not_started_twice():
     assert len(env.client.requests) == 1
 
 
-def test_scenario_27_only_a_leader_runs_tasks():
+def test_only_a_leader_runs_tasks():
     env = Env([PULL], **{SHARD_PULL: Deferred()})
     env.replica.is_leader = False
     env.reconciler.poke()

@@ -84,7 +84,7 @@ def loaded(data):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("seed", "refused"), [(1, 0.0), (2, 0.0), (3, 0.1), (4, 0.1)])
-def test_hazard_28_stored_keys_are_those_of_one_index(tmp_path, monkeypatch, logged_errors, seed, refused):
+def test_stored_keys_are_those_of_one_index(tmp_path, monkeypatch, logged_errors, seed, refused):
     """At every moment, also after writes that a full disk has refused; deleted keys do not return."""
     monkeypatch.setattr(checkpoints, "BATCH_ROWS", 1)  # so each shard is written in a turn of its own
     random, clock, machine, failures = Random(seed), Clock(), Tables(), []

@@ -153,13 +153,13 @@ def env(tmp_path):
     made.directory.close()
 
 
-def test_hazard_31_rows_are_durable_before_the_log_is_reset(env):
+def test_rows_are_durable_before_the_log_is_reset(env):
     env.install_snapshot(9, 2)
     assert env.events == ["paused", "rows durable", "log reset", ("resumed", 9), SnapshotInstalled(9, 2)]
     assert (env.counts.snapshots_installed, env.counts.snapshots_failed) == (1, 0)
 
 
-def test_hazard_31_the_old_state_is_replaced_as_a_whole(env):
+def test_the_old_state_is_replaced_as_a_whole(env):
     """In memory, on disk and in the log. Term and vote stay (hazard 2)."""
     env.install_snapshot(9, 2)
     assert env.memory.rows == {"fresh": "of the peer"}
@@ -169,7 +169,7 @@ def test_hazard_31_the_old_state_is_replaced_as_a_whole(env):
 
 
 @pytest.mark.parametrize(("term", "sender_term"), [(3, 0), (3, 3), (1, 3)])
-def test_hazard_15_snapshots_of_a_newer_term_are_refused(env, term, sender_term):
+def test_snapshots_of_a_newer_term_are_refused(env, term, sender_term):
     """The term must be saved first: the log would end in a later term than the saved one."""
     env.install_snapshot(9, term, Peer(9, term, sender_term))
     assert env.events == [SnapshotFailed()]
@@ -177,7 +177,7 @@ def test_hazard_15_snapshots_of_a_newer_term_are_refused(env, term, sender_term)
     assert env.log.restore().entries[-1].index == 4
 
 
-def test_hazard_31_a_snapshot_that_is_not_newer_is_refused(env):
+def test_a_snapshot_that_is_not_newer_is_refused(env):
     env.install_snapshot(3, 1)
     assert env.events == ["paused", ("resumed", 3), SnapshotFailed()]
     assert env.data.position() == (3, 1)
@@ -210,7 +210,7 @@ def test_a_chunk_is_requested_while_the_previous_one_is_written(env):
     assert env.events == []
 
 
-def test_hazard_27_a_failed_write_of_a_chunk_stops_the_replica(env):
+def test_a_failed_write_of_a_chunk_stops_the_replica(env):
     """Also when the peer has disconnected: it is unknown what was written."""
     disk, peer, failures = ManualDisk(), Stream(9, 2, 3), []
     del peer.answers[1:]

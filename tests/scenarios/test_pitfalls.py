@@ -23,7 +23,7 @@ from twisted_kv.transport.protocol import CTL_QUERY, KV_READ, NotLeading, Unsett
 # ── Raft ───────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_scenario_01_figure_8_commits_one_entry_per_index() -> None:
+def test_figure_8_commits_one_entry_per_index() -> None:
     """Scenario 1, steps (c) and (d) of Figure 8 of the Raft paper: server 1 brings its entry of term 2 to a majority
     and crashes; server 5, whose last term is higher, is elected and replaces the entry.
 
@@ -43,7 +43,7 @@ def test_scenario_01_figure_8_commits_one_entry_per_index() -> None:
 
 
 @pytest.mark.long
-def test_scenario_03_state_and_log_match_after_a_crash_at_any_write(make_harness: Any) -> None:
+def test_state_and_log_match_after_a_crash_at_any_write(make_harness: Any) -> None:
     """Scenario 3: the log is compacted all the time, and servers are killed right before or after a write of either
     file; then all of them twice in a row. Every server accepts its directory, and no acknowledged write is lost.
 
@@ -78,7 +78,7 @@ def test_scenario_03_state_and_log_match_after_a_crash_at_any_write(make_harness
     assert harness.wait(harness.clerk.get("k")) == "".join(written)
 
 
-def test_scenario_07_a_deposed_leader_answers_no_read(make_harness: Any) -> None:
+def test_a_deposed_leader_answers_no_read(make_harness: Any) -> None:
     """Scenario 7: a leader was paused and disconnected while another one was elected. It still considers itself leader,
     but must not answer reads without a quorum.
 
@@ -97,7 +97,7 @@ def test_scenario_07_a_deposed_leader_answers_no_read(make_harness: Any) -> None
 
 
 @pytest.mark.slow
-def test_scenario_10_a_new_leader_makes_progress_without_client_writes(make_harness: Any) -> None:
+def test_a_new_leader_makes_progress_without_client_writes(make_harness: Any) -> None:
     """Scenario 10: the leader's log ends in an uncommitted entry of an earlier term, and no client writes. Its no-op
     commits the entry, reads are answered, and the next configuration is applied.
 
@@ -123,7 +123,7 @@ def test_scenario_10_a_new_leader_makes_progress_without_client_writes(make_harn
 # ── clients ────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_17_a_group_of_one_answers_only_after_its_save(make_harness: Any) -> None:
+def test_a_group_of_one_answers_only_after_its_save(make_harness: Any) -> None:
     """Hazard 17: while its disk hangs, a single server acknowledges nothing.
 
     Fails if the replica continues without waiting for the save.
@@ -143,7 +143,7 @@ def test_hazard_17_a_group_of_one_answers_only_after_its_save(make_harness: Any)
 
 
 @pytest.mark.slow
-def test_scenario_19_a_get_sent_to_the_old_owner_is_executed_by_the_new_one(make_harness: Any) -> None:
+def test_a_get_sent_to_the_old_owner_is_executed_by_the_new_one(make_harness: Any) -> None:
     """Scenario 19: a Clerk with an old configuration asks the old owner, gets WrongGroup, and reads from the new owner.
 
     Fails if ``GroupMachine`` reads without checking whether it serves the shard, or if a Clerk takes WrongGroup for an
@@ -167,7 +167,7 @@ def test_scenario_19_a_get_sent_to_the_old_owner_is_executed_by_the_new_one(make
 
 
 @pytest.mark.long
-def test_scenario_27_a_move_continues_under_every_new_leader(make_harness: Any) -> None:
+def test_a_move_continues_under_every_new_leader(make_harness: Any) -> None:
     """Scenario 27: while five shards move, in several chunks each, the leaders of both groups are killed repeatedly.
     Each new leader derives the remaining work from the state, and every value arrives.
 
@@ -201,7 +201,7 @@ def test_scenario_27_a_move_continues_under_every_new_leader(make_harness: Any) 
 # ── controller ─────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_scenario_43_queries_for_the_newest_configuration_need_a_quorum(make_harness: Any) -> None:
+def test_queries_for_the_newest_configuration_need_a_quorum(make_harness: Any) -> None:
     """Scenario 43: neither a server that lags nor a deposed leader answers a query for the newest configuration with an
     old one.
 
@@ -223,7 +223,7 @@ def test_scenario_43_queries_for_the_newest_configuration_need_a_quorum(make_har
 
 
 @pytest.mark.long
-def test_scenario_46_history_and_sessions_survive_a_restart_of_all_controllers(make_harness: Any) -> None:
+def test_history_and_sessions_survive_a_restart_of_all_controllers(make_harness: Any) -> None:
     """Scenarios 44 and 46: configurations and administrators' sessions survive a restart of all controllers. A retried
     move, whose first answer was lost, creates no second configuration.
 
@@ -251,7 +251,7 @@ def test_scenario_46_history_and_sessions_survive_a_restart_of_all_controllers(m
 # ── Python ─────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_scenario_53_a_caller_may_change_its_lists_during_a_call(make_harness: Any) -> None:
+def test_a_caller_may_change_its_lists_during_a_call(make_harness: Any) -> None:
     """Scenario 53: the caller may change its lists while a call is in progress.
 
     Fails if the request is built when it is sent, not when the method is called.

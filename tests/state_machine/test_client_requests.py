@@ -24,7 +24,7 @@ from twisted_kv.state_machine.shards.status import AccessDenied
 from twisted_kv.state_machine.users import User, Users
 
 
-def test_ownership_is_checked_where_a_command_is_applied_hazard_26():
+def test_ownership_is_checked_where_a_command_is_applied():
     """HANDING copies are served. After the Freeze entry the answer is WrongGroup with the gid of the destination."""
     _, groups = moving()
     assert groups[1].write(append(K0, "w", 2)) == (Done(),)
@@ -36,7 +36,7 @@ def test_ownership_is_checked_where_a_command_is_applied_hazard_26():
     assert groups[2].get(K0) == WrongGroup(2, 1), "while it is pulling, it names the source"
 
 
-def test_wrong_group_is_not_recorded_scenario_14():
+def test_wrong_group_is_not_recorded():
     """The retry with the same sequence is executed once by the new owner."""
     history, groups = moving()
     groups[1].apply(Freeze(0, 1))
@@ -79,7 +79,7 @@ def test_reads_do_not_change_the_state():
     assert groups[1].checkpoint() == set()
 
 
-def test_a_scan_sees_a_served_shard_in_order_hazard_26():
+def test_a_scan_sees_a_served_shard_in_order():
     """With any size of chunks, every key is returned once. Only groups that serve the shard answer."""
     _, groups = moving()
     keys = sorted([K0, *[f"{{{K0}}}é{number}" for number in range(7)]])
@@ -99,7 +99,7 @@ def test_a_scan_sees_a_served_shard_in_order_hazard_26():
     assert groups[1].machine.query(Scan(9, None, 100)) == WrongGroup(2, 0)
 
 
-def test_a_command_is_not_logged_if_none_of_its_shards_is_served_scenario_31():
+def test_a_command_is_not_logged_if_none_of_its_shards_is_served():
     """Clients that wait for a moving shard do not fill the log."""
     _, groups = moving()
     there, served = append(K0, "w", 2), append(K1, "w", 2)

@@ -263,7 +263,7 @@ def test_minimal_again() -> None:
     assert {old for old, _ in moved(second, third)} == {1} and len(moved(second, third)) <= 4
 
 
-def test_hazard_45_the_same_on_all_replicas() -> None:
+def test_the_order_of_groups_in_a_request_does_not_change_the_configuration() -> None:
     """The order of groups in a request has no effect. All other tests here compare two replicas too (``Cluster``)."""
     orders = [(5, 3, 9, 1), (9, 1, 5, 3), (1, 3, 5, 9)]
     tables = set()
@@ -519,7 +519,7 @@ def test_each_new_configuration_causes_one_event() -> None:
     assert events == [ConfigurationCreated(1, (1,)), ConfigurationCreated(2, ())]
 
 
-def test_hazard_46_the_cluster_id_never_changes_and_is_in_every_answer() -> None:
+def test_the_cluster_id_never_changes_and_is_in_every_answer() -> None:
     """By it, groups recognise controllers that lost their data. So it must survive restarts."""
     cluster = Cluster()
     assert cluster.apply(CreateCluster("another", 99, 5)) == Done("c" * 32)
@@ -529,7 +529,7 @@ def test_hazard_46_the_cluster_id_never_changes_and_is_in_every_answer() -> None
             assert machine.query(QueryConfiguration(num)).cluster == "c" * 32
 
 
-def test_hazard_46_configurations_with_one_number_and_other_contents_differ() -> None:
+def test_configurations_with_one_number_and_other_contents_differ() -> None:
     """By this, groups recognise controllers that were restored from an older state."""
     one, other = Cluster(), Cluster()
     one.changed(join(1))
@@ -558,7 +558,7 @@ def test_every_configuration_contains_the_limits() -> None:
 # ── at most once ───────────────────────────────────────────────────────────────────────────────────
 
 
-def test_hazard_45_a_retried_change_makes_one_configuration() -> None:
+def test_a_retried_change_makes_one_configuration() -> None:
     """A late retry of a move must not undo a later one."""
     cluster = Cluster()
     cluster.changed(join(1, 2))
@@ -603,7 +603,7 @@ def test_groups_follow_the_users_of_recovered_controllers(is_known: bool) -> Non
     assert group.users.users == (User("bob"),)
 
 
-def test_hazard_45_a_refusal_is_final() -> None:
+def test_a_refusal_is_final() -> None:
     """The retry stays refused, although the change would be possible now."""
     cluster = Cluster()
     cluster.changed(join(1))
@@ -614,7 +614,7 @@ def test_hazard_45_a_refusal_is_final() -> None:
     assert cluster.apply(early) == refused
 
 
-def test_hazard_42_another_change_with_a_used_sequence_is_refused() -> None:
+def test_another_change_with_a_used_sequence_is_refused() -> None:
     cluster = Cluster()
     cluster.apply(AdminCommand(cluster.session, 1, 1, join(1)))
     answer = cluster.apply(AdminCommand(cluster.session, 1, 1, join(2)))
@@ -622,7 +622,7 @@ def test_hazard_42_another_change_with_a_used_sequence_is_refused() -> None:
     cluster.check(1)
 
 
-def test_hazard_42_a_late_retry_is_not_executed_again() -> None:
+def test_a_late_retry_is_not_executed_again() -> None:
     cluster = Cluster()
     first = AdminCommand(cluster.session, 1, 1, join(1))
     cluster.apply(first)

@@ -111,7 +111,7 @@ def test_every_transition(state, event):
 
 
 @pytest.mark.parametrize("chunk", [0, 1, 3])
-def test_only_the_next_chunk_counts_scenario_28(chunk):
+def test_only_the_next_chunk_counts(chunk):
     """Repeated and late chunks are ignored, and those that come too early."""
     pulling = EXAMPLES[Pulling]
     assert next_state(pulling, ChunkReceived(chunk, Cursor(("key", "z")), False, 1)) is pulling
@@ -141,7 +141,7 @@ def test_a_large_shard_may_take_more_rounds():
     assert state.needs_freeze
 
 
-def test_which_states_are_served_and_which_block_configurations_hazard_43():
+def test_which_states_are_served_and_which_block_configurations():
     assert {Serving, Handing} == SERVED_STATES
     assert {Pulling, Handing} == BLOCKING_STATES
 

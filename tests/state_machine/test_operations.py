@@ -137,7 +137,7 @@ def test_a_refused_value_is_named_as_python_does():
     assert refused == Refused("WrongType", "a value is text or bytes, not None")
 
 
-def test_different_requests_have_different_digests_hazard_42():
+def test_different_requests_have_different_digests():
     """The digest includes verb, key, value and its type, but not sequence and floor."""
     asked = [
         ("p", "ab", "c"),

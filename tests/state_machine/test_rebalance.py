@@ -66,13 +66,13 @@ def test_balanced_with_the_fewest_moves(before: list[int], gids: set[int]) -> No
 @pytest.mark.slow
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=40), st.sets(st.integers(1, 9), min_size=1), st.integers(0, 99))
 @settings(max_examples=100, deadline=None)
-def test_hazard_45_the_order_of_groups_does_not_matter(before: list[int], gids: set[int], seed: int) -> None:
+def test_the_order_of_groups_does_not_matter(before: list[int], gids: set[int], seed: int) -> None:
     shuffled = sorted(gids)
     random.Random(seed).shuffle(shuffled)
     assert rebalance(before, gids) == rebalance(tuple(before), shuffled) == rebalance(before, dict.fromkeys(shuffled))
 
 
-def test_hazard_45_the_exact_table_is_fixed() -> None:
+def test_the_results_of_rebalancing_never_change() -> None:
     """Replicas of two versions must agree, so the results must never change."""
     assert rebalance((0,) * 10, (3, 1, 2)) == (1, 1, 1, 1, 2, 2, 2, 3, 3, 3)
     assert rebalance((1, 1, 1, 1, 2, 2, 2, 3, 3, 3), (1, 2, 3, 4)) == (1, 1, 1, 4, 2, 2, 2, 3, 3, 4)

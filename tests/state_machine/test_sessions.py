@@ -76,7 +76,7 @@ def test_writes_in_an_unknown_session_are_not_executed() -> None:
     assert Sessions().recall(1, 1, 0, DIGEST) == Expired()
 
 
-def test_hazard_42_another_request_with_a_used_sequence_is_an_error() -> None:
+def test_another_request_with_a_used_sequence_is_an_error() -> None:
     """The first result stays."""
     sessions = Sessions()
     number = sessions.open(NONCE)
@@ -86,7 +86,7 @@ def test_hazard_42_another_request_with_a_used_sequence_is_an_error() -> None:
     assert sessions.recall(number, 1, 0, DIGEST) == Done("first")
 
 
-def test_hazard_42_a_late_retry_is_refused() -> None:
+def test_a_late_retry_is_refused() -> None:
     """Below the floor, and after the session was evicted."""
     sessions = Sessions(sessions_max=1)
     number = sessions.open(NONCE)

@@ -35,7 +35,7 @@ def measured(shard):
     ),
     st.lists(st.integers(0, 11), max_size=30),
 )
-def test_retries_in_any_order_change_nothing_scenario_13(script, repeats):
+def test_retries_in_any_order_change_nothing(script, repeats):
     """A retry gets the first outcome, however late it is."""
     shard = opened()
     operations = [
@@ -51,7 +51,7 @@ def test_retries_in_any_order_change_nothing_scenario_13(script, repeats):
     assert shard.bytes == measured(shard)
 
 
-def test_unknown_sessions_and_late_sequences_are_refused_hazard_42():
+def test_unknown_sessions_and_late_sequences_are_refused():
     shard = opened()
     assert finish(shard.execute(Operation("p", "k", "v", 9, 1, 1), LIMIT)) == Expired()
     assert finish(shard.execute(Operation("p", "k", "new", 1, 7, 7), LIMIT)) == Done()
@@ -59,7 +59,7 @@ def test_unknown_sessions_and_late_sequences_are_refused_hazard_42():
     assert values_of(shard.keys) == {"k": "new"}
 
 
-def test_another_request_with_a_used_sequence_is_refused_hazard_42():
+def test_another_request_with_a_used_sequence_is_refused():
     shard = opened()
     finish(shard.execute(Operation("p", "k", "v", 1, 1, 1), LIMIT))
     answer = finish(shard.execute(Operation("p", "k", "w", 1, 1, 1), LIMIT))
@@ -105,7 +105,7 @@ def test_taken_changes_do_not_change_later():
     assert shard.take_changes() == {}
 
 
-def test_installed_rows_are_written_by_the_next_checkpoint_hazard_32():
+def test_installed_rows_are_written_by_the_next_checkpoint():
     """A copy that has received only some rows can be stored and restored, with its sessions."""
     source, destination = filled(5), Shard()
     export = ShardExport(0, 1, source)
@@ -126,7 +126,7 @@ def test_installed_rows_are_written_by_the_next_checkpoint_hazard_32():
     assert half.digest() == destination.digest() == source.digest()
 
 
-def test_the_digest_depends_on_types_and_not_on_order_hazard_20():
+def test_the_digest_depends_on_types_and_not_on_order():
 
     def digest(*items):
         shard = Shard()

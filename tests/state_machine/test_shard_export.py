@@ -55,7 +55,7 @@ def copied(source: Shard, bytes_max=10**6, meanwhile=lambda: None):
 
 @settings(max_examples=40)
 @given(st.integers(1, 400), st.integers(0, 30))
-def test_chunks_contain_everything_hazard_41(bytes_max, count):
+def test_chunks_contain_everything(bytes_max, count):
     """Keys and sessions, in order and with about ``bytes_max`` in each chunk."""
     source = filled(count)
     destination, chunks = copied(source, bytes_max)

@@ -49,7 +49,7 @@ def test_nothing_is_served_before_the_first_configuration():
     assert group.machine.tasks() == (NextConfiguration(1),)
 
 
-def test_a_shard_without_a_previous_owner_starts_empty_scenario_32():
+def test_a_shard_without_a_previous_owner_starts_empty():
     history, groups = cluster(1, 2)
     history.assign(1, 2)
     settle(groups, history)
@@ -58,7 +58,7 @@ def test_a_shard_without_a_previous_owner_starts_empty_scenario_32():
     assert groups[2].get(K1) == Done(None)
 
 
-def test_results_move_with_the_shard_hazard_41():
+def test_results_move_with_the_shard():
     """A retry at the new owner gets the result that the old one stored."""
     history, groups = serving_both()
     hashed = Operation("h", K0, "w", 1, 2, 1)
@@ -82,7 +82,7 @@ def test_a_damaged_command_raises_malformed():
 # ── configurations ─────────────────────────────────────────────────────────────────────────────────
 
 
-def test_configurations_are_applied_one_by_one_scenario_21():
+def test_configurations_are_applied_one_by_one():
     """None is skipped, and a repeated command changes nothing."""
     history, groups = cluster(1)
     first, second = history.assign(1, 1), history.assign(1, 2)
@@ -94,7 +94,7 @@ def test_configurations_are_applied_one_by_one_scenario_21():
     assert groups[1].machine.tasks() == (NextConfiguration(2),)
 
 
-def test_a_moving_shard_delays_the_next_configuration_hazard_43():
+def test_a_moving_shard_delays_the_next_configuration():
     """In the source until the freeze, in the destination until the last chunk."""
     history, groups = moving()
     following = history.assign(1, 1)
@@ -109,7 +109,7 @@ def test_a_moving_shard_delays_the_next_configuration_hazard_43():
     assert groups[1].phases() == {(0, 1): "leaving", (0, 3): "pulling", (1, 1): "serving"}
 
 
-def test_groups_outside_the_configuration_follow_it_scenario_24():
+def test_groups_outside_the_configuration_follow_it():
     """A group that left still lets others copy its data, and keeps them until the destination confirms."""
     history, groups = serving_both()
     history.assign(2, 2)
@@ -160,7 +160,7 @@ def test_status_shows_the_progress_of_a_moving_shard():
     assert destination.machine.status()["arriving"] == []
 
 
-def test_a_group_that_was_down_for_long_finds_its_data_scenario_25():
+def test_a_group_that_was_down_for_long_finds_its_data():
     """Group 2 misses three configurations, is asked for data too early, and then applies them all."""
     history, groups = serving_both()
     history.assign(2, 1)
@@ -180,7 +180,7 @@ def test_a_group_that_was_down_for_long_finds_its_data_scenario_25():
     assert groups[3].get(K0) == Done("v")
 
 
-def test_another_controller_is_refused_hazard_46():
+def test_another_controller_is_refused():
     """Another cluster id, or another configuration under a known number."""
     history, groups = serving_both()
     foreign = History(2)
@@ -198,7 +198,7 @@ def test_another_controller_is_refused_hazard_46():
     assert groups[1].configure(history.newest) == Done(True)
 
 
-def test_a_contradictory_configuration_is_refused_as_a_whole_hazard_46():
+def test_a_contradictory_configuration_is_refused_as_a_whole():
     """The controllers were restored from an older state and created other configurations."""
     _, groups = serving_both()
     member = GroupEntry(1, 1, ("ep:1:1",))
@@ -209,7 +209,7 @@ def test_a_contradictory_configuration_is_refused_as_a_whole_hazard_46():
     assert groups[1].get(K0) == Done("v"), "shard 0 is not parked: nothing was applied"
 
 
-def test_a_gid_may_belong_to_other_servers_later_scenario_34():
+def test_a_gid_may_belong_to_other_servers_later():
     """Gid 1 left and joined again with other servers, which copy the data of the old ones."""
     history, groups = serving_both()
     history.assign(2, 2)
@@ -227,7 +227,7 @@ def test_a_gid_may_belong_to_other_servers_later_scenario_34():
     assert new.get(K0) == Done("v")
 
 
-def test_parked_data_is_pulled_by_other_servers_with_the_same_gid_scenario_34():
+def test_parked_data_is_pulled_by_other_servers_with_the_same_gid():
     """All groups left; then other servers join under the old gid."""
     history, groups = serving_both()
     history.assign(0, 0)
@@ -247,7 +247,7 @@ def test_parked_data_is_pulled_by_other_servers_with_the_same_gid_scenario_34():
 # ── moves ──────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_two_groups_exchange_shards_scenario_26():
+def test_two_groups_exchange_shards():
     """Neither group waits until its own copy is complete."""
     history, groups = cluster(1, 2)
     history.assign(1, 2)
@@ -266,7 +266,7 @@ def test_two_groups_exchange_shards_scenario_26():
     assert groups[1].phases() == {(1, 2): "serving"}
 
 
-def test_unaffected_and_arrived_shards_are_served_at_once_scenario_31():
+def test_unaffected_and_arrived_shards_are_served_at_once():
     """One of two new shards is complete; it is served while the other is still missing."""
     history, groups = cluster(1, 2, 3, shards=3)
     history.assign(1, 3, 2)
@@ -287,7 +287,7 @@ def test_unaffected_and_arrived_shards_are_served_at_once_scenario_31():
     assert groups[2].configure(history.assign(2, 2, 2, members=(1, 2, 3))) == Done(False)
 
 
-def test_chunks_are_installed_once_and_in_order_scenario_28():
+def test_chunks_are_installed_once_and_in_order():
     """Repeated, late and missing chunks change nothing."""
     _, groups = moving()
     groups[1].apply(Freeze(0, 1))
@@ -309,7 +309,7 @@ def test_chunks_are_installed_once_and_in_order_scenario_28():
     assert destination.get(K0) == Done("vw")
 
 
-def test_a_copy_is_dropped_only_after_it_was_received_scenario_30():
+def test_a_copy_is_dropped_only_after_it_was_received():
     """An early Drop is refused and a repeated one confirmed."""
     _, groups = moving()
     assert groups[1].apply(Drop(0, 1)) == Done(False), "HANDING"
@@ -342,7 +342,7 @@ def test_only_the_destination_can_read_freeze_and_drop_a_copy():
     assert groups[1].machine.query(PullRows(0, 1, BEGINNING, 1, False, 1, taker=3)) == PullAnswer("gone")
 
 
-def test_a_late_drop_does_not_delete_a_newer_copy_scenario_30():
+def test_a_late_drop_does_not_delete_a_newer_copy():
     """The shard moves to group 2 and back; only then the first copy is deleted, twice."""
     history, groups = moving()
     groups[1].apply(Freeze(0, 1))
@@ -365,7 +365,7 @@ def test_a_late_drop_does_not_delete_a_newer_copy_scenario_30():
     assert groups[1].apply(Freeze(0, 1)) == Done(False)
 
 
-def test_after_the_move_the_source_has_no_rows_scenario_s24():
+def test_after_the_move_the_source_has_no_rows():
     """Keys, sessions and the state of the copy are deleted."""
     history, groups = serving_both()
     groups[1].checkpoint()
@@ -426,7 +426,7 @@ def all_left():
     return history, groups
 
 
-def test_the_last_owner_keeps_the_data_for_another_group_scenario_32():
+def test_the_last_owner_keeps_the_data_for_another_group():
     """The next group to join copies them, then the last owner deletes them."""
     history, groups = all_left()
     history.assign(3, 3)
@@ -436,7 +436,7 @@ def test_the_last_owner_keeps_the_data_for_another_group_scenario_32():
     assert groups[1].phases() == {}
 
 
-def test_the_last_owner_joins_again_and_serves_at_once_scenario_33():
+def test_the_last_owner_joins_again_and_serves_at_once():
     """The same servers as a new member; no key is written for it."""
     history, groups = all_left()
     groups[1].checkpoint()
@@ -456,7 +456,7 @@ def test_the_last_owner_joins_again_and_serves_at_once_scenario_33():
     assert {key[0] for key in groups[1].stored} == {-1, 1}
 
 
-def test_a_gid_that_joins_again_pulls_current_data_scenario_33():
+def test_a_gid_that_joins_again_pulls_current_data():
     """Its old copies are not used again."""
     history, groups = serving_both()
     history.assign(2, 2)
@@ -470,7 +470,7 @@ def test_a_gid_that_joins_again_pulls_current_data_scenario_33():
 # ── rows ───────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_a_pull_continues_after_a_restart_scenario_29():
+def test_a_pull_continues_after_a_restart():
     """Chunk number, cursor and destination are part of the stored state."""
     history, groups = moving()
     groups[2].checkpoint()
@@ -542,7 +542,7 @@ def test_rows_of_the_group_are_readable_json():
     assert groups[1].stored[-1, 0, "configuration", "current"].startswith('{"cluster":"cluster-a","mine":true')
 
 
-def test_replicas_agree_hazard_20():
+def test_replicas_agree():
     """The same commands give the same tasks, rows and digest; other commands another digest."""
     _, groups = moving()
     one, other = groups[1], Group(1)
@@ -635,7 +635,7 @@ def test_each_transition_causes_one_event():
     ]
 
 
-def test_two_leaders_are_harmless_hazard_43():
+def test_two_leaders_are_harmless():
     """Every command of the move is applied again, in source and destination."""
     history, groups = serving_both()
     history.assign(2, 1)

@@ -27,7 +27,7 @@ def reloaded(copies: ShardTable):
     return again
 
 
-def test_a_shard_can_have_a_leaving_and_a_current_copy_scenario_30():
+def test_a_shard_can_have_a_leaving_and_a_current_copy():
     """The shard moved away and returned before the first move was confirmed."""
     copies = ShardTable()
     copies.set_state(4, None, 1, Serving())
@@ -58,7 +58,7 @@ def test_only_serving_and_handing_copies_are_served():
     assert 0 in reloaded(copies).serving
 
 
-def test_a_copy_with_a_new_number_keeps_its_rows_scenario_33():
+def test_a_copy_with_a_new_number_keeps_its_rows():
     """A group gets back a parked shard: only the row with number and state is written, under the old number."""
     copies = ShardTable()
     copies.set_state(7, None, 2, Parked())
@@ -76,7 +76,7 @@ def test_a_copy_with_a_new_number_keeps_its_rows_scenario_33():
     assert copies.take_changes({}) == [(7, 2)]
 
 
-def test_copies_have_the_same_order_on_all_replicas_hazard_20():
+def test_copies_have_the_same_order_on_all_replicas():
     """However they were added or loaded."""
     copies = ShardTable()
     for shard, num in ((5, 1), (2, 8), (9, 1)):

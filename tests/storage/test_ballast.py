@@ -12,7 +12,7 @@ def path(tmp_path):
     return str(tmp_path / "ballast")
 
 
-def test_hazard_28_disk_blocks_are_reserved_and_released(path):
+def test_disk_blocks_are_reserved_and_released(path):
     ballast = Ballast(path, 100_000)
     assert not ballast.is_reserved
     assert ballast.reserve() and ballast.is_reserved
@@ -24,14 +24,14 @@ def test_hazard_28_disk_blocks_are_reserved_and_released(path):
     ballast.release()
 
 
-def test_hazard_28_compression_does_not_make_the_ballast_smaller(path):
+def test_compression_does_not_make_the_ballast_smaller(path):
     """ZFS and btrfs can compress files, and then store zeros in no space at all."""
     assert Ballast(path, 100_000).reserve()
     with open(path, "rb") as file:
         assert len(zlib.compress(file.read())) >= 100_000
 
 
-def test_hazard_28_a_ballast_of_zeros_is_written_again(path):
+def test_a_ballast_of_zeros_is_written_again(path):
     """Earlier releases have left it in the directory."""
     with open(path, "wb") as file:
         file.write(bytes(100_000))
@@ -41,7 +41,7 @@ def test_hazard_28_a_ballast_of_zeros_is_written_again(path):
         assert len(zlib.compress(file.read())) >= 100_000
 
 
-def test_hazard_28_on_a_full_disk_no_file_is_left(path, monkeypatch):
+def test_on_a_full_disk_no_file_is_left(path, monkeypatch):
     def full(_descriptor):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -51,7 +51,7 @@ def test_hazard_28_on_a_full_disk_no_file_is_left(path, monkeypatch):
     assert not os.path.exists(path)
 
 
-def test_hazard_28_a_file_that_cannot_be_created_means_a_full_disk(path, monkeypatch):
+def test_a_file_that_cannot_be_created_means_a_full_disk(path, monkeypatch):
     def full(*_arguments):
         raise OSError(errno.ENOSPC, "No space left on device")
 

@@ -90,7 +90,7 @@ def test_the_size_of_a_page_of_rows(data):
     assert all(8_000 < size <= 10_000 for size in sizes[:-2])
 
 
-def test_hazard_18_32_rows_and_position_are_committed_together(data, path, tmp_path):
+def test_rows_and_position_are_committed_together(data, path, tmp_path):
     rows = [key_row("a", "1"), Row(0, 1, "session", "7", b"result"), Row(-1, 0, "machine", "configuration", b"3")]
     checkpoint = data.checkpoint()
     write_rows(checkpoint, rows[:1])
@@ -155,7 +155,7 @@ def test_checkpoints_neither_overlap_nor_go_back(data):
         checkpoint.commit(4, 9)
 
 
-def test_hazard_31_a_fresh_checkpoint_replaces_all_rows_atomically(data, path, tmp_path):
+def test_a_fresh_checkpoint_replaces_all_rows_atomically(data, path, tmp_path):
     write_checkpoint(data, [key_row("old", "1"), key_row("both", "1")])
     checkpoint = data.checkpoint(fresh=True)
     write_rows(checkpoint, [key_row("both", "2")])
@@ -166,7 +166,7 @@ def test_hazard_31_a_fresh_checkpoint_replaces_all_rows_atomically(data, path, t
     assert (data.position(), read(data)) == ((50, 4), [key_row("both", "2")])
 
 
-def test_hazard_36_a_snapshot_does_not_change_during_writes(data):
+def test_a_snapshot_does_not_change_during_writes(data):
     write_checkpoint(data, [key_row("a", "1"), key_row("b", "1")])
     snapshot = data.snapshot()
     first = snapshot.rows(None, 1)
@@ -190,7 +190,7 @@ def test_a_snapshot_does_not_contain_an_open_checkpoint(data):
     snapshot.close()
 
 
-def test_hazard_28_a_refused_checkpoint_is_rolled_back(data):
+def test_a_refused_checkpoint_is_rolled_back(data):
     write_checkpoint(data, [key_row("a", "1")])
     (pages,) = data.file.connection.execute("PRAGMA page_count").fetchone()
     data.file.connection.execute(f"PRAGMA max_page_count = {pages + 5}")
@@ -206,7 +206,7 @@ def test_hazard_28_a_refused_checkpoint_is_rolled_back(data):
 
 
 @pytest.mark.long
-def test_hazard_34_every_flipped_bit_is_detected_or_harmless(path):
+def test_every_flipped_bit_is_detected_or_harmless(path):
     store = DataStore(path, "OFF")
     write_checkpoint(store, [key_row(f"k{number}", "v" * 60) for number in range(60)])
     expected = read(store)
@@ -359,7 +359,7 @@ class DataStoreComparison(RuleBasedStateMachine):
 
 
 @pytest.mark.long
-def test_hazard_30_a_store_equals_a_dict_after_any_crash():
+def test_a_store_equals_a_dict_after_any_crash():
     run_state_machine_as_test(
         DataStoreComparison, settings=settings(max_examples=40, stateful_step_count=20, deadline=None)
     )

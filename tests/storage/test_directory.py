@@ -98,7 +98,7 @@ def test_a_reopened_directory_has_the_saved_state(open_replica):
     assert reopened.data.position() == (1, 1)
 
 
-def test_hazard_37_a_directory_has_one_owner(open_replica):
+def test_a_directory_in_use_cannot_be_opened_again(open_replica):
     first = open_replica()
     line = refusal(open_replica)
     assert f"process {os.getpid()}" in line and "in use" in line
@@ -106,7 +106,7 @@ def test_hazard_37_a_directory_has_one_owner(open_replica):
     open_replica()
 
 
-def test_hazard_37_the_lock_is_released_after_a_refused_start(open_replica, monkeypatch):
+def test_the_lock_is_released_after_a_refused_start(open_replica, monkeypatch):
     open_replica().close()
     monkeypatch.setattr(module, "DataStore", lambda *_: (_ for _ in ()).throw(StartRefused("no")))
     refusal(open_replica)
@@ -114,7 +114,7 @@ def test_hazard_37_the_lock_is_released_after_a_refused_start(open_replica, monk
     open_replica()
 
 
-def test_hazard_37_a_directory_is_bound_to_one_member(open_replica):
+def test_a_directory_is_bound_to_one_member(open_replica):
     first = open_replica()
     first.bind({"kind": "group", "gid": "100", "node": "1"})
     first.bind({"kind": "group", "gid": "100", "cluster": "abc"})
@@ -141,7 +141,7 @@ def test_a_write_ahead_log_without_its_file_refuses_the_start(open_replica, tmp_
     assert "-wal" in refusal(open_replica)
 
 
-def test_hazard_35_a_start_after_a_crash_while_the_directory_was_created(open_replica, tmp_path, monkeypatch):
+def test_a_server_starts_after_a_crash_while_creating_its_directory(open_replica, tmp_path, monkeypatch):
     """A crash before any call that changes the directory: the next start succeeds."""
 
     class Killed(BaseException):
@@ -181,7 +181,7 @@ def test_hazard_35_a_start_after_a_crash_while_the_directory_was_created(open_re
     assert steps >= 6
 
 
-def test_hazard_35_files_are_synced_before_their_rename_and_the_directory_after_it(open_replica, tmp_path, monkeypatch):
+def test_files_are_synced_before_their_rename_and_the_directory_after_it(open_replica, tmp_path, monkeypatch):
     calls = []
 
     def fsync(descriptor, real=os.fsync):
@@ -209,7 +209,7 @@ def test_hazard_35_files_are_synced_before_their_rename_and_the_directory_after_
     ]
 
 
-def test_hazard_35_the_directory_is_synced_after_the_write_ahead_logs_are_created(open_replica, monkeypatch):
+def test_the_directory_is_synced_after_the_write_ahead_logs_are_created(open_replica, monkeypatch):
     """SQLite creates the -wal file at each start, and ignores an error when it syncs the directory. A power failure
     could then delete the file with all acknowledged entries (found by the crash point tests)."""
     open_replica("replica", synchronous="FULL").close()
@@ -228,7 +228,7 @@ def test_hazard_35_the_directory_is_synced_after_the_write_ahead_logs_are_create
     assert len(seen) == 1
 
 
-def test_hazard_35_the_parent_of_an_existing_directory_is_synced(open_replica, tmp_path, monkeypatch):
+def test_the_parent_of_an_existing_directory_is_synced(open_replica, tmp_path, monkeypatch):
     """The process was killed before it synced the parent: a power failure could delete the directory later."""
     synced = []
 
@@ -280,7 +280,7 @@ def test_the_parent_may_be_on_a_file_system_that_cannot_be_synced(tmp_path, monk
 
 
 @pytest.mark.parametrize("not_renamed", FILES)
-def test_hazard_35_an_incomplete_rename_is_completed(open_replica, not_renamed):
+def test_an_incomplete_rename_is_completed(open_replica, not_renamed):
     """Two renames may reach the disk in any order before the directory is synced; the next start completes them."""
     directory = open_replica()
     directory.close()
@@ -291,7 +291,7 @@ def test_hazard_35_an_incomplete_rename_is_completed(open_replica, not_renamed):
     assert reopened.log.restore() == Restored() and reopened.data.position() == (0, 0)
 
 
-def test_hazard_35_temporary_files_are_deleted_at_the_start(open_replica):
+def test_temporary_files_are_deleted_at_the_start(open_replica):
     directory = open_replica()
     directory.close()
     for name in ("probe.new", "log.sqlite3.new"):
@@ -347,7 +347,7 @@ def test_paxos_slots_below_the_data_are_kept_only_if_chosen(open_replica, copy_c
 
 
 @pytest.mark.parametrize("saved", [(), (1, 2, 3), (1, 2, 3, 4, 5, 6, 7, 8, 9)])
-def test_hazard_31_33_a_crash_between_data_and_log_of_a_snapshot_is_completed(open_replica, copy_crashed, saved):
+def test_a_crash_between_data_and_log_of_a_snapshot_is_completed(open_replica, copy_crashed, saved):
     """The log does not contain the position of the data, so its entries are deleted; term and vote stay."""
     directory = open_replica()
     directory.log.save(Ready(hard_state=HardState(6, 3), entries=entries(*saved)))
@@ -379,7 +379,7 @@ def test_a_disk_error_while_a_snapshot_is_completed_refuses_the_start(open_repli
 
 
 @pytest.mark.parametrize("trimmed", [0, 2, 3])
-def test_hazard_33_a_log_that_contains_the_position_of_the_data_is_kept(open_replica, copy_crashed, trimmed):
+def test_a_log_that_contains_the_position_of_the_data_is_kept(open_replica, copy_crashed, trimmed):
     directory = open_replica()
     directory.log.save(Ready(hard_state=HardState(2, 1), entries=entries(1, 2, 3, 4, 5)))
     write_checkpoint(directory, 3, 1)
@@ -390,7 +390,7 @@ def test_hazard_33_a_log_that_contains_the_position_of_the_data_is_kept(open_rep
     assert reopened.log.restore() == Restored(HardState(2, 1), boundary, entries(*range(trimmed + 1, 6)))
 
 
-def test_hazard_30_saved_entries_survive_a_kill(open_replica, copy_crashed):
+def test_saved_entries_survive_a_kill(open_replica, copy_crashed):
     directory = open_replica()
     for index in range(1, 50):
         directory.log.save(Ready(hard_state=HardState(index, 1), entries=entries(index, term=index)))
@@ -431,7 +431,7 @@ def test_a_newer_format_refuses_the_start(open_replica):
     assert "start it with a newer twisted-kv" in refusal(open_replica)
 
 
-def test_hazard_34_a_damaged_directory_refuses_the_start(open_replica, copy_crashed, tmp_path):
+def test_a_damaged_directory_refuses_the_start(open_replica, copy_crashed, tmp_path):
     directory = open_replica()
     for index in range(1, 6):
         directory.log.save(Ready(entries=entries(index)))
@@ -501,7 +501,7 @@ def test_the_directories_of_a_single_process_are_named(open_replica):
     assert "node/controller or " in refusal(open_replica, name="node", create=False)
 
 
-def test_hazard_28_the_ballast_can_be_released_and_reserved(open_replica):
+def test_the_ballast_can_be_released_and_reserved(open_replica):
     directory = open_replica(ballast_bytes=10_000)
     ballast = Path(directory.path, "ballast")
     assert ballast.stat().st_size == 10_000
@@ -516,7 +516,7 @@ def test_hazard_28_the_ballast_can_be_released_and_reserved(open_replica):
     assert directory.reserve_ballast(spare=1 << 60), "a second call fails"
 
 
-def test_hazard_28_a_start_on_a_full_disk_releases_the_ballast(open_replica, monkeypatch):
+def test_a_start_on_a_full_disk_releases_the_ballast(open_replica, monkeypatch):
     directory = open_replica(ballast_bytes=10_000)
     directory.close()
     released = []
@@ -526,14 +526,14 @@ def test_hazard_28_a_start_on_a_full_disk_releases_the_ballast(open_replica, mon
     assert len(released) == 1
 
 
-def test_hazard_28_a_server_starts_without_space_for_the_ballast(open_replica, monkeypatch):
+def test_a_server_starts_without_space_for_the_ballast(open_replica, monkeypatch):
     monkeypatch.setattr(module.Ballast, "reserve", lambda ballast: False)
     directory = open_replica(ballast_bytes=10_000)
     directory.log.save(Ready(entries=entries(1)))
     assert not directory.reserve_ballast()
 
 
-def test_hazard_28_a_full_disk_while_a_snapshot_is_completed_refuses_the_start(open_replica, monkeypatch):
+def test_a_full_disk_while_a_snapshot_is_completed_refuses_the_start(open_replica, monkeypatch):
     directory = open_replica()
     directory.log.save(Ready(hard_state=HardState(6, 3)))
     write_checkpoint(directory, 7, 5)

@@ -55,7 +55,7 @@ def test_an_empty_log(log):
     assert log.entry_bytes() == 0
 
 
-def test_hazard_01_02_term_and_vote_survive_a_crash(log, path, tmp_path):
+def test_term_and_vote_survive_a_crash(log, path, tmp_path):
     log.save(Ready(hard_state=HardState(7, -3), entries=entries(1, 2)))
     log.reset(9, 6)
     log.trim(10, 6, 100)
@@ -100,7 +100,7 @@ def test_a_ready_without_anything_to_save_causes_no_statement(log):
     assert statements_of(log, lambda: log.save(Ready(committed=entries(1)))) == []
 
 
-def test_hazard_28_a_refused_save_changes_nothing_and_succeeds_after_a_trim(log):
+def test_a_refused_save_changes_nothing_and_succeeds_after_a_trim(log):
     """A vote can still be saved where an entry cannot."""
     log.save(Ready(entries=entries(*range(1, 21), commands=(bytes(3000),))))
     (pages,) = log.file.connection.execute("PRAGMA page_count").fetchone()
@@ -142,7 +142,7 @@ def test_a_late_trim_does_not_lower_the_boundary(log):
     assert log.restore().boundary == Position(10, 3)
 
 
-def test_hazard_33_after_a_reset_the_log_begins_after_the_snapshot(log):
+def test_after_a_reset_the_log_begins_after_the_snapshot(log):
     log.save(Ready(hard_state=HardState(4, 2), entries=entries(*range(1, 10))))
     log.reset(30, 4)
     assert log.restore() == Restored(HardState(4, 2), Position(30, 4))
@@ -197,7 +197,7 @@ def test_the_identity_is_updated(log, path, tmp_path):
         ("UPDATE entries SET entry = x'00' WHERE idx = 3", "entry 3"),
     ],
 )
-def test_hazard_34_changed_rows_are_detected(path, sql, message):
+def test_changed_rows_are_detected(path, sql, message):
     store = LogStore(path, "FULL")
     store.save(Ready(hard_state=HardState(5, 1), entries=entries(1, 2, 3)))
     store.close()
@@ -212,14 +212,14 @@ def test_hazard_34_changed_rows_are_detected(path, sql, message):
     store.close()
 
 
-def test_hazard_34_a_changed_identity_is_detected(log):
+def test_a_changed_identity_is_detected(log):
     log.bind({"node": "1"})
     log.file.connection.execute("UPDATE identity SET value = '2'")
     with pytest.raises(Damaged, match="node"):
         log.identity()
 
 
-def test_hazard_34_a_flipped_bit_in_a_page_is_detected(path):
+def test_a_flipped_bit_in_a_page_is_detected(path):
     store = LogStore(path, "FULL")
     store.save(Ready(entries=entries(1, commands=(b"needle" * 40,))))
     store.close()
@@ -315,7 +315,7 @@ class LogStoreComparison(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_hazard_30_a_log_equals_a_dict_after_any_crash():
+def test_a_log_equals_a_dict_after_any_crash():
     run_state_machine_as_test(
         LogStoreComparison, settings=settings(max_examples=40, stateful_step_count=20, deadline=None)
     )

@@ -290,7 +290,7 @@ def test_runs_are_read_as_they_are_stored(data, tmp_path):
         (f"INSERT INTO runs SELECT 0, generation, 5, num, {REST} FROM runs WHERE id = 1", "36 rows"),
     ],
 )
-def test_hazard_34_changed_runs_are_detected(path, sql, message):
+def test_changed_runs_are_detected(path, sql, message):
     store = DataStore(path, "OFF")
     for shard in range(3):
         write_checkpoint(store, [key_row(f"k{number}", f"value {number}", shard) for number in range(9)])

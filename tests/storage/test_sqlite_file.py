@@ -47,7 +47,7 @@ def indices(connection):
 
 
 @pytest.mark.parametrize(("name", "level"), [("FULL", 2), ("EXTRA", 3), ("OFF", 0)])
-def test_hazard_29_pragmas_are_set(path, name, level):
+def test_pragmas_are_set(path, name, level):
     file = SqliteFile(path, LOG, name)
     read_back = {
         pragma: file.connection.execute(f"PRAGMA {pragma}").fetchone()[0]
@@ -57,7 +57,7 @@ def test_hazard_29_pragmas_are_set(path, name, level):
     assert read_back == {"journal_mode": "wal", "synchronous": level, "secure_delete": 0, "wal_autocheckpoint": 0}
 
 
-def test_hazard_29_a_pragma_without_effect_refuses_the_start(path, monkeypatch):
+def test_a_pragma_without_effect_refuses_the_start(path, monkeypatch):
     class IgnoresSynchronous(sqlite3.Connection):
         def execute(self, sql, *parameters):
             return super().execute("SELECT 1" if sql.startswith("PRAGMA synchronous =") else sql, *parameters)
@@ -80,7 +80,7 @@ def test_statements_are_one_transaction(file):
     assert indices(file.connection) == [1, 2]
 
 
-def test_hazard_36_a_reader_cannot_write(file, path):
+def test_a_reader_cannot_write(file, path):
     reader = open_reader(path)
     with pytest.raises(sqlite3.OperationalError, match="readonly"):
         reader.execute(INSERT, (1, 1, b"a"))
@@ -89,14 +89,14 @@ def test_hazard_36_a_reader_cannot_write(file, path):
         open_reader(f"{path}-not-there")
 
 
-def test_hazard_27_a_failed_write_is_not_a_refusal(file, path):
+def test_a_failed_write_is_not_a_refusal(file, path):
     file.write([(INSERT, (1, 1, b"a"))], 0)
     with file_size_limit(os.path.getsize(f"{path}-wal") + 100), pytest.raises(sqlite3.OperationalError) as caught:
         file.write([(INSERT, (2, 1, bytes(10_000)))], 0)
     assert caught.value.sqlite_errorname.startswith("SQLITE_IOERR")
 
 
-def test_hazard_27_a_failed_checkpoint_of_the_write_ahead_log_is_reported(file, path):
+def test_a_failed_checkpoint_of_the_write_ahead_log_is_reported(file, path):
     """SQLite's automatic checkpoint would not report it."""
     file.write([(INSERT, (1, 1, bytes(100_000)))], 0)
     with file_size_limit(os.path.getsize(path)), pytest.raises(sqlite3.OperationalError, match="I/O"):
@@ -104,7 +104,7 @@ def test_hazard_27_a_failed_checkpoint_of_the_write_ahead_log_is_reported(file, 
 
 
 @pytest.mark.parametrize("extra", [0, 1])
-def test_hazard_28_a_write_on_a_full_disk_is_refused_and_changes_nothing(file, extra):
+def test_a_write_on_a_full_disk_is_refused_and_changes_nothing(file, extra):
     """A single statement, and a transaction of two."""
     file.connection.execute("PRAGMA max_page_count = 12")
     statements = [(INSERT, (1 + number, 1, bytes(100_000))) for number in range(1 + extra)]
@@ -124,14 +124,14 @@ def shm_error():
     return error
 
 
-def test_hazard_28_a_shm_file_that_cannot_grow_means_a_full_disk(file, path):
+def test_a_shm_file_that_cannot_grow_means_a_full_disk(file, path):
     file.write([(INSERT, (1, 1, b"a"))], 0)
     with pytest.raises(SaveRefused, match="I/O"), file.transaction():
         raise shm_error()
     assert os.path.getsize(f"{path}-wal") == 0, "the refused commit is still in the write-ahead log"
 
 
-def test_hazard_27_a_shm_error_is_not_a_refusal_if_the_log_cannot_be_truncated(file, path):
+def test_a_shm_error_is_not_a_refusal_if_the_log_cannot_be_truncated(file, path):
     file.write([(INSERT, (1, 1, b"a"))], 0)
     file.connection.execute("PRAGMA busy_timeout = 0")
     reader = open_reader(path)
@@ -157,7 +157,7 @@ def test_the_write_ahead_log_is_limited_unless_a_reader_prevents_it(file, path):
     assert os.path.getsize(f"{path}-wal") < 2_000_000
 
 
-def test_hazard_28_a_checkpoint_on_a_full_disk_is_ignored(file):
+def test_a_wal_checkpoint_on_a_full_disk_raises_no_error(file):
     class Full:
         def execute(self, sql):
             error = sqlite3.OperationalError(sql)
@@ -182,7 +182,7 @@ def test_bytes_used_counts_pages_in_use_and_the_log(file, path):
     assert file.bytes_used() == empty
 
 
-def test_hazard_34_a_damaged_write_ahead_log_is_refused_and_not_changed(tmp_path, file, path):
+def test_a_damaged_write_ahead_log_is_refused_and_not_changed(tmp_path, file, path):
     for number in range(5):
         file.write([(INSERT, (number, 1, bytes(3000)))], 0)
     copy = tmp_path / "copy.sqlite3"
@@ -205,7 +205,7 @@ def test_hazard_34_a_damaged_write_ahead_log_is_refused_and_not_changed(tmp_path
         (b"", r"is not a log\.sqlite3"),
     ],
 )
-def test_hazard_34_an_invalid_database_is_refused(path, content, message):
+def test_an_invalid_database_is_refused(path, content, message):
     with open(path, "wb") as file:
         file.write(content)
     with pytest.raises(StartRefused, match=message):

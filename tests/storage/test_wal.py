@@ -97,7 +97,7 @@ def test_the_number_of_accepted_frames_in_the_shm_file(tmp_path):
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())
-def test_hazard_34_a_flipped_bit_before_the_last_commit_is_detected(written, data):
+def test_a_flipped_bit_before_the_last_commit_is_detected(written, data):
     last_transaction = HEADER + (commits(written)[-2] + 1) * FRAME
     position = data.draw(st.integers(0, last_transaction - 1))
     changed = flipped(written, position, 1 << data.draw(st.integers(0, 7)))
@@ -106,7 +106,7 @@ def test_hazard_34_a_flipped_bit_before_the_last_commit_is_detected(written, dat
     assert find_damage(changed) is not None or position in commit_marker
 
 
-def test_hazard_34_a_changed_checksum_is_detected(written):
+def test_a_changed_checksum_is_detected(written):
     for number in commits(written)[:-1]:
         assert find_damage(flipped(written, HEADER + number * FRAME + 16)) is not None
 
@@ -164,7 +164,7 @@ def test_a_new_header_before_old_frames_is_no_damage(written):
     assert find_damage(bytes(torn)) is None
 
 
-def test_hazard_34_sqlite_itself_would_lose_the_commits(tmp_path):
+def test_sqlite_silently_drops_the_commits_after_a_damaged_frame(tmp_path):
     """SQLite ignores the frames from the damage on, and reports no error."""
     path = str(tmp_path / "a.sqlite3")
     connection = connect_with_ten_rows(path)

@@ -19,7 +19,7 @@ from twisted_kv.transport.connection import CallOutcome
         (False, None, NotSent, "there: not all was sent within 2 s"),
     ],
 )
-def test_hazard_40_the_outcome_of_a_sent_request_is_unknown(
+def test_the_outcome_of_a_sent_request_is_unknown(
     request_sent: bool, connection_error: NotSent | None, kind: type[Exception], text: str
 ) -> None:
     outcome = CallOutcome("there", lambda: connection_error)
