@@ -65,6 +65,8 @@ def test_the_words_of_the_reasons_are_those_of_earlier_releases() -> None:
         "ANOTHER_OWNER": "this lease belongs to another user",
         "RESULTS_TOO_LARGE": "the results have more than 16777216 bytes",
         "UNREACHABLE": "cannot be reached",
+        "UNKNOWN_COMMAND": "Invalid value",
+        "CERTIFICATE": "certificate",
     }
 
 

@@ -38,9 +38,12 @@ __all__ = [
 class Reason(Enum):
     """Why a request or a server has failed, where this package must tell errors of one class apart.
 
-    Errors cross the network as a class name and a text, so each reason has words that its text contains. Senders take
-    them from here, and only ``reason_in`` looks for them. They must never change: other versions send them, look for
+    Errors cross the network as a class name and a text, so each reason is a phrase that the text contains. Only
+    ``reasons_in`` searches for these phrases. They must never change, because other versions send them, search for
     them, and have stored them in sessions.
+
+    This is not a list of all texts that are parsed. For example, ``by_name`` recognizes a full group, and
+    ``state_machine/commit_commands`` has the phrases of aborted transactions.
     """
 
     OLD_SERVERS = "not every server of the group has a version that knows this call; it works when all are upgraded"
@@ -50,15 +53,26 @@ class Reason(Enum):
     ANOTHER_OWNER = "this lease belongs to another user"
     RESULTS_TOO_LARGE = f"the results have more than {VALUE_BYTES_CEILING} bytes"
     UNREACHABLE = "cannot be reached"
+    UNKNOWN_COMMAND = "Invalid value"  # written by msgspec, for a tag that it does not know
+    CERTIFICATE = "certificate"  # in all texts about a rejected certificate, including OpenSSL's
+
+
+def reasons_in(text: str) -> list[Reason]:
+    """Return all reasons in the text of an error, in the order of their definition.
+
+    >>> [reason.name for reason in reasons_in("node 2 cannot be reached: certificate verify failed")]
+    ['UNREACHABLE', 'CERTIFICATE']
+    """
+    return [reason for reason in Reason if reason.value in text]
 
 
 def reason_in(text: str) -> Reason | None:
-    """Return the reason in the text of an error, which may quote that of another one; None if it has none.
+    """Return the first of the reasons in the text of an error, which may quote another error; None if it has none.
 
     >>> reason_in("node 2 rejected it: there is no remote name ctl_query").name
     'UNKNOWN_NAME'
     """
-    return next((reason for reason in Reason if reason.value in text), None)
+    return next(iter(reasons_in(text)), None)
 
 
 def reason_of(error: BaseException) -> Reason | None:

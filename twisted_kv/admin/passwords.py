@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk, rotate_secret
 from twisted_kv.cluster_status.query import RETRY_SECONDS, IPlainNetwork, is_status, member_status, query_all
-from twisted_kv.errors import BadRequest, KVError, Reason, reason_of
+from twisted_kv.errors import BadRequest, KVError, Reason, reason_of, reasons_in
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.users import User, Verifier
 from twisted_kv.transport import scram
@@ -71,7 +71,7 @@ async def rotate(admin: ControllerClerk, change: RotateSecret, clock: Any, timeo
             await rotate_secret(admin, change, timeout)
             return
         except KVError as error:
-            if isinstance(error, BadRequest) and "Invalid value" in error.text:  # they do not know the command's tag
+            if isinstance(error, BadRequest) and Reason.UNKNOWN_COMMAND in reasons_in(error.text):
                 text = "the controllers run an older version, which cannot rotate passwords: upgrade them"
                 raise BadRequest(text) from None
             if reason_of(error) is not Reason.OLD_SERVERS or clock.seconds() >= deadline:

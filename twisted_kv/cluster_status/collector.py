@@ -52,6 +52,7 @@ from twisted_kv.cluster_status.report import (
     with_controllers,
 )
 from twisted_kv.cluster_status.stalled_moves import find_stalled_moves
+from twisted_kv.errors import Reason, reasons_in
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 
 RATE_SECONDS: Final = 1.0
@@ -169,7 +170,9 @@ class StatusCollector:
             moved=[AffectedServer(gid, each.node, each.endpoint) for gid in moved for each in moved[gid]],
             alone=[name for name in needed if leader_of(needed[name]).alone],
             cut_off=[gid for gid in shown if is_confirmed and leader_of(shown[gid]).cut_off],
-            certificates={at: text for at, text in errors.items() if at in unreachable and "certificate" in text},
+            certificates={
+                at: text for at, text in errors.items() if at in unreachable and Reason.CERTIFICATE in reasons_in(text)
+            },
             unreached=find_unreached({name: needed[name] for name in needed if name not in unserved}),
             lagging=find_lagging(needed),
             survives=find_survived(needed, unserved),
