@@ -128,7 +128,7 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
 def owner_of(certificate: x509.Certificate) -> str:
     """Return the name by which a certificate is revoked: the id of its host.
 
-    Certificates that commit 087eefe5 has signed name no host. For those of servers the result is KIND/NAME.
+    Certificates signed before version 0.2.0 may name no host. For such a server certificate, the result is KIND/NAME.
     """
     if named := certificate.subject.get_attributes_for_oid(HOST_ATTRIBUTE):
         return str(named[0].value).removeprefix(HOST_PREFIX)
