@@ -80,22 +80,22 @@ PLACES_MAX: Final = 100
 BALANCE_SECONDS_DEFAULT: Final = 120
 
 # Long poll: if there is no configuration after the group's own, the controller delays its answer for so long.
-CONFIGURATION_HELD_SECONDS: Final = 2.0
+CONFIGURATION_POLL_SECONDS: Final = 2.0
 
 # Long poll: a server that knows no leader holds a client's probe for at most this long.
-LEADER_HELD_SECONDS: Final = 5.0
+LEADER_POLL_SECONDS: Final = 5.0
 # Long poll: a follower holds a probe that names its current leader for at most this long.
 LEADER_CHANGE_HELD_SECONDS: Final = 45.0
 
 # The leader holds a request that waits for a lock, or for the decision of a transaction, at most so long. That is
 # longer than a transaction keeps its locks, so the request does not lose its place in the queue.
-LOCK_HELD_SECONDS: Final = 1.5
+LOCK_POLL_SECONDS: Final = 1.5
 
 # A long request waits for at most this part of its time. If it began later, it could time out with an unknown outcome.
 WAITING_SHARE: Final = 2 / 3
 
 # Long poll of those who watch keys.
-WATCH_HELD_SECONDS: Final = 60.0
+WATCH_POLL_SECONDS: Final = 60.0
 # Changes of watched shards that a server keeps. Kubernetes expects five minutes.
 HISTORY_SECONDS_DEFAULT: Final = 300
 HISTORY_BYTES_DEFAULT: Final = 128 * MIB

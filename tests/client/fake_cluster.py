@@ -332,7 +332,7 @@ class FakeNetwork:
             return fail(NotSent("cut"))
         return succeed(self.cluster.serve(endpoint, CTL_QUERY, body))
 
-    def _probe(self, endpoint: str, held_seconds: float, timeout: float) -> Deferred[bytes]:
+    def _probe(self, endpoint: str, poll_seconds: float, timeout: float) -> Deferred[bytes]:
         """Answer FIND_LEADER. Only ``cut`` affects it, and a leader that is cut off is dead for its followers too."""
         cluster, began = self.cluster, self.cluster.clock.seconds()
         self.probes.append(endpoint)
@@ -351,7 +351,7 @@ class FakeNetwork:
                 answer.errback(LostAnswer("timeout"))
             elif endpoint not in self.cut and not self.knows_probes:
                 answer.errback(NotSent(f"{Reason.UNKNOWN_NAME.value} {FIND_LEADER}", is_connected=True))
-            elif endpoint not in self.cut and (has_leader or waited >= held_seconds):
+            elif endpoint not in self.cut and (has_leader or waited >= poll_seconds):
                 found = (leader + 1, peers[leader]) if has_leader else (0, "")
                 answer.callback(ANSWERS.encode(ReachableLeader(peers.index(endpoint) + 1, *found)))
             else:

@@ -13,7 +13,7 @@ from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached
 from twisted_kv.client.routing.leader_client import ADDED_ENDPOINTS_MAX, LeaderClient
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.state_machine.commands import READS, Done, Read, WrongGroup
@@ -159,7 +159,7 @@ def test_a_late_failure_of_an_earlier_server_is_ignored(cluster: FakeCluster, cl
 def test_a_long_poll_causes_no_check_while_it_may_be_held(cluster: FakeCluster, client: LeaderClient):
     cluster.faults = [fake.held]
     client.attempt(CTL_NEXT, BODY, 10.0)
-    cluster.run(CONFIGURATION_HELD_SECONDS)
+    cluster.run(CONFIGURATION_POLL_SECONDS)
     assert cluster.network.probes == []
     cluster.run(0.5)
     assert cluster.network.probes == ["g1a"]

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.live_dict import LiveDict, PresentValues
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.state_machine.group import client_requests
 from twisted_kv.testing import SimulatedCluster
 
@@ -175,7 +175,7 @@ def test_a_revision_appears_at_once_if_its_rest_concerns_another_watch(
         async with clerk.live_dict("a") as keys, clerk.watch("b") as other:
             if is_read:
                 other.next().addErrback(lambda _: None)
-            await cluster.sleep(WATCH_HELD_SECONDS + 5)  # their requests become one
+            await cluster.sleep(WATCH_POLL_SECONDS + 5)  # their requests become one
             begun = cluster.now
             await clerk.put_many(dict.fromkeys(["a", "b1"] if is_read else ["a", "b1", "b2"], "x" * 100), atomic=True)
             await keys.changed()

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.coordination import watch_requests
 from twisted_kv.client.coordination.watch_requests import Positions, Waiting, WatchAnswer, WatchRequests
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.errors import Closed, Unavailable
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
@@ -164,7 +164,7 @@ def test_requests_that_end_together_become_one() -> None:
         group.clock.advance(5.0)
     assert len(group.held) == 3
     assert {round(query.seconds) for query in group.held.values()} == {60, 55, 50}
-    group.clock.advance(WATCH_HELD_SECONDS - 15.0)
+    group.clock.advance(WATCH_POLL_SECONDS - 15.0)
     for answer, query in [*group.held.items()]:
         del group.held[answer]
         answer.callback(group.page(query))

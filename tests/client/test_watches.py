@@ -15,7 +15,7 @@ from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, W
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.entry import Entry
 from twisted_kv.replica.handlers import watch_handlers
 from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, RangePage, ShardChange, ShardPosition
@@ -453,7 +453,7 @@ def test_a_watch_that_the_program_has_dropped_ends(is_awaited: bool) -> None:
         leader.answer(ShardPosition(number, 5))
     del watch
     gc.collect()
-    routes.clock.advance(WATCH_HELD_SECONDS + 1)
+    routes.clock.advance(WATCH_POLL_SECONDS + 1)
     for number, leader in enumerate(routes.leaders):
         leader.answer(ShardPosition(number, 5))
     assert routes._watch_requests.is_waiting == is_awaited

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.etcd.etcd_server import Connection, EtcdTestServer, b64
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.state_machine.commands import KeepHistory
 from twisted_kv.state_machine.keys import history
@@ -300,7 +300,7 @@ def test_watches_share_a_request(server: EtcdTestServer) -> None:
     watches = [server.watch(key=b64(key)) for key in "abc"]
     held = server.group.watches._polls
     assert len(held) == 4
-    server.run(WATCH_HELD_SECONDS + 1)
+    server.run(WATCH_POLL_SECONDS + 1)
     assert len(held) == 2
     for key in "abcab":
         server.put(key, key)

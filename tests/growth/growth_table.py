@@ -22,7 +22,7 @@ from twisted_kv.admin.prefix_usage import measure_usage
 from twisted_kv.admin.restore import restore
 from twisted_kv.client.coordination.stored_jobs import FailedJob, count_queues, steps_to_fail
 from twisted_kv.cluster_status.collector import cluster_status
-from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_HELD_SECONDS
+from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_POLL_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.job_names import job_name
 
@@ -516,7 +516,7 @@ def waiters_for(name: str, make_lock: Callable[[Any], Any]) -> Dimension:
             lock = make_lock(c.other_clerk)
             c.kept.setdefault("waiters", []).append((lock, quiet(lock.acquire())))
             await c.sleep(0.001)
-        await c.sleep(WATCH_HELD_SECONDS + 1)  # then the watches of a Clerk share their requests
+        await c.sleep(WATCH_POLL_SECONDS + 1)  # then the watches of a Clerk share their requests
 
     async def pass_on(c: Cluster) -> None:
         waiters = c.kept["waiters"]
@@ -549,7 +549,7 @@ async def add_watches(c: Cluster, numbers: range) -> None:
     watches = [c.other_clerk.watch(f"{KEYS}{number:07}") for number in numbers]
     await together([watch.started for watch in watches])
     c.kept.setdefault("watches", []).extend([(watch, quiet(watch.next())) for watch in watches])
-    await c.sleep(WATCH_HELD_SECONDS + 1)
+    await c.sleep(WATCH_POLL_SECONDS + 1)
 
 
 async def wake_one_watch(c: Cluster) -> None:

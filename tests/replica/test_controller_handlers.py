@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 from tests.replica.handler_fakes import FakeReplica, decoded
 from tests.support.handler_context import context_of
 from twisted_kv.consensus.types import NOBODY, NotLeader, Role, SoftState
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.group_reports import LOST_SECONDS, REPORT_SECONDS
@@ -135,7 +135,7 @@ class ConfigurationRequest:
 def test_a_request_for_the_next_configuration_waits_for_it(replica):
     """Otherwise 100 groups would poll an idle controller all the time."""
     request = ConfigurationRequest(replica)
-    request.clock.advance(CONFIGURATION_HELD_SECONDS / 2)
+    request.clock.advance(CONFIGURATION_POLL_SECONDS / 2)
     request.waits.check()
     assert not request.answered.called and replica.submitted == []
     request.add_configuration(2)
@@ -150,7 +150,7 @@ def test_a_request_for_an_existing_configuration_is_answered_at_once(replica):
 def test_a_long_poll_ends_with_the_newest_configuration(replica):
     """Read through a quorum, so a partitioned controller refers the caller to others."""
     request = ConfigurationRequest(replica)
-    request.clock.advance(CONFIGURATION_HELD_SECONDS)
+    request.clock.advance(CONFIGURATION_POLL_SECONDS)
     assert decoded(request.answered).configuration.num == 1
     assert replica.submitted == [QueryConfiguration(2, 7, controllers=1)] and not request.clock.getDelayedCalls()
 

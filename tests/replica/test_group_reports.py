@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from twisted.internet.task import Clock
 
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.replica.handlers.group_reports import LOST_SECONDS, NO_CONFIGURATION, REPORT_SECONDS, GroupReports
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
@@ -48,7 +48,7 @@ def test_a_request_that_was_held_when_the_group_died_does_not_count() -> None:
     clock = Clock()
     reports = GroupReports(clock.seconds)
     assert reports.is_running("x") is None
-    clock.advance(CONFIGURATION_HELD_SECONDS)
+    clock.advance(CONFIGURATION_POLL_SECONDS)
     asked(reports, 100, 5)
     clock.advance(LOST_SECONDS - 1)
     assert reports.is_running("x") is None, "the group may still run"

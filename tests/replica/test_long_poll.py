@@ -46,7 +46,7 @@ def test_a_poll_can_be_cancelled_during_a_check():
 
 
 def test_the_number_of_polls_is_limited(monkeypatch):
-    monkeypatch.setattr(long_poll, "HELD_MAX", 1)
+    monkeypatch.setattr(long_poll, "POLLS_MAX", 1)
     polls = LongPolls(Clock())
     first, second = polls.wait_until(lambda: False, 5.0), polls.wait_until(lambda: False, 5.0)
     assert not first.called and second.result is True

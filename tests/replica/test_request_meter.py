@@ -49,12 +49,12 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     DECISION_READS,
-    HELD_REQUESTS,
     REDIRECT,
     TURNS,
-    HeldRequest,
+    WAIT_REQUESTS,
     ReadDecisions,
     TakeTurn,
+    WaitRequest,
 )
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.transactions import Condition, Step, Transaction, encode_in_turn
@@ -89,7 +89,7 @@ def transact(transaction: Transaction = PURCHASE, sequence: int = 1, turn: int =
 
 
 def held(kind: Any, body: bytes) -> bytes:
-    return HELD_REQUESTS.encode(HeldRequest(kind, body, 1.5, ANN))
+    return WAIT_REQUESTS.encode(WaitRequest(kind, body, 1.5, ANN))
 
 
 def decision(sequence: int = 1) -> bytes:
@@ -311,14 +311,14 @@ def test_equal_aborted_transactions_are_all_counted(env: Env) -> None:
     assert len(env.slow()) == 3 and env.latency("write") == (3, 6.0)
 
 
-@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize("is_long_poll", [False, True])
 @pytest.mark.parametrize(("seconds", "slow"), [(0.01, []), (1.0, [("sold", "lock", False, True)])])
 def test_a_redirect_is_neither_an_error_nor_a_completed_call(
-    env: Env, is_held: bool, seconds: float, slow: list[Any]
+    env: Env, is_long_poll: bool, seconds: float, slow: list[Any]
 ) -> None:
     env.ask(KV_WRITE, transact(), 0, [UNDECIDED])
     env.clock.advance(seconds)
-    verb, body = (KV_WAIT, decision()) if is_held else (KV_WRITE, transact())
+    verb, body = (KV_WAIT, decision()) if is_long_poll else (KV_WRITE, transact())
     env.ask(verb, body, 0, [Refused(ABORTED, REDIRECT + "sold")])
     env.meter.on_voted(Voted(PURCHASE_ID, ANN, seconds, 200, "sold"))
     env.clock.advance(IDLE_SECONDS + 1)

@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 from tests.replica.handler_fakes import FakeReplica, decoded
 from tests.support.handler_context import context_of
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, WatchHandlers
@@ -102,7 +102,7 @@ def test_held_requests_are_counted(member: Member) -> None:
     left.addErrback(lambda failure: failure.trap(CancelledError))
     left.cancel()
     assert member.stats.watches == 1
-    member.clock.advance(WATCH_HELD_SECONDS)
+    member.clock.advance(WATCH_POLL_SECONDS)
     assert answered.called and member.stats.watches == 0
 
 

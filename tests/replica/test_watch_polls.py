@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
@@ -108,7 +108,7 @@ def test_changes_of_other_keys_cost_nothing(group: FakeGroup) -> None:
     waiting = group.watch(ShardPosition(1, 6))
     group.change(1, 4)
     assert group.read == [ShardPosition(1, 6)]
-    group.clock.advance(WATCH_HELD_SECONDS)
+    group.clock.advance(WATCH_POLL_SECONDS)
     page = waiting.result
     assert isinstance(page, ChangesPage) and page.positions == (ShardPosition(1, 10),)
 
@@ -181,7 +181,7 @@ def test_a_request_can_limit_the_time(group: FakeGroup) -> None:
     short, long = group.watch(ShardPosition(1, 6), seconds=2.5), group.watch(ShardPosition(1, 6), seconds=1e9)
     group.clock.advance(2.5)
     assert short.called and not long.called
-    group.clock.advance(WATCH_HELD_SECONDS)
+    group.clock.advance(WATCH_POLL_SECONDS)
     assert long.called
 
 
@@ -209,7 +209,7 @@ def test_a_request_can_be_cancelled(group: FakeGroup) -> None:
 
 
 def test_the_number_is_limited(group: FakeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_polls, "HELD_MAX", 1)
+    monkeypatch.setattr(watch_polls, "POLLS_MAX", 1)
     waiting = group.watch(ShardPosition(1, 6))
     assert revisions_of(group.watch(ShardPosition(1, 6))) == []
     waiting.cancel()
@@ -218,7 +218,7 @@ def test_the_number_is_limited(group: FakeGroup, monkeypatch: pytest.MonkeyPatch
 
 def test_a_history_ends_when_nobody_has_watched_for_a_while(group: FakeGroup) -> None:
     group.watch(ShardPosition(1, 6))
-    group.clock.advance(WATCH_HELD_SECONDS)
+    group.clock.advance(WATCH_POLL_SECONDS)
     group.clock.advance(HISTORY_KEPT_SECONDS)
     waiting = group.watch(ShardPosition(2, 6))
     group.change(1)

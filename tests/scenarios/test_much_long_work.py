@@ -14,7 +14,7 @@ from twisted_kv.replica.handlers.long_parts import LongParts
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
-from twisted_kv.state_machine.commit_commands import HeldRequest
+from twisted_kv.state_machine.commit_commands import WaitRequest
 from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys import key_table
@@ -484,7 +484,7 @@ def test_a_leader_forgets_the_half_locked_part_of_an_aborted_transaction(store, 
 @pytest.mark.pure
 def test_an_older_clerk_that_waits_in_short_requests_is_not_refused(store, monkeypatch):
     """It does not say how much time its call has left."""
-    monkeypatch.setattr(batcher, "HeldRequest", lambda kind, body, *_: HeldRequest(kind, body, 0.1))
+    monkeypatch.setattr(batcher, "WaitRequest", lambda kind, body, *_: WaitRequest(kind, body, 0.1))
     calls = [store.clerk.transact((), store.puts(f"{number}/", store.gid), timeout=60) for number in range(12)]
     assert all(succeeded for succeeded, _ in store.run(DeferredList(calls, consumeErrors=True)))
 

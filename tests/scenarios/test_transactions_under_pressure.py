@@ -20,7 +20,7 @@ from twisted_kv.replica.handlers import turns
 from twisted_kv.replica.log import proposals
 from twisted_kv.replica.tasks import coordinator
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
-from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, HeldRequest
+from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, WaitRequest
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import SHARD_FINISH, SHARD_LOCK
@@ -346,9 +346,9 @@ def begin_second_run(bank, seconds):
 def test_a_write_with_a_short_timeout_ends_the_turn_of_a_slow_function(bank, monkeypatch, writer):
     running, other, began = begin_second_run(bank, 3.0), bank.cluster.clerk(), bank.cluster.now
     if writer == "0.2.0":
-        monkeypatch.setattr(batcher, "HeldRequest", lambda *fields: HeldRequest(*fields[:4]))
+        monkeypatch.setattr(batcher, "WaitRequest", lambda *fields: WaitRequest(*fields[:4]))
     if writer == "c818954e":
-        monkeypatch.setattr(batcher.Batcher, "_hold", lambda self, calls, reason, *_: self._retry(calls, reason))
+        monkeypatch.setattr(batcher.Batcher, "_long_poll", lambda self, calls, reason, *_: self._retry(calls, reason))
     if writer == "spanning":
         writing = bank.transfer(bank.ann, bank.bob, other, timeout=2.0)
     elif writer == "update":

@@ -141,7 +141,7 @@ def test_a_watch_is_relayed_soon_after_its_ping_is_overdue(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [0.6, 2.0])
 def test_a_slow_follower_of_version_0_4_is_not_polled(tmp_path, monkeypatch, round_trip):
-    """Its late answer must not be mistaken for the end of a held probe."""
+    """Its late answer must not be mistaken for the end of a long-poll probe."""
     monkeypatch.setattr(leader_finder, "FIND_LEADERS", WithoutKnown())
     setup = Setup(tmp_path, wire=True)
     start_watch(setup, 0)[0].next().addErrback(lambda _: None)

@@ -18,7 +18,7 @@ from tests.transport.pb_testing import (
     turns,
     until,
 )
-from twisted_kv.constants import MIB, WATCH_HELD_SECONDS
+from twisted_kv.constants import MIB, WATCH_POLL_SECONDS
 from twisted_kv.errors import KeyTooLong, StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport.broker import LIMITS
@@ -395,13 +395,13 @@ async def test_long_polls_do_not_use_up_the_limits_of_other_calls(monkeypatch, v
 def test_a_poll_counts_until_its_answer_or_if_canceled_until_its_time_is_up():
     clock = MemoryReactorClock()
     held = HeldPolls(clock)
-    polls = [held.add(Deferred(), 1, WATCH_HELD_SECONDS).addErrback(lambda _: None) for _ in range(POLLS_MAX)]
+    polls = [held.add(Deferred(), 1, WATCH_POLL_SECONDS).addErrback(lambda _: None) for _ in range(POLLS_MAX)]
     polls[0].cancel()
     assert held.is_full()
     polls[1].callback(b"")
     assert not held.is_full()
-    held.add(Deferred(), 1, WATCH_HELD_SECONDS)
-    clock.advance(WATCH_HELD_SECONDS + 1)
+    held.add(Deferred(), 1, WATCH_POLL_SECONDS)
+    clock.advance(WATCH_POLL_SECONDS + 1)
     assert not held.is_full()
 
 

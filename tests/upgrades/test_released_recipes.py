@@ -20,7 +20,7 @@ import twisted_kv.asyncio
 from tests.upgrades.released_contents import HERE
 from tests.upgrades.released_servers import SECONDS
 from twisted_kv import Closed
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.testing import RealStore, SimulatedCluster
 
 EXAMPLES = dict(re.findall(r"^## (.+?)\n\n```python\n(.*?)^```$", (HERE / "recipes.md").read_text(), re.S | re.M))
@@ -294,7 +294,7 @@ def test_settings_follow_the_store_after_a_partition(cluster: SimulatedCluster) 
     cluster.run(clerk.delete("config/a"))
     assert settings == {"config/a": "1", "config/b": "2"}
     cluster.heal()
-    cluster.pass_time(2 * WATCH_HELD_SECONDS)  # its last request was lost
+    cluster.pass_time(2 * WATCH_POLL_SECONDS)  # its last request was lost
     assert settings == {"config/b": "2"}
     stop(following)
 

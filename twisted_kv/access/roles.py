@@ -20,7 +20,7 @@ from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
-from twisted_kv.state_machine.commit_commands import HELD_REQUESTS
+from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS
 from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,
     CLAIMS,
@@ -132,7 +132,7 @@ WAITING_CALLS: Final = frozenset({protocol.KV_WATCH, "watch"})
 _COMMANDS_WITH_CALLER: Final[Mapping[str, Codec[Any]]] = {
     protocol.KV_WRITE: WRITES,
     protocol.KV_READ: READS,
-    protocol.KV_WAIT: HELD_REQUESTS,
+    protocol.KV_WAIT: WAIT_REQUESTS,
     protocol.KV_OPEN: OPENS,
     protocol.KV_CLOSE: CLOSE_SESSIONS,
     protocol.KV_SCAN: SCANS,

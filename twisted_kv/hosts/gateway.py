@@ -40,7 +40,7 @@ from twisted_kv.transport.protocol import (
 
 FORWARD_SECONDS: Final = 3.0
 PROBE_SECONDS: Final = 1.0
-HELD_PROBE: Final = FIND_LEADERS.encode(FindLeader(FORWARD_SECONDS))
+LONG_POLL_PROBE: Final = FIND_LEADERS.encode(FindLeader(FORWARD_SECONDS))
 FORWARDED_VERBS: Final = (
     protocol.CTL_ENROLL,
     protocol.CTL_CHANGE,
@@ -108,7 +108,7 @@ class HostGateway:
         answer = await self._forward(protocol.FIND_LEADER, FIND_LEADERS.encode(FindLeader(0.0)), PROBE_SECONDS)
         if isinstance(answer, ReachableLeader) and answer.leader == NOBODY and seconds:
             turn = self._turn
-            answer = await self._forward(protocol.FIND_LEADER, HELD_PROBE, FORWARD_SECONDS + PROBE_SECONDS)
+            answer = await self._forward(protocol.FIND_LEADER, LONG_POLL_PROBE, FORWARD_SECONDS + PROBE_SECONDS)
             if getattr(answer, "leader", NOBODY) == NOBODY:  # that controller may be cut off from the others
                 self._turn = turn + 1
         elif isinstance(answer, NotLeading):  # the controllers may be too old for the probe, so only a request can tell

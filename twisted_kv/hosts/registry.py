@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredLock, ensureDeferred
 
 from twisted_kv.codec import Codec
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.hosts.backup_schedule import BackupSchedule
 from twisted_kv.hosts.messages import (
@@ -180,7 +180,7 @@ class HostRegistry(Handlers):
             return present is None or present.version != report.version
 
         if report.waits:
-            await self._member.long_polls.wait_until(has_news, CONFIGURATION_HELD_SECONDS)
+            await self._member.long_polls.wait_until(has_news, CONFIGURATION_POLL_SECONDS)
         row, users = self._machine.hosts.hosts.get(report.id), self._machine.users
         if row is None:
             return self._try_again()
@@ -270,7 +270,7 @@ class HostRegistry(Handlers):
     def _assignment(self, row: HostRow) -> Assignment:
         table = self._machine.hosts
         # Each host asks every two seconds, so the addresses of all servers are collected only once in a while.
-        moment = table.header.version, self._member.parts.clock.seconds() // CONFIGURATION_HELD_SECONDS
+        moment = table.header.version, self._member.parts.clock.seconds() // CONFIGURATION_POLL_SECONDS
         if self._peers[0] != moment:
             self._peers = moment, self._observer.peers()
         gids = {CONTROLLERS, *[server.gid for server in row.needed_servers]}

@@ -14,7 +14,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import KEY_BYTES_MAX, REDIS_PAGE_MARK
 from twisted_kv.state_machine.bulk_writes import BULK_KEYS_MAX
 from twisted_kv.state_machine.commands import OPENS, READS, SCANS, ReadAt, ReadRange, ReadSteps, Scan
-from twisted_kv.state_machine.commit_commands import DECISION_READS, HELD_REQUESTS, TURNS, TakeTurn
+from twisted_kv.state_machine.commit_commands import DECISION_READS, TURNS, WAIT_REQUESTS, TakeTurn
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.operations import WRITE_BULK
 from twisted_kv.state_machine.transactions import READ_LEASE, READ_VERBS, STEPS_MAX, TRANSACTION_VERBS
@@ -81,7 +81,7 @@ class RequestContents(NamedTuple):
     """A decoded request.
 
     Attributes:
-        kind: a HeldKind, or "open".
+        kind: a WaitKind, or "open".
         calls: one for each outcome: a WriteCall, a key to read, a query of KV_SCAN, a TransactionId, a TakeTurn, or the
             shard of a new session.
     """
@@ -95,8 +95,8 @@ def contents_of(verb: str, body: bytes) -> RequestContents:
     """Decode a request for one of KINDS, or KV_WAIT."""
     if verb != KV_WAIT:
         return RequestContents(KINDS[verb], *_caller_and_calls(KINDS[verb], body))
-    held = HELD_REQUESTS.decode(body)
-    return RequestContents(held.kind, held.caller, _caller_and_calls(held.kind, held.body)[1])
+    wait = WAIT_REQUESTS.decode(body)
+    return RequestContents(wait.kind, wait.caller, _caller_and_calls(wait.kind, wait.body)[1])
 
 
 def _caller_and_calls(kind: str, body: bytes) -> tuple[str, Sequence[Any]]:

@@ -33,7 +33,7 @@ IDLE_SECONDS: Final = 6.0
 AGE_SECONDS_MAX: Final = 3600.0
 REDIRECTED: Final = "Redirected"
 """Replaces ABORTED if the client is sent to the group of a hot key. This is routine, and not reported as an error."""
-_HELD_CAUSES: Final[dict[str, Cause]] = {"decisions": "group", "turn": "conflict"}
+_WAIT_CAUSES: Final[dict[str, Cause]] = {"decisions": "group", "turn": "conflict"}
 
 
 class WaitingCalls:
@@ -68,7 +68,7 @@ class WaitingCalls:
         self,
         request: RequestContents,
         call: Any,
-        is_held: bool,
+        is_long_poll: bool,
         began: float,
         now: float,
         waits_for: Cause | None,
@@ -86,16 +86,16 @@ class WaitingCalls:
         if is_turn and not call.seconds > 0:  # the attempt has ended without a commit in this group
             self._end(timed)
             return True
-        if timed is not None and not is_held and request.kind != "write":
+        if timed is not None and not is_long_poll and request.kind != "write":
             timed = None
-        cause = _HELD_CAUSES.get(request.kind, "lock") if is_held else first_cause(request.kind)
+        cause = _WAIT_CAUSES.get(request.kind, "lock") if is_long_poll else first_cause(request.kind)
         if timed is None:
-            if waits_for is None and not is_held:
+            if waits_for is None and not is_long_poll:
                 return False
             since = began - min(call.age, AGE_SECONDS_MAX) if is_turn and call.age > 0 else began
-            kind = "write" if request.kind in _HELD_CAUSES else request.kind
+            kind = "write" if request.kind in _WAIT_CAUSES else request.kind
             # The coordinator will name the contended key, so the steps need not be searched for it.
-            is_coordinated = waits_for == "group" and not is_held and isinstance(call, WriteCall)
+            is_coordinated = waits_for == "group" and not is_long_poll and isinstance(call, WriteCall)
             timed = TimedCall(id_, kind, user, since, since, cause, self._key_of(call.key if is_coordinated else call))
         timed.wait_until(began)
         timed.id, timed.retry_id, timed.cause = id_, retry_id or timed.retry_id, cause

@@ -257,20 +257,20 @@ class TakeTurn(msgspec.Struct, frozen=True, array_like=True):
     written_ranges: _Ranges = ()
 
 
-HeldKind = Literal["write", "read", "decisions", "scan", "turn"]
+WaitKind = Literal["write", "read", "decisions", "scan", "turn"]
 
 
-class HeldRequest(msgspec.Struct, frozen=True, array_like=True):
+class WaitRequest(msgspec.Struct, frozen=True, array_like=True):
     """Repeats calls that met a lock or were Undecided. The leader holds it until one of them can be answered.
 
     Attributes:
         body: an encoded Write, Read, ReadDecisions, TakeTurn or query of KV_SCAN, as ``kind`` says.
-        seconds: it is held so long at most, and at most for LOCK_HELD_SECONDS.
+        seconds: it is held so long at most, and at most for LOCK_POLL_SECONDS.
         caller: replaces the caller in the body.
         seconds_left: until the first of its calls times out; 0: the client is too old to say.
     """
 
-    kind: HeldKind
+    kind: WaitKind
     body: bytes
     seconds: float
     caller: str = ""
@@ -281,4 +281,4 @@ COMMIT_STEPS: Codec[CommitSteps] = Codec(CommitSteps, COMMAND_BYTES_MAX)
 VOTES: Codec[Vote] = Codec(Vote)
 DECISION_READS: Codec[ReadDecisions] = Codec(ReadDecisions, 1 << 20)
 TURNS: Codec[TakeTurn] = Codec(TakeTurn, COMMAND_BYTES_MAX)
-HELD_REQUESTS: Codec[HeldRequest] = Codec(HeldRequest, COMMAND_BYTES_MAX + (1 << 12))
+WAIT_REQUESTS: Codec[WaitRequest] = Codec(WaitRequest, COMMAND_BYTES_MAX + (1 << 12))

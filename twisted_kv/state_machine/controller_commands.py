@@ -272,9 +272,9 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
         num: its number; -1 or a number that does not exist yet: the newest one.
         gid: the group whose claim is returned with it.
         users: only from servers: version of their table of users; a newer table is returned too.
-        controllers: only from servers: the number of changes of the controllers that they know; a held request is
+        controllers: only from servers: the number of changes of the controllers that they know; a long poll is
             answered when there is another one. None: it is not.
-        identity, epoch: only from servers: of their group (state_machine/members). A held request is answered when the
+        identity, epoch: only from servers: of their group (state_machine/members). A long poll is answered when the
             controllers lack its voters of this epoch.
         capacity_bytes, needs: only from servers: the memory of their group (memory/group_room), as pairs of a shard and
             its size in KiB.

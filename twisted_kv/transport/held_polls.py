@@ -39,10 +39,10 @@ class HeldPolls:
             self._bytes -= self._polls.popitem(last=False)[1][0]
         return self._bytes >= POLLS_MAX * POLL_BYTES_MIN
 
-    def add(self, answer: Deferred[bytes], size: int, held_seconds: float) -> Deferred[bytes]:
+    def add(self, answer: Deferred[bytes], size: int, poll_seconds: float) -> Deferred[bytes]:
         """Count a poll until the server no longer holds it, and return its Deferred."""
         poll, size = object(), max(size, POLL_BYTES_MIN)
-        self._polls[poll] = size, self._clock.seconds() + held_seconds
+        self._polls[poll] = size, self._clock.seconds() + poll_seconds
         self._bytes += size
         return answer.addBoth(self._on_result, poll)
 

@@ -84,7 +84,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from twisted_kv.codec import Codec
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, LOCK_HELD_SECONDS, WATCH_HELD_SECONDS, WIRE_BODY_BYTES_MAX
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, LOCK_POLL_SECONDS, WATCH_POLL_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.memory.group_room import KEY_BYTES, GroupRoom
 from twisted_kv.state_machine.commands import (
     ChangesPage,
@@ -125,7 +125,7 @@ SHARD_FINISH = "shard_finish"  # CommitSteps → Outcomes | Turned
 SHARD_ASK = "shard_ask"  # CommitSteps → Outcomes | Turned
 KV_WRITE = "kv_write"  # Write → Outcomes | Turned
 KV_READ = "kv_read"  # Read → Outcomes | Turned
-KV_WAIT = "kv_wait"  # HeldRequest → Outcomes, or as KV_SCAN
+KV_WAIT = "kv_wait"  # WaitRequest → Outcomes, or as KV_SCAN
 KV_OPEN = "kv_open"  # Open → Outcomes | Turned
 KV_CLOSE = "kv_close"  # CloseSessions, one way
 KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps | ReadAt → Scanned | RangePage | PageAt | Outcome | Turned
@@ -167,11 +167,11 @@ CONSENSUS_VERBS: Final = frozenset({PEER_HELLO, PEER_STEP, PEER_ROWS, PEER_INDEX
 """They have a connection of their own (transport/network)."""
 
 HELD_SECONDS: Final[Mapping[str, float]] = {
-    CTL_NEXT: CONFIGURATION_HELD_SECONDS,
-    HOST_REPORT: CONFIGURATION_HELD_SECONDS,
-    KV_WATCH: WATCH_HELD_SECONDS,
-    KV_WAIT: LOCK_HELD_SECONDS,
-    SHARD_LOCK: LOCK_HELD_SECONDS,
+    CTL_NEXT: CONFIGURATION_POLL_SECONDS,
+    HOST_REPORT: CONFIGURATION_POLL_SECONDS,
+    KV_WATCH: WATCH_POLL_SECONDS,
+    KV_WAIT: LOCK_POLL_SECONDS,
+    SHARD_LOCK: LOCK_POLL_SECONDS,
 }
 """Verb → how long its answer may be delayed normally."""
 

@@ -28,7 +28,7 @@ from twisted_kv.client.routing.leader_client import DEADLINE_MARGIN_SECONDS, Lea
 from twisted_kv.constants import KIB, MIB, WAITING_SHARE
 from twisted_kv.errors import Reason, by_name
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
-from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
+from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitKind, WaitRequest
 from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
@@ -351,19 +351,19 @@ class Batcher(ABC):
         seconds = max([call.deadline for call in calls]) - self._clock.seconds() - DEADLINE_MARGIN_SECONDS
         return Request(verb, body, seconds, on_results, on_rejected, on_retry, len(calls))
 
-    def _hold(
+    def _long_poll(
         self,
         calls: list[Call],
         reason: str,
-        kind: HeldKind,
+        kind: WaitKind,
         encode: Callable[[list[Call]], bytes],
     ) -> None:
         """Repeat calls in a request that the leader holds until one of them can be answered."""
         now = self._clock.seconds()
         for call in calls:
             call.last_failure, call.retry_after = reason, None
-            if not call.is_held and not call.settled:
-                call.hold()
+            if not call.has_waited and not call.settled:
+                call.mark_waited()
         # The answer must come before the deadline, or a write that was never executed would have an unknown outcome.
         # Asking for a decision executes nothing, so it is useful until the end.
         margin = DEADLINE_MARGIN_SECONDS if kind == "decisions" else RETRY_MARGIN_SECONDS
@@ -374,8 +374,8 @@ class Batcher(ABC):
             for call in calls:
                 call.in_flight = True
             left = min([call.deadline for call in calls]) - now
-            seconds = min([left / 2, *[call.held_seconds_max for call in calls]])
-            body = HELD_REQUESTS.encode(HeldRequest(kind, encode(calls), seconds, self._router.caller, left))
+            seconds = min([left / 2, *[call.poll_seconds_max for call in calls]])
+            body = WAIT_REQUESTS.encode(WaitRequest(kind, encode(calls), seconds, self._router.caller, left))
             request = self._make_request(KV_WAIT, body, calls)
             attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)
             attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)

@@ -57,7 +57,7 @@ class GroupClient:
             batcher, estimator = self.writes, self._write_estimator
         else:
             batcher, estimator = self.large_writes, self._large_estimator
-        if call.estimator is not estimator and not call.is_held:
+        if call.estimator is not estimator and not call.has_waited:
             if call.estimator is not None:
                 call.estimator.waiting -= 1
             elif call.verb != CHANGE_LEASE and (retry_after := estimator.retry_after(call.deadline)) is not None:

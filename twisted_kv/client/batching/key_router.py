@@ -346,7 +346,7 @@ class KeyRouter:
         if session is not None and now - session.used_at > SESSION_IDLE_SECONDS and session.is_idle:
             self._drop_idle_sessions(now - SESSION_IDLE_SECONDS / 2)
             session = None
-        if session is not None and session.is_held_up:
+        if session is not None and session.is_stalled:
             # The calls in it keep it until they end. With the same nonce, the servers would return its number again.
             self._nonce = draw_nonce(self.random)
             session.retire(self._close_retired)

@@ -20,7 +20,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
-from twisted_kv.constants import EXPIRING_NONCE, LOCK_HELD_SECONDS, SESSION_RESULTS_MAX
+from twisted_kv.constants import EXPIRING_NONCE, LOCK_POLL_SECONDS, SESSION_RESULTS_MAX
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import Random
 from twisted_kv.scheduling.deadlines import Deadlines
@@ -126,8 +126,8 @@ class Call:
         session, sequence: ids by which servers recognise a repeated write; None and 0 until assigned, and for reads.
         in_flight: whether an attempt is in flight.
         maybe_executed: whether an attempt with these ids may have been executed, or may be later.
-        is_held: whether it has had to wait for a lock or for other groups, so that it may take long.
-        held_seconds_max: for how long a leader may hold one of its attempts.
+        has_waited: whether it has had to wait for a lock or for other groups, so that it may take long.
+        poll_seconds_max: for how long a leader may hold one of its attempts.
         is_withdrawn: whether it ends in place of another attempt, unless it may have been executed.
         last_failure: why the last attempt failed.
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
@@ -144,14 +144,14 @@ class Call:
         "default",
         "deferred",
         "estimator",
-        "held_seconds_max",
+        "has_waited",
         "in_flight",
-        "is_held",
         "is_withdrawn",
         "key",
         "last_failure",
         "maybe_executed",
         "number",
+        "poll_seconds_max",
         "redirected",
         "retry_after",
         "sequence",
@@ -189,8 +189,8 @@ class Call:
         self.sequence = 0
         self.in_flight = False
         self.maybe_executed = False
-        self.is_held = False
-        self.held_seconds_max = LOCK_HELD_SECONDS
+        self.has_waited = False
+        self.poll_seconds_max = LOCK_POLL_SECONDS
         self.is_withdrawn = False
         self.settled = False
         self.last_failure = ""
@@ -252,9 +252,9 @@ class Call:
         if not self.is_outcome_unknown:
             self.give_up("the call was withdrawn")
 
-    def hold(self) -> None:
+    def mark_waited(self) -> None:
         """Note that the call waits for a lock or for other groups, and so is no longer in the queue of its group."""
-        self.is_held = True
+        self.has_waited = True
         if self.estimator is not None:
             self.estimator.waiting -= 1
             self.estimator = None
@@ -337,10 +337,10 @@ class PendingCalls:
         if (call := self.find(deferred)) is not None:
             call.withdraw()
 
-    def limit_holding(self, deferred: Deferred[Any], seconds: float) -> None:
+    def limit_long_polls(self, deferred: Deferred[Any], seconds: float) -> None:
         """Let the call that has this Deferred wait for a lock in short attempts, so that it can be withdrawn soon."""
         if (call := self.find(deferred)) is not None:
-            call.held_seconds_max = seconds
+            call.poll_seconds_max = seconds
 
     def end_all(self, but: str = "") -> None:
         """End the pending calls, except those with the verb ``but``.
@@ -417,20 +417,20 @@ class Session:
         return self.number != 0 and not self._in_flight and not self.waiting
 
     @property
-    def is_held_up(self) -> bool:
+    def is_stalled(self) -> bool:
         """Whether it is full until a call has ended that may take long. New calls then get another session."""
         if self._next_sequence - self._floor < SEQUENCES_IN_FLIGHT_MAX:
             return False
         floor = self.floor
-        return self._next_sequence - floor >= SEQUENCES_IN_FLIGHT_MAX and self._in_flight[floor].is_held
+        return self._next_sequence - floor >= SEQUENCES_IN_FLIGHT_MAX and self._in_flight[floor].has_waited
 
     def retire(self, on_empty: Callable[[Session], None]) -> None:
         """Take no further calls, and call ``on_empty`` when the last one has ended."""
         self._on_empty = on_empty
 
     def release_waiting(self) -> None:
-        """Send the waiting calls to another session if this one is held up."""
-        if self.waiting and self.is_held_up:
+        """Send the waiting calls to another session if this one is stalled."""
+        if self.waiting and self.is_stalled:
             for call in self.take_waiting():
                 self._send(call)
 

@@ -47,7 +47,7 @@ class ReadBatcher(Batcher):
                 call.refuse(outcome)
         count_answers(calls, executed)
         if locked:
-            self._hold(locked, KEY_LOCKED, "read", self._encode)
+            self._long_poll(locked, KEY_LOCKED, "read", self._encode)
 
     def _on_value(self, call: Call, found: Any) -> None:
         """Settle a call with what was read: a value, or the fields of an Entry if one call of the batch needs them."""

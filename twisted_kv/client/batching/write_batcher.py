@@ -141,12 +141,12 @@ class WriteBatcher(Batcher):
                 call.refuse(outcome)
         count_answers(calls, executed)
         if locked:
-            self._hold(locked, KEY_LOCKED, "write", self._encode)
+            self._long_poll(locked, KEY_LOCKED, "write", self._encode)
         if undecided:
-            size = SERIAL_CALLS_MAX if executed == 1 and undecided[0].is_held else len(undecided)
+            size = SERIAL_CALLS_MAX if executed == 1 and undecided[0].has_waited else len(undecided)
             for first in range(0, len(undecided), size):
                 some = undecided[first : first + size]
-                self._hold(some, "the transaction waits for other groups", "decisions", self._encode_ids)
+                self._long_poll(some, "the transaction waits for other groups", "decisions", self._encode_ids)
 
     def _on_expired(self, call: Call) -> None:
         """Handle a lost session: the call continues in a new one, unless an earlier attempt may have been executed."""

@@ -41,7 +41,7 @@ from twisted_kv.state_machine.commands import (
     Usage,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldRequest
+from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitRequest
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of, shards_of
 from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
@@ -222,8 +222,8 @@ class RangeReader:
         """
         if _is_locked(answer):
             now = self._clock.seconds()
-            held = HeldRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._router.caller)
-            answer = await _call(leader, KV_WAIT, HELD_REQUESTS.encode(held), deadline)
+            wait = WaitRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._router.caller)
+            answer = await _call(leader, KV_WAIT, WAIT_REQUESTS.encode(wait), deadline)
         if _is_locked(answer):
             raise Unavailable(KEY_LOCKED)
         return answer

@@ -24,12 +24,12 @@ from twisted_kv.errors import Closed, KVError
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.commit_commands import (
     CROWDED_TURN,
-    HELD_REQUESTS,
     TURN_KEYS_MAX,
     TURN_RANGES_MAX,
     TURNS,
-    HeldRequest,
+    WAIT_REQUESTS,
     TakeTurn,
+    WaitRequest,
     contention_in,
 )
 from twisted_kv.state_machine.key_shards import shard_of
@@ -128,7 +128,7 @@ class Turn:
         return False
 
     def _encode(self, request: TakeTurn, seconds: float) -> bytes:
-        return HELD_REQUESTS.encode(HeldRequest("turn", TURNS.encode(request), seconds, self._router.caller))
+        return WAIT_REQUESTS.encode(WaitRequest("turn", TURNS.encode(request), seconds, self._router.caller))
 
 
 class HotKeys:

@@ -18,7 +18,7 @@ from twisted_kv.state_machine.readable_ranges import ANY
 from twisted_kv.transport.protocol import KV_WATCH, Rejected
 
 UNAVAILABLE_SECONDS: Final = 10.0
-HELD_SECONDS_MIN: Final = 1.0
+POLL_SECONDS_MIN: Final = 1.0
 """A request that was answered later than this was held by a leader."""
 NO_LIMIT_SECONDS: Final = 1e9
 
@@ -54,7 +54,7 @@ async def next_changes(
             names = router.caller, router.cluster
             query = ReadChanges(tuple(positions), *bounds, *names, tuple(ranges), seconds, expectation)
             answer = await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
-            if clock.seconds() - asked_at > HELD_SECONDS_MIN:
+            if clock.seconds() - asked_at > POLL_SECONDS_MIN:
                 deadline, retries = clock.seconds() + UNAVAILABLE_SECONDS, 0
         if isinstance(answer, Rejected) and not isinstance(error := by_name(answer.error, answer.text), Unavailable):
             raise error

@@ -23,14 +23,14 @@ from twisted.python.failure import Failure
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.range_index import RangeIndex
 from twisted_kv.state_machine.readable_ranges import ANY, is_expected
 
-HELD_SECONDS_MIN: Final = 1.0
+POLL_SECONDS_MIN: Final = 1.0
 AT_ONCE_SECONDS: Final = 0.001
 """So long a server waits for a change if the answer is needed also without one."""
 JOINING_SECONDS: Final = 0.02
@@ -205,13 +205,13 @@ class WatchRequests:
 
     def is_ending(self) -> bool:
         """Whether the requests that are under way will end soon."""
-        return self.clock.seconds() > self._ends_at - HELD_SECONDS_MIN
+        return self.clock.seconds() > self._ends_at - POLL_SECONDS_MIN
 
-    def held_seconds(self) -> float:
+    def poll_seconds(self) -> float:
         """Return how long the server may delay the answer to a request that is sent now."""
         now = self.clock.seconds()
         if self.is_ending():
-            self._ends_at = now + WATCH_HELD_SECONDS
+            self._ends_at = now + WATCH_POLL_SECONDS
         return self._ends_at - now
 
 
@@ -310,7 +310,7 @@ class _Request:
         owner, positions = self._owner, [*self.positions.values()]
         # A live dictionary waits to learn that a revision is complete, also if no further change concerns it.
         is_urgent = _is_within_revision(self.positions) and self.positions != self._asked
-        self._asked, seconds = self.positions, AT_ONCE_SECONDS if is_urgent else owner.held_seconds()
+        self._asked, seconds = self.positions, AT_ONCE_SECONDS if is_urgent else owner.poll_seconds()
         self._polling = next_changes(owner.router, owner.clock, bounds, positions, needed, seconds, expectation)
         self._page = ensureDeferred(self._polling)
         self._page.addCallbacks(self._on_page, self._on_failed)
@@ -336,7 +336,7 @@ class _Request:
             for bounds in self._index.items_at(change.key):
                 changed.setdefault(bounds, []).append(change)
         now = self._owner.clock.seconds()
-        is_due = now - self._answered_all_at > WATCH_HELD_SECONDS or _is_within_revision(asked)
+        is_due = now - self._answered_all_at > WATCH_POLL_SECONDS or _is_within_revision(asked)
         is_unexpected = not is_expected(self.expectation, page.readable, self._waiting)
         is_last = page.lost or page.missing or is_unexpected
         if not page.changes or is_last or is_due:

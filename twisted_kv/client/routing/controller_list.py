@@ -17,7 +17,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.routing.cluster_vote import find_cluster
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import LEADER_HELD_SECONDS
+from twisted_kv.constants import LEADER_POLL_SECONDS
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -197,7 +197,7 @@ class ControllerList:
         now = self._clock.seconds()
         if self._looking is None and not self._closed and now >= self._look_at:
             # A controller that is alive probably waits for an election.
-            self._look_at = now + (LEADER_HELD_SECONDS if self.controllers.monitor.is_held else 0.0)
+            self._look_at = now + (LEADER_POLL_SECONDS if self.controllers.monitor.has_long_poll else 0.0)
             looking = self._looking = ensureDeferred(self._ask_groups())
             looking.addErrback(lambda failure: failure.trap(CancelledError))
             if looking.called:

@@ -30,7 +30,7 @@ connections and requests to the burst that follows a change of leader."""
 
 
 class LeaderChangeProbe:
-    """At most one held probe for one group.
+    """At most one long-poll probe for one group.
 
     Args:
         is_needed: returns whether a watch is waiting.
@@ -105,8 +105,11 @@ class LeaderChangeProbe:
         if self._probe is None:  # cancelled
             return
         self._probe = None
-        answer, was_held = decode_answer(result, endpoint), self._clock.seconds() - sent_at > ROUND_TRIP_SECONDS_MAX
-        if isinstance(answer, ReachableLeader) and (was_held or answer.leader != self._reported):
+        answer, was_long_poll = (
+            decode_answer(result, endpoint),
+            self._clock.seconds() - sent_at > ROUND_TRIP_SECONDS_MAX,
+        )
+        if isinstance(answer, ReachableLeader) and (was_long_poll or answer.leader != self._reported):
             self._reported, self._failures = answer.leader, 0
             if self._is_needed() and answer.leader != self._leader():
                 self._monitor.check()

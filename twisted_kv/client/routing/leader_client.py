@@ -72,7 +72,9 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 """No attempt begins this close to a deadline. A batch ends this early, since its answer decides the calls' errors."""
 ADDED_ENDPOINTS_MAX: Final = 16
 """Beyond this, added servers that are no longer listed are forgotten, oldest first. Each would slow down a search."""
-_LONG_POLL_SECONDS: Final = {verb: held for verb, held in HELD_SECONDS.items() if verb not in (KV_WAIT, SHARD_LOCK)}
+_LONG_POLL_SECONDS: Final = {
+    verb: seconds for verb, seconds in HELD_SECONDS.items() if verb not in (KV_WAIT, SHARD_LOCK)
+}
 """Silence is normal for this long. Waits for locks are monitored, since their transactions would be aborted first."""
 
 

@@ -29,7 +29,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import NotReached, decode_answer, is_silence
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import KIB, LEADER_HELD_SECONDS, PING_AFTER_SECONDS
+from twisted_kv.constants import KIB, LEADER_POLL_SECONDS, PING_AFTER_SECONDS
 from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import FAILED_GROUP, FAILED_SERVER, UNREADY_SERVER
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, Timer
@@ -156,7 +156,7 @@ class LeaderMonitor:
         return self._reports > 0 and not self.is_confirmed
 
     @property
-    def is_held(self) -> bool:
+    def has_long_poll(self) -> bool:
         """Whether a server that seems to be alive has a question, and so will report a new leader immediately."""
         return any(each.probe is not None and not (each.is_check or each.is_down) for each in self.servers)
 
@@ -237,7 +237,7 @@ class LeaderMonitor:
         if route.relays_to != NOBODY:
             for server in self._servers_of(route.relays_to):
                 if server.probe is None and server.ask_at <= now:
-                    self._probe(server, LEADER_HELD_SECONDS)
+                    self._probe(server, LEADER_POLL_SECONDS)
 
     def on_idle(self) -> None:
         """No request waits any more. Probes in flight continue, so that the next request can use their results.
@@ -314,7 +314,7 @@ class LeaderMonitor:
 
     def _ask_next(self, now: float) -> float:
         """Ask one more server if that is due; return when to continue."""
-        ask_down_at = self._ask_down_at if self.is_held else -inf
+        ask_down_at = self._ask_down_at if self.has_long_poll else -inf
 
         def due(server: KnownServer) -> float:
             return max(server.ask_at, ask_down_at if server.is_down else -inf)
@@ -329,7 +329,7 @@ class LeaderMonitor:
             self.servers.remove(server)
             self.servers.append(server)
             self._ask_down_at = now + FAILED_GROUP.delay(self._reports, self._random)
-            self._probe(server, LEADER_HELD_SECONDS)
+            self._probe(server, LEADER_POLL_SECONDS)
         return next_at
 
     def _stalled_at(self) -> float:
@@ -353,15 +353,15 @@ class LeaderMonitor:
             server.cancel_probe()
             self._probe(server, 0.0)
 
-    def _probe(self, server: KnownServer, held_seconds: float) -> None:
+    def _probe(self, server: KnownServer, poll_seconds: float) -> None:
         now = self._clock.seconds()
         self._ask_next_at = (
-            now + (SUSPECT_SECONDS if held_seconds else server.patience(SUSPECT_SECONDS)) + self._extra_seconds
+            now + (SUSPECT_SECONDS if poll_seconds else server.patience(SUSPECT_SECONDS)) + self._extra_seconds
         )
         transfer_seconds = min(self._bytes_in_flight(server) / SLOW_LINK_BYTES_PER_SECOND, TRANSFER_SECONDS_MAX)
-        timeout = held_seconds + server.patience(CHECK_SECONDS) + transfer_seconds + self._extra_seconds
-        server.is_check, server.is_candidate = not held_seconds, False
-        probe = self._network.call(server.endpoint, FIND_LEADER, FIND_LEADERS.encode(FindLeader(held_seconds)), timeout)
+        timeout = poll_seconds + server.patience(CHECK_SECONDS) + transfer_seconds + self._extra_seconds
+        server.is_check, server.is_candidate = not poll_seconds, False
+        probe = self._network.call(server.endpoint, FIND_LEADER, FIND_LEADERS.encode(FindLeader(poll_seconds)), timeout)
         server.probe = probe
         probe.addBoth(self._on_probe_ended, server, now)
 

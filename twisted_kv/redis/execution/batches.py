@@ -42,7 +42,7 @@ LONG_KEYS: Final = 300
 """So does a single client that has used more keys, as RQ's scheduler does."""
 ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
 """A batch has so many attempts however long they take."""
-SHARED_HELD_SECONDS: Final = 0.1
+SHARED_POLL_SECONDS: Final = 0.1
 """A leader holds the write of several clients for so long at a time, so that it can be withdrawn and divided."""
 
 
@@ -239,7 +239,7 @@ class CommandBatch:
         self.is_large, has_succeeded = commit.is_large, False
         self.committing = committing = commit.send(self._clerk)
         if self.is_shared:
-            self._clerk.router.calls.limit_holding(committing, SHARED_HELD_SECONDS)
+            self._clerk.router.calls.limit_long_polls(committing, SHARED_POLL_SECONDS)
         timer = None
         if commit.is_spanning or commit.is_large or commit.has_edits:
             timer = self._clock.callLater(WITHDRAW_SECONDS, withdraw_if_too_new, self._clerk.router.calls, committing)

@@ -23,7 +23,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.coordination.live_dict import LiveDict
 from twisted_kv.client.coordination.shard_changes import next_changes
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, WATCH_HELD_SECONDS
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, WATCH_POLL_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.redis.execution.background import RETRY_SECONDS, ListenerTasks
 from twisted_kv.redis.execution.jobs import Blocked, QueuedCommand, run_one
@@ -279,7 +279,7 @@ class Waiters:
             if position is None or is_needed or any(change.new for change in page.changes):
                 self._wake([key])
             position = None if page.lost else page.positions[0]
-            seconds = min(2 * seconds, WATCH_HELD_SECONDS)
+            seconds = min(2 * seconds, WATCH_POLL_SECONDS)
         self._watched.remove(key)
 
     async def _tick(self) -> None:

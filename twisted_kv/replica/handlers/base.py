@@ -112,7 +112,7 @@ class HandlerContext:
     Attributes:
         node, gid: the numbers of the member and of its group; the controllers have the gid 0.
         replica: returns the running replica; None while the member may not answer.
-        long_polls: the held requests, which are checked after each change of state.
+        long_polls: the long polls, which are checked after each change of state.
         stats: receives the number of answers.
         cluster: returns the id of this server's cluster; "" if it does not know it yet.
         observer: returns the function that measures the requests of a verb, if any.

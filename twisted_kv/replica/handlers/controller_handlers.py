@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, NO_CLUSTER
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, NO_CLUSTER
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.memory.group_room import OVERFLOW_ADVICE, find_overflow
 from twisted_kv.replica.handlers.base import (
@@ -87,7 +87,7 @@ from twisted_kv.transport.protocol import (
 
 LEADER_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 0.2
-LOW_LEVEL_HELD_SECONDS: Final = 0.2
+LOW_LEVEL_POLL_SECONDS: Final = 0.2
 """A new group soon raises its feature level. Until its next request says so, moves to it cannot be cancelled."""
 MAJORITY_RUNS: Final = (
     "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
@@ -260,7 +260,7 @@ class ControllerHandlers(Handlers):
 
         It also comes if the controllers lack the voters or the feature level of the group.
 
-        It waits at most CONFIGURATION_HELD_SECONDS, and not at all on a controller that knows no leader: another one
+        It waits at most CONFIGURATION_POLL_SECONDS, and not at all on a controller that knows no leader: another one
         may have the answer.
         """
         try:
@@ -280,7 +280,7 @@ class ControllerHandlers(Handlers):
 
         nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
         is_low = query.identity and query.level < MOVES_LEVEL
-        waited = self._long_polls.wait_until(is_ready, LOW_LEVEL_HELD_SECONDS if is_low else CONFIGURATION_HELD_SECONDS)
+        waited = self._long_polls.wait_until(is_ready, LOW_LEVEL_POLL_SECONDS if is_low else CONFIGURATION_POLL_SECONDS)
         return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
 
     def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:

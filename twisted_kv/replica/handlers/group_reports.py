@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, KIB
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, KIB
 from twisted_kv.memory.group_room import GroupRoom
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 NO_CONFIGURATION: Final = 1 << 53
 """A configuration number that is never reached: a group that moves shards asks for users only."""
-REPORT_SECONDS: Final = CONFIGURATION_HELD_SECONDS + 1.0
+REPORT_SECONDS: Final = CONFIGURATION_POLL_SECONDS + 1.0
 """A group that reaches the controllers asks at least so often."""
 LOST_SECONDS: Final = 2 * REPORT_SECONDS
 """A group that is silent for so long has lost its majority. One request may have been lost with a controller."""

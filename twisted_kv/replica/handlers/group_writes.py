@@ -174,7 +174,7 @@ class GroupWrites(Handlers):
     ) -> Deferred[Any]:
         """Refuse a batch of writes that must not be logged; otherwise proceed.
 
-        The short operations of a batch go first. The long ones get LOCKED meanwhile, and come again in a held request.
+        The short operations of a batch go first. The long ones get LOCKED meanwhile, and come again in a long poll.
         """
         if foreign := self._wrong_cluster(command.cluster):
             return foreign
@@ -358,7 +358,7 @@ class GroupWrites(Handlers):
         return answer
 
     def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
-        """Log the operations that can be executed now. The others get LOCKED, and come again in a held request."""
+        """Log the operations that can be executed now. The others get LOCKED, and come again in a long poll."""
         command, body, extents, caller, _, _, end_permit, _ = write
         turned_away = self._machine.wrong_group_outcomes(command)
         if turned_away is not None:

@@ -15,9 +15,9 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import LEADER_CHANGE_HELD_SECONDS, LEADER_HELD_SECONDS
+from twisted_kv.constants import LEADER_CHANGE_HELD_SECONDS, LEADER_POLL_SECONDS
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS
-from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
+from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.scheduling.deadlines import Deadlines
@@ -49,12 +49,12 @@ class LeaderFinder:
         self._parts = parts
         self._replica = replica
         self._long_polls = long_polls
-        self._held: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_expired)
+        self._polls: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_expired)
         # Probes that wait for another leader than ``_known``.
         self._until_change: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_unchanged)
         self._known = NOBODY
         # Probes that must not be held. They wait only for the call to the leader.
-        self._unheld: list[Deferred[bytes]] = []
+        self._immediate: list[Deferred[bytes]] = []
         self._call: Deferred[Any] | None = None
         self._called = NOBODY
         self._retry = Timer(parts.clock)
@@ -77,14 +77,14 @@ class LeaderFinder:
             return succeed(ANSWERS.encode(Rejected(self._parts.node, "BadRequest", str(error))))
         answer: Deferred[bytes] = Deferred()
         seconds, is_known = probe.seconds or 0.0, NOBODY != probe.known == self.leader()
-        if seconds > 0 and is_known and len(self._until_change.waiting) < HELD_MAX:
+        if seconds > 0 and is_known and len(self._until_change.waiting) < POLLS_MAX:
             self._report_change()
             self._until_change.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_CHANGE_HELD_SECONDS))
             return answer
-        if seconds > 0 and len(self._held.waiting) < HELD_MAX:
-            self._held.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_HELD_SECONDS))
+        if seconds > 0 and len(self._polls.waiting) < POLLS_MAX:
+            self._polls.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_POLL_SECONDS))
         else:
-            self._unheld.append(answer)
+            self._immediate.append(answer)
         self._call_leader()
         return answer
 
@@ -105,7 +105,7 @@ class LeaderFinder:
     def _on_change(self) -> None:
         if self._until_change.waiting:
             self._report_change()
-        if self._long_polls.is_closed or ((self._held.waiting or self._unheld) and self.leader() != self._called):
+        if self._long_polls.is_closed or ((self._polls.waiting or self._immediate) and self.leader() != self._called):
             self._call_leader()
 
     def _call_leader(self) -> None:
@@ -130,17 +130,17 @@ class LeaderFinder:
             self._answer(self._called if is_member else NOBODY)
 
     def _answer(self, leader: int) -> None:
-        answered, self._unheld = self._unheld, []
-        if leader == NOBODY and self._held.waiting and not self._long_polls.is_closed:
+        answered, self._immediate = self._immediate, []
+        if leader == NOBODY and self._polls.waiting and not self._long_polls.is_closed:
             # No event reports that a link has healed, or that this member has become ready.
             self._retry.start(NOT_READY_SECONDS, self._call_leader)
         else:
-            answered += self._held.waiting
-            self._held.stop()
+            answered += self._polls.waiting
+            self._polls.stop()
             self._retry.stop()
         encoded = self._encode(leader)
         for answer in answered:
-            self._held.drop(answer)
+            self._polls.drop(answer)
         for answer in answered:
             answer.callback(encoded)
 

@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.replica.handlers.lock_ages import LockAges
-from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
+from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commit_commands import TransactionId, contended
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
@@ -190,7 +190,7 @@ class LockQueue:
             call.since = now if call.behind else now - min(call.age, AGE_SECONDS_MAX)
         if calls and not calls[0].is_quick:
             self._lasting[request] = None
-        if seconds > 0 and len(self._timers) <= HELD_MAX and not self._long_polls.is_closed:
+        if seconds > 0 and len(self._timers) <= POLLS_MAX and not self._long_polls.is_closed:
             self._timers[request] = self._long_polls.clock.callLater(seconds, self._start, request)
             self._admit_soon()
         else:

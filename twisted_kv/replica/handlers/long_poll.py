@@ -8,23 +8,23 @@ from typing import Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-HELD_MAX: Final = 10_000
-"""More are answered at once: held requests use memory."""
+POLLS_MAX: Final = 10_000
+"""More are answered at once: long polls use memory."""
 
 
 class LongPolls:
-    """The held requests of one member."""
+    """The long polls of one member."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self.clock = clock
-        self._held: dict[Deferred[bool], IDelayedCall] = {}
+        self._polls: dict[Deferred[bool], IDelayedCall] = {}
         self._conditions: dict[Deferred[bool], Callable[[], bool]] = {}
         self._observers: list[Callable[[], None]] = []
         self._closers: list[Callable[[], None]] = []
         self._closed = False
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._polls)
 
     @property
     def is_closed(self) -> bool:
@@ -36,10 +36,10 @@ class LongPolls:
 
         Without ``is_ready``, the request waits for ``release`` instead, and costs nothing meanwhile.
         """
-        if self._closed or (is_ready is not None and is_ready()) or len(self._held) >= HELD_MAX:
+        if self._closed or (is_ready is not None and is_ready()) or len(self._polls) >= POLLS_MAX:
             return succeed(not self._closed)
         waiting: Deferred[bool] = Deferred(self._forget)
-        self._held[waiting] = self.clock.callLater(seconds, self.release, waiting)
+        self._polls[waiting] = self.clock.callLater(seconds, self.release, waiting)
         if is_ready is not None:
             self._conditions[waiting] = is_ready
         return waiting
@@ -63,19 +63,19 @@ class LongPolls:
     def close(self) -> None:
         """Answer all requests."""
         self._closed = True
-        for waiting in list(self._held):
+        for waiting in list(self._polls):
             self.release(waiting)
         for observer in self._observers + self._closers:
             observer()
 
     def release(self, waiting: Deferred[bool]) -> None:
         """Answer a request, if it is still held."""
-        if waiting in self._held:
+        if waiting in self._polls:
             self._forget(waiting)
             waiting.callback(not self._closed)
 
     def _forget(self, waiting: Deferred[bool]) -> None:
-        late = self._held.pop(waiting)
+        late = self._polls.pop(waiting)
         self._conditions.pop(waiting, None)
         if late.active():
             late.cancel()

@@ -13,7 +13,7 @@ from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import MIB, WATCH_HELD_SECONDS, WIRE_BODY_BYTES_MAX
+from twisted_kv.constants import MIB, WATCH_POLL_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import (
@@ -32,7 +32,7 @@ from twisted_kv.transport.protocol import (
 )
 
 MARGIN_SECONDS: Final = 0.8
-CALL_SECONDS_MAX: Final = 2 * WATCH_HELD_SECONDS
+CALL_SECONDS_MAX: Final = 2 * WATCH_POLL_SECONDS
 CALLS_MAX: Final = 2048
 BYTES_MAX: Final = WIRE_BODY_BYTES_MAX + 2 * MIB
 """Both limits are below those of the connection to the leader, which the listeners of this server use too."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
-from twisted_kv.constants import LOCK_HELD_SECONDS
+from twisted_kv.constants import LOCK_POLL_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext, Handlers
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers, ScanQuery
@@ -38,8 +38,8 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import (
     COMMIT_STEPS,
     DECISION_READS,
-    HELD_REQUESTS,
     TURNS,
+    WAIT_REQUESTS,
     AskHome,
     CommitSteps,
     Decide,
@@ -108,26 +108,26 @@ class TransactionHandlers(Handlers):
 
     def wait(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WAIT."""
-        held = HELD_REQUESTS.decode(body)
-        seconds = _limited(held.seconds)
-        if held.kind == "decisions":
-            query = replace(DECISION_READS.decode(held.body), caller=held.caller)
-            return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds, held.seconds_left)
-        if held.kind == "turn":
-            return ensureDeferred(self._take_turn(TURNS.decode(held.body), held.caller, held.seconds))
-        if held.kind == "read":
-            read = replace(READS.decode(held.body), caller=held.caller)
+        request = WAIT_REQUESTS.decode(body)
+        seconds = _limited(request.seconds)
+        if request.kind == "decisions":
+            query = replace(DECISION_READS.decode(request.body), caller=request.caller)
+            return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds, request.seconds_left)
+        if request.kind == "turn":
+            return ensureDeferred(self._take_turn(TURNS.decode(request.body), request.caller, request.seconds))
+        if request.kind == "read":
+            read = replace(READS.decode(request.body), caller=request.caller)
             calls = [self._located(QueuedCall(Access(Footprint((key,))))) for key in read.keys]
             return self._queue.run(calls, seconds, partial(self._keys.read, READS.encode(read)))
         now = self._clock.seconds()
-        if held.kind == "scan":
-            scan = replace(SCANS.decode(held.body), caller=held.caller)
+        if request.kind == "scan":
+            scan = replace(SCANS.decode(request.body), caller=request.caller)
             queue_scan = partial(self._queue_scan, scan, now + seconds)
             return self._keys.with_permit_if_long(scan, queue_scan, Patience(now + seconds))
-        write = replace(decode_write(held.body), caller=held.caller)
+        write = replace(decode_write(request.body), caller=request.caller)
         # An older Clerk asks to be held for half of its time, up to the limit.
-        seconds_left = held.seconds_left or (2 * seconds if seconds < LOCK_HELD_SECONDS else inf)
-        patience = Patience(now + seconds, now + (held.seconds_left or inf))  # a guess must not refuse a call
+        seconds_left = request.seconds_left or (2 * seconds if seconds < LOCK_POLL_SECONDS else inf)
+        patience = Patience(now + seconds, now + (request.seconds_left or inf))  # a guess must not refuse a call
         queue_write = partial(self._queue_write, patience, now + seconds_left)
         return self._keys.check_write(write, GROUP_COMMANDS.encode(write), queue_write, patience)
 
@@ -211,7 +211,7 @@ class TransactionHandlers(Handlers):
         if replica is None:
             return succeed(None)
         index = replica.last_waiting_index
-        return self._long_polls.wait_until(lambda: replica.applied >= index or not self._is_leader(), LOCK_HELD_SECONDS)
+        return self._long_polls.wait_until(lambda: replica.applied >= index or not self._is_leader(), LOCK_POLL_SECONDS)
 
     def _wait_for_decision(self, query: ReadDecisions, seconds: float, seconds_left: float) -> Deferred[Any]:
         spanning, polls = self._machine.spanning, self._long_polls
@@ -226,9 +226,9 @@ class TransactionHandlers(Handlers):
 
         if referred := self._refer_to_leader():
             return referred
-        is_subscribed = not is_ready() and self.subscribe(query, seconds_left, lambda: polls.release(held))
-        held: Deferred[bool] = polls.wait_until(None if is_subscribed else is_ready, seconds)
-        return held.addCallback(answer)
+        is_subscribed = not is_ready() and self.subscribe(query, seconds_left, lambda: polls.release(poll))
+        poll: Deferred[bool] = polls.wait_until(None if is_subscribed else is_ready, seconds)
+        return poll.addCallback(answer)
 
     # ── steps of two-phase commit ──────────────────────────────────────────────────────────────────
 
@@ -342,7 +342,7 @@ class TransactionHandlers(Handlers):
 
 
 def _limited(seconds: float) -> float:
-    return min(seconds, LOCK_HELD_SECONDS) if seconds > 0 else 0.0
+    return min(seconds, LOCK_POLL_SECONDS) if seconds > 0 else 0.0
 
 
 def _footprint_of_scan(query: ScanQuery) -> Footprint:

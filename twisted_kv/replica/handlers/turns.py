@@ -24,18 +24,18 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
-from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
+from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.state_machine.commands import LOCKED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import CROWD_MIN, CROWDED_TURN, TURN_SECONDS_MAX, TakeTurn, contended
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 
-TURNS_MAX = HELD_MAX
+TURNS_MAX = POLLS_MAX
 """Further requests get no turn. Tests lower it."""
 TIMEOUT_SHARE: Final = 1 / 3
 """A waiting call ends a turn that has lasted this part of the time that the call has left."""
-UNHELD_SECONDS: Final = 0.25
-"""The same time for a client that is too old to send held requests, and whose timeout is therefore unknown."""
+UNPOLLED_SECONDS: Final = 0.25
+"""The same time for a client that is too old to send long polls, and whose timeout is therefore unknown."""
 LOCK_SECONDS_LEFT: Final = 2.0
 """Assumed for a lock that waits for a turn, since the timeout of its client is not known."""
 OVERLOAD_SECONDS: Final = 1.0
@@ -55,7 +55,7 @@ class _Turn:
         read: the part of its keys that the attempt reads.
         reserved_at: since when it delays others.
         delayed_at: when a write first met it. Readers then no longer join it, so that the write gets through.
-        has_held: whether a held request has waited for it.
+        has_polled: whether a long poll has waited for it.
     """
 
     request: TakeTurn
@@ -69,7 +69,7 @@ class _Turn:
     is_reserved: bool = False
     reserved_at: float = 0.0
     delayed_at: float | None = None
-    has_held: bool = False
+    has_polled: bool = False
     has_ended: bool = False
 
     def __post_init__(self) -> None:
@@ -130,7 +130,7 @@ class Turns:
             for turn in turns:
                 if turn.delayed_at is None:
                     turn.delayed_at = now
-                elif not turn.has_held and now - turn.delayed_at > UNHELD_SECONDS:
+                elif not turn.has_polled and now - turn.delayed_at > UNPOLLED_SECONDS:
                     self._end([turn])
         call.has_turn = call.turn != 0 and not call.behind
         return call
@@ -141,7 +141,7 @@ class Turns:
         """Run marked calls as LockQueue.run does, and end the turns for which they have too little time left."""
         turns: dict[Any, None] = {turn: None for call in calls for turn in call.behind}
         for turn in turns:
-            turn.has_held |= seconds > 0
+            turn.has_polled |= seconds > 0
         return self._end_while(self._queue.run(calls, seconds, execute), turns, seconds_left)
 
     def _end_while(self, waiting: Deferred[Any], turns: Iterable[_Turn], seconds_left: float) -> Deferred[Any]:

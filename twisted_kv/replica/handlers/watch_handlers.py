@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
@@ -99,9 +99,9 @@ class WatchHandlers(Handlers):
             self._polls.release(at_once=self._long_polls.is_closed)
 
 
-HELD_MAX: Final = 50_000
-"""More are answered at once: held requests use memory."""
-HELD_SECONDS_MIN: Final = 5.0
+POLLS_MAX: Final = 50_000
+"""More are answered at once: long polls use memory."""
+POLL_SECONDS_MIN: Final = 5.0
 HISTORY_KEPT_SECONDS: Final = 600.0
 ANSWERS_PER_TURN: Final = 100
 """If a change, or the loss of the leadership, concerns very many clients, the other answers are sent in later turns of
@@ -112,7 +112,7 @@ class _Poll:
     """The request of a watching client, until it is answered.
 
     Attributes:
-        held: contains it, while it waits for changes.
+        poll_set: contains it, while it waits for changes.
         ahead: positions that this member has not reached: a former leader may have answered with later changes.
         readable: the caller's permissions when it began to wait, as in ChangesPage.
     """
@@ -122,7 +122,7 @@ class _Poll:
         self.answer = answer
         self.ahead: tuple[ShardPosition, ...] = ()
         self.readable: tuple[str, ...] | None = None
-        self.held: _Held | None = None
+        self.poll_set: _PollSet | None = None
         self.timeout: IDelayedCall | None = None
 
     @property
@@ -131,8 +131,8 @@ class _Poll:
         return self.query.ranges or ((self.query.start, self.query.end),)
 
 
-class _Held:
-    """The held requests for the same shards, and an index of their ranges."""
+class _PollSet:
+    """The long polls for the same shards, and an index of their ranges."""
 
     def __init__(self, shards: tuple[int, ...]) -> None:
         self.shards = shards
@@ -151,7 +151,7 @@ class _Held:
 
 
 class WatchPolls:
-    """The held requests of one member.
+    """The long polls of one member.
 
     Args:
         run: does work while no entry is applied; fires with None if that is impossible.
@@ -170,19 +170,19 @@ class WatchPolls:
         stop_history: Callable[[tuple[int, ...]], None],
         limits: HistoryLimits = DEFAULT_LIMITS,
     ) -> None:
-        self._held_seconds = min(WATCH_HELD_SECONDS, max(HELD_SECONDS_MIN, limits.seconds / 2))
+        self._poll_seconds = min(WATCH_POLL_SECONDS, max(POLL_SECONDS_MIN, limits.seconds / 2))
         self._machine = machine
         self._clock = clock
         self._run = run
         self._read = read
         self._stop_history = stop_history
-        self._held: dict[tuple[int, ...], _Held] = {}
-        # Shard → the held requests that it concerns.
-        self._by_shard: dict[int, dict[_Held, None]] = {}
+        self._poll_sets: dict[tuple[int, ...], _PollSet] = {}
+        # Shard → the long polls that it concerns.
+        self._by_shard: dict[int, dict[_PollSet, None]] = {}
         self._count = 0
-        # The version of the user table up to which no held request has other permissions.
+        # The version of the user table up to which no long poll has other permissions.
         self._users_version = 0
-        # Shard → the revision up to which no held request has changes to return.
+        # Shard → the revision up to which no long poll has changes to return.
         self._revisions: dict[int, int] = {}
         self._watched_at: dict[int, float] = {}
         self._next_cleaning = clock.seconds() + HISTORY_KEPT_SECONDS / 10
@@ -200,16 +200,16 @@ class WatchPolls:
             if poll.timeout is None and not poll.answer.called:  # it was never held
                 poll.answer.callback(page)
 
-        self._run(self._hold(poll)).addCallbacks(answer, poll.answer.errback)
+        self._run(self._start_poll(poll)).addCallbacks(answer, poll.answer.errback)
         return poll.answer
 
-    def _hold(self, poll: _Poll) -> Work[ChangesPage | None]:
+    def _start_poll(self, poll: _Poll) -> Work[ChangesPage | None]:
         """Hold a request, or return its answer."""
         query = poll.query
         shards = tuple([position.shard for position in query.positions])
         self._watched_at.update(dict.fromkeys(shards, self._clock.seconds()))
         page = yield from self._read(query)
-        if page is None or _has_news(page) or self._count >= HELD_MAX:
+        if page is None or _has_news(page) or self._count >= POLLS_MAX:
             return page
         if not is_expected(query.expectation, page.readable, poll.ranges):
             return page
@@ -218,15 +218,15 @@ class WatchPolls:
         self._clean_regularly()
         if poll.answer.called:  # it was cancelled meanwhile
             return None
-        if shards not in self._held:
-            self._held[shards] = _Held(shards)
+        if shards not in self._poll_sets:
+            self._poll_sets[shards] = _PollSet(shards)
             for shard in shards:
-                self._by_shard.setdefault(shard, {})[self._held[shards]] = None
+                self._by_shard.setdefault(shard, {})[self._poll_sets[shards]] = None
             self._revisions.update(zip(shards, self._machine.revisions(shards), strict=True))
-        poll.held, poll.ahead = self._held[shards], self._ahead(query.positions)
-        seconds = query.seconds if 0 < query.seconds < self._held_seconds else self._held_seconds
+        poll.poll_set, poll.ahead = self._poll_sets[shards], self._ahead(query.positions)
+        seconds = query.seconds if 0 < query.seconds < self._poll_seconds else self._poll_seconds
         poll.timeout = self._clock.callLater(seconds, self._answer_late, poll)
-        poll.held.add(poll)
+        poll.poll_set.add(poll)
         self._count += 1
         return None
 
@@ -242,8 +242,8 @@ class WatchPolls:
         ``at_once``: in this turn of the reactor, because the member stops.
         """
         self._watched_at.clear()  # the watches go to another member, so these times are wrong if this one leads again
-        for held in list(self._held.values()):
-            for poll in list(held.polls):
+        for poll_set in list(self._poll_sets.values()):
+            for poll in list(poll_set.polls):
                 self._forget(poll)
                 self._unsent.append((poll, None))
         if at_once:
@@ -267,7 +267,7 @@ class WatchPolls:
         users = self._machine.users
         if users.version == self._users_version:
             return
-        for poll in [poll for held in self._held.values() for poll in held.polls]:
+        for poll in [poll for poll_set in self._poll_sets.values() for poll in poll_set.polls]:
             yield KEY_WORK
             if users.readable_in_pages(poll.query.caller) != poll.readable:
                 page = yield from self._read(poll.query)
@@ -284,14 +284,14 @@ class WatchPolls:
             present: shard → revision of those that have changed.
         """
         answers: list[tuple[_Poll, ChangesPage | None]] = []
-        for held in dict.fromkeys(held for shard in present for held in self._by_shard.get(shard, ())):
+        for poll_set in dict.fromkeys(poll_set for shard in present for poll_set in self._by_shard.get(shard, ())):
             pages: dict[tuple[object, ...], ChangesPage | None] = {}
-            concerned = yield from self._concerned(held, present)
+            concerned = yield from self._concerned(poll_set, present)
             for poll in concerned:
                 yield KEY_WORK
                 asked = poll.ranges, poll.query.caller, poll.ahead
                 if asked not in pages:
-                    pages[asked] = yield from self._read_new(held, poll)
+                    pages[asked] = yield from self._read_new(poll_set, poll)
                 if _has_news(page := pages[asked]):
                     answers.append((poll, page))
         for shard, revision in present.items():
@@ -306,17 +306,17 @@ class WatchPolls:
         if not self._sending.is_running:
             self._send(ANSWERS_PER_TURN)
 
-    def _concerned(self, held: _Held, changed: Container[int]) -> Work[Iterable[_Poll]]:
+    def _concerned(self, poll_set: _PollSet, changed: Container[int]) -> Work[Iterable[_Poll]]:
         """Return the requests whose keys have changed in these shards, or may have changed."""
         polls: dict[_Poll, None] = {}
-        for shard in held.shards:
+        for shard in poll_set.shards:
             keys = self._machine.changed_keys(shard, self._revisions[shard]) if shard in changed else ()
             if keys is None:
-                return [*held.polls]
+                return [*poll_set.polls]
             for key in keys:
-                if len(polls) >= len(held.polls) and polls.keys() >= held.polls.keys():
+                if len(polls) >= len(poll_set.polls) and polls.keys() >= poll_set.polls.keys():
                     return polls
-                found = dict.fromkeys(held.index.items_at(key))
+                found = dict.fromkeys(poll_set.index.items_at(key))
                 polls.update(found)
                 yield KEY_WORK + len(found) * KEY_WORK // 8
         return polls
@@ -329,9 +329,9 @@ class WatchPolls:
         if self._unsent:
             self._sending.start(0, self._send, ANSWERS_PER_TURN)
 
-    def _read_new(self, held: _Held, poll: _Poll) -> Work[ChangesPage | None]:
+    def _read_new(self, poll_set: _PollSet, poll: _Poll) -> Work[ChangesPage | None]:
         """Read what no request has got yet. So the history need not reach back to the request."""
-        positions = {shard: ShardPosition(shard, self._revisions[shard] + 1) for shard in held.shards}
+        positions = {shard: ShardPosition(shard, self._revisions[shard] + 1) for shard in poll_set.shards}
         positions |= {at.shard: at for at in self._ahead(poll.ahead)}
         query = poll.query
         return self._read(
@@ -347,25 +347,25 @@ class WatchPolls:
 
         def read() -> Work[ChangesPage | None]:
             yield from self._check_permissions()
-            return None if poll.held is None else (yield from self._read_new(poll.held, poll))
+            return None if poll.poll_set is None else (yield from self._read_new(poll.poll_set, poll))
 
         def answer(page: ChangesPage | None) -> None:
-            if poll.held is not None:
+            if poll.poll_set is not None:
                 self._forget(poll)
                 poll.answer.callback(page)
 
         self._run(read()).addCallback(answer)
 
     def _forget(self, poll: _Poll) -> None:
-        held, poll.held = poll.held, None
-        if held is None:
+        poll_set, poll.poll_set = poll.poll_set, None
+        if poll_set is None:
             return
         self._count -= 1
-        held.remove(poll)
-        if not held.polls:
-            del self._held[held.shards]
-            for shard in set(held.shards):  # a request may name a shard twice
-                del self._by_shard[shard][held]
+        poll_set.remove(poll)
+        if not poll_set.polls:
+            del self._poll_sets[poll_set.shards]
+            for shard in set(poll_set.shards):  # a request may name a shard twice
+                del self._by_shard[shard][poll_set]
                 if not self._by_shard[shard]:
                     del self._by_shard[shard]
         if poll.timeout is not None and poll.timeout.active():
@@ -377,10 +377,10 @@ class WatchPolls:
         if now < self._next_cleaning:
             return
         self._next_cleaning = now + HISTORY_KEPT_SECONDS / 10
-        held = {shard for shards in self._held for shard in shards}
+        polled = {shard for shards in self._poll_sets for shard in shards}
         kept = {*self._machine.shards_with_history()}
         # A new leader does not know when a shard was last watched: it begins to count.
-        self._watched_at = {shard: now if shard in held else self._watched_at.get(shard, now) for shard in kept}
+        self._watched_at = {shard: now if shard in polled else self._watched_at.get(shard, now) for shard in kept}
         unused = [shard for shard, at in self._watched_at.items() if now - at >= HISTORY_KEPT_SECONDS]
         if unused:
             self._stop_history(tuple(unused))

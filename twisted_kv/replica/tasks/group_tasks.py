@@ -12,7 +12,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.consensus.types import Entry
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
@@ -275,7 +275,7 @@ class GroupTasks(Tasks):
             *self._memory_watch.report(),
             self._machine.level,
         )
-        answer = await self._query(CTL_NEXT, query, CONFIGURATION_HELD_SECONDS + ASK_SECONDS)
+        answer = await self._query(CTL_NEXT, query, CONFIGURATION_POLL_SECONDS + ASK_SECONDS)
         if answer.users is not None and (answer.users.version > users or answer.users.previous):
             await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
         self._has_whole_users = has_level

@@ -12,7 +12,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_HELD_SECONDS
+from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_POLL_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
@@ -34,7 +34,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shard_routes import Address, address_of, next_addresses, sources_to_ask
 from twisted_kv.transport.protocol import Outcomes, Rejected
 
-REQUEST_SECONDS: Final = LOCK_HELD_SECONDS + 1.0
+REQUEST_SECONDS: Final = LOCK_POLL_SECONDS + 1.0
 REQUEST_STEPS_MAX: Final = 256
 LOCKED_BYTES_PER_SECOND = 128 * KIB
 LARGE_SECONDS_MAX: Final = 20.0

@@ -18,7 +18,7 @@ from twisted_kv.codec import Codec
 from twisted_kv.interfaces import INetwork, connections_of
 from twisted_kv.simulation.checkers.permissions import PermissionChecker
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
-from twisted_kv.state_machine.commit_commands import HELD_REQUESTS
+from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS
 from twisted_kv.state_machine.controller_commands import ADMIN_COMMANDS, SetUser
 from twisted_kv.state_machine.users import PEPPER_BYTES
 from twisted_kv.transport.protocol import (
@@ -37,7 +37,7 @@ from twisted_kv.transport.protocol import (
 _CODECS: Final[Mapping[str, Codec[Any]]] = {
     KV_WRITE: WRITES,
     KV_READ: READS,
-    KV_WAIT: HELD_REQUESTS,
+    KV_WAIT: WAIT_REQUESTS,
     KV_OPEN: OPENS,
     KV_CLOSE: CLOSE_SESSIONS,
     KV_SCAN: SCANS,

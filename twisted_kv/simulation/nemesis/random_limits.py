@@ -45,7 +45,7 @@ from twisted_kv.storage import run_table
 from twisted_kv.transport import chunks
 from twisted_kv.transport.protocol import HELD_SECONDS, KV_WATCH, PEER_ROWS, ROWS_REQUEST, SHARD_PULL
 
-WATCH_HELD_SECONDS: Final = 2.0
+WATCH_POLL_SECONDS: Final = 2.0
 """Real servers hold the request of a watch for longer. The simulated network loses some without a word, which the
 connections of the production transport notice."""
 
@@ -115,8 +115,8 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.object(chunks, "PARTS_MAX", 2 * WIRE_BODY_BYTES_MAX // self.part_bytes))
             stack.enter_context(patch.object(history, "HISTORY_BYTES_MAX", self.history_bytes))
             stack.enter_context(patch.object(watch_polls, "HISTORY_KEPT_SECONDS", self.history_seconds))
-            stack.enter_context(patch.object(watch_polls, "WATCH_HELD_SECONDS", WATCH_HELD_SECONDS))
-            stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_HELD_SECONDS}))
+            stack.enter_context(patch.object(watch_polls, "WATCH_POLL_SECONDS", WATCH_POLL_SECONDS))
+            stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_POLL_SECONDS}))
             stack.enter_context(patch.object(work_queue, "SLICE_WORK", self.slice_work))
             stack.enter_context(patch.object(slices, "LARGER_STEP_WORK", self.slice_work // 32))
             if self.sessions_max != SESSIONS_PER_SHARD_MAX:
@@ -128,7 +128,7 @@ class Knobs(msgspec.Struct, frozen=True):
             if self.report_seconds is not None:
                 stack.enter_context(patch.object(reporter, "REPORT_SECONDS", 0.0))
                 stack.enter_context(
-                    patch.object(controller_handlers, "CONFIGURATION_HELD_SECONDS", self.report_seconds)
+                    patch.object(controller_handlers, "CONFIGURATION_POLL_SECONDS", self.report_seconds)
                 )
             if self.merged_rows != run_table.MERGED_ROWS:
                 stack.enter_context(patch.object(run_table, "MERGED_ROWS", self.merged_rows))

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, ELECTION_TICKS, MIB, TICK_SECONDS
+from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, ELECTION_TICKS, MIB, TICK_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.checkers import (
     CALLS_RETURN,
@@ -214,7 +214,7 @@ class RecoveryPhase:
 
         error = attempt()
         if "its memory can hold" in error:  # the controllers know a limit that has ended with the faults
-            self._world.run_for(3 * CONFIGURATION_HELD_SECONDS)
+            self._world.run_for(3 * CONFIGURATION_POLL_SECONDS)
             error = attempt()
         if error:
             raise RecoveryTimeout(SETTLES, f"groups cannot be joined: {error}")
