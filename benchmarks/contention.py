@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.range_deletion import longest_turn_ms, measuring_turns
+from benchmarks.range_deletion import longest_turn_ms, measuring_iterations
 from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.our_cluster import Cluster
 from twisted_kv import KVError, Put, blocking
@@ -162,7 +162,7 @@ def measure(directory: Path, seconds: float, rounds: int, replicas: int, keys: i
     cluster, children = Cluster(GIDS, replicas=replicas), Children(directory)
     try:
         for name, words in cluster.commands(directory).items():
-            children.start(name, measuring_turns(words, directory / f"{name}.turns"))
+            children.start(name, measuring_iterations(words, directory / f"{name}.turns"))
         cluster.join(GIDS)
         with (
             ProcessPoolExecutor(PROCESSES, get_context("spawn"), import_module, (__name__,)) as pool,

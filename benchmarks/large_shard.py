@@ -1,6 +1,6 @@
 """Measures how long a shard with a million keys blocks its server.
 
-Runs the steps of one replica in this process, each of which takes one turn of the reactor.
+Runs the steps of one replica in this process, each of which takes one reactor iteration.
 """
 
 from __future__ import annotations

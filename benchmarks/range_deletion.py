@@ -50,7 +50,7 @@ run()
 """
 
 
-def measuring_turns(command: list[str], log: Path) -> list[str]:
+def measuring_iterations(command: list[str], log: Path) -> list[str]:
     """Return the command of a server that writes the CPU time of its long turns to a file named ``*.turns``."""
     return [sys.executable, "-c", MEASURED_TWISTD, str(log), *command[len(twistd()) :]]
 
@@ -86,7 +86,7 @@ def start(cluster: Cluster, children: Children, directory: Path) -> list[int]:
     """Start the servers; return the ports for clients of etcd."""
     ports = dict(zip(cluster.members(GID), free_ports(len(cluster.members(GID))), strict=True))
     for name, words in cluster.commands(directory).items():
-        measured = measuring_turns(words, directory / f"{name}.turns")
+        measured = measuring_iterations(words, directory / f"{name}.turns")
         # A watch needs the whole revision in the history.
         options = [f"--etcd=tcp:{ports.get(name)}:interface=127.0.0.1", "--history-bytes=1000000000"]
         children.start(name, [*measured, *options] if name in ports else words)

@@ -206,7 +206,7 @@ def clean_reactor() -> Iterator[None]:
     yield
     deadline = time.monotonic() + SETTLING_SECONDS
     while (left := left_in_reactor() - before) and time.monotonic() < deadline:
-        one_turn()
+        one_iteration()
     assert not left, f"left in the reactor: {sorted(map(str, left))}"
 
 
@@ -219,7 +219,7 @@ def left_in_reactor() -> set[Any]:
     return watched | {call for call in reactor.getDelayedCalls() if call.active()}
 
 
-def one_turn() -> None:
+def one_iteration() -> None:
     """Let the reactor run: a closed connection is removed one turn later."""
     import pytest_twisted
     from twisted.internet import reactor

@@ -26,7 +26,7 @@ class Floor(Protocol):
 
     def connectionMade(self) -> None:
         self.transport.setTcpNoDelay(True)
-        self._send = self.transport.getHandle().send  # transport.write would wait for another turn of the reactor
+        self._send = self.transport.getHandle().send  # transport.write would wait for another reactor iteration
 
     def dataReceived(self, data: bytes) -> None:
         if b"CONFIG" in data[:20]:  # redis-benchmark begins with two of these

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-TURN_SECONDS: Final = 0.002
+ITERATION_SECONDS: Final = 0.002
 
 
 class CallLog:
@@ -100,7 +100,7 @@ class OpenLoop:
                 self.late = max(self.late, now - due)
                 self._issue(self.issued, due)
                 self.issued += 1
-            await deferLater(self._reactor, TURN_SECONDS)
+            await deferLater(self._reactor, ITERATION_SECONDS)
 
     def stop(self) -> None:
         """Make no more calls."""

@@ -56,7 +56,7 @@ def replies(data: bytes) -> tuple[list[bytes | ReplyError], bytes]:
 
 
 class Redis(Protocol):
-    """A connection. All commands of one reactor turn are sent together."""
+    """A connection. All commands of one reactor iteration are sent together."""
 
     transport: Any
 

@@ -79,12 +79,12 @@ class ProxyHarness:
         client = await self.connect()
         client.transport.write(b"hello")
         while not self.servers or not self.servers[-1].received:
-            await self.next_turn()
+            await self.next_iteration()
         server = self.servers[-1]
         server.received = b""
         return client, server
 
-    def next_turn(self):
+    def next_iteration(self):
         return deferLater(self.reactor, 0.002)
 
 
@@ -157,7 +157,7 @@ async def test_a_frozen_link_delivers_everything_when_it_heals(harness):
     other.transport.write(b"three")
     client.transport.loseConnection()
     for _ in range(20):
-        await harness.next_turn()
+        await harness.next_iteration()
     assert (server.received, server.closed) == (b"", False)
     harness.link.conditions = HEALTHY
     await server.wait_until(lambda: server.closed)
@@ -177,7 +177,7 @@ async def test_a_direction_that_lost_bytes_carries_no_others(harness, conditions
     if conditions.back == "pass":
         await client.wait_until(lambda: client.received == b"back")
     for _ in range(20):
-        await harness.next_turn()
+        await harness.next_iteration()
     assert (server.received, server.closed, client.closed) == (b"", False, False)
     client.transport.write(b"later")
     harness.link.conditions = HEALTHY

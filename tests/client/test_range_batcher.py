@@ -1,4 +1,4 @@
-"""Reads of one reactor turn travel together, and each gets its own answer, however much the server answers at once."""
+"""Reads of one reactor iteration travel together. Each gets its own answer, however many are answered at once."""
 
 from __future__ import annotations
 

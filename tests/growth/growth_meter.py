@@ -47,28 +47,28 @@ class Meter:
 
     def __init__(self, uses_seconds: bool = False) -> None:
         self._uses_seconds = uses_seconds
-        self._steps = self._turn_began = self._longest_turn = self._bytes = self._peak = 0
+        self._steps = self._iteration_began = self._longest_iteration = self._bytes = self._peak = 0
         self.cost = Cost(0, 0, 0)
 
     @contextmanager
     def measure(self) -> Iterator[None]:
         """Measure a block, and set ``cost``."""
-        self._longest_turn = self._bytes = self._peak = 0
-        began = self._turn_began = self._now()
+        self._longest_iteration = self._bytes = self._peak = 0
+        began = self._iteration_began = self._now()
         if self._uses_seconds:
             yield
         else:
             with self._count_steps():
                 yield
-        self.cost = Cost(self._now() - began, self._longest_turn, max(0, self._peak - self._bytes))
+        self.cost = Cost(self._now() - began, self._longest_iteration, max(0, self._peak - self._bytes))
 
     def end_turn(self, is_of_server: bool) -> None:
         if tracemalloc.is_tracing():
             self._count_bytes()
         now = self._now()
-        if is_of_server and now - self._turn_began > self._longest_turn:
-            self._longest_turn = now - self._turn_began
-        self._turn_began = now
+        if is_of_server and now - self._iteration_began > self._longest_iteration:
+            self._longest_iteration = now - self._iteration_began
+        self._iteration_began = now
 
     def count_sqlite(self) -> None:
         """The progress handler for a connection to SQLite."""

@@ -147,7 +147,7 @@ def test_scripts_use_only_memory_that_is_free(server: SimulatedRedis, monkeypatc
 
 @pytest.mark.pure
 def test_scripts_that_are_loaded_together_start_one_process(server: SimulatedRedis, monkeypatch) -> None:
-    monkeypatch.setattr(lua_processes, "TURN_SECONDS", 60.0)  # as on a fast machine
+    monkeypatch.setattr(lua_processes, "ITERATION_SECONDS", 60.0)  # as on a fast machine
     clients = [server.connect() for _ in range(300)]
     for number, client in enumerate(clients):
         client.send(["SCRIPT", "LOAD", f"return {number}" if number else "return ("])

@@ -189,7 +189,7 @@ def turn(clock: Clock) -> None:
     clock.advance(0)
 
 
-def one_turn(clock):
+def one_iteration(clock):
     """Run only the calls that are due already; ``Clock.advance`` also runs those that they schedule."""
     for call in [call for call in clock.getDelayedCalls() if call.getTime() <= clock.seconds()]:
         clock.calls.remove(call)

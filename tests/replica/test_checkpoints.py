@@ -8,7 +8,7 @@ from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
 from tests.replica.fake_parts import some_parts
-from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_turn
+from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_iteration
 from tests.support.row_helpers import read_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.constants import MIB
@@ -104,7 +104,7 @@ def test_a_checkpoint_hurries_when_the_log_grows_meanwhile(env):
     while env.data.position() == (0, 0):
         index += 1
         env.apply(index, MIB // 4)
-        one_turn(env.clock)
+        one_iteration(env.clock)
     env.turns()
     assert index < 20
 
@@ -118,7 +118,7 @@ def test_a_long_merge_does_not_hold_up_the_next_checkpoint(env, monkeypatch):
         assert not ends
         env.apply(index, size, a="x")
         for _ in range(20):
-            one_turn(env.clock)
+            one_iteration(env.clock)
     assert env.data.position() == (3, 1) and not env.checkpoints.busy
 
 
@@ -251,7 +251,7 @@ def test_a_full_disk_ends_the_maintenance_of_the_file(env, monkeypatch):
     monkeypatch.setattr(env.data, "maintenance", maintenance)
     env.apply(1, a="1")
     for _ in range(20):
-        one_turn(env.clock)
+        one_iteration(env.clock)
     assert env.checkpoints.busy and begun and aborted == []
     env.apply(2, a="2")
     done = env.checkpoints.free_disk_space()
@@ -272,7 +272,7 @@ def test_the_entries_that_a_snapshot_replaces_are_deleted(env, monkeypatch):
     monkeypatch.setattr(env.checkpoints._log_store, "trim", lambda *call: trimmed.append(call[:2]) or len(trimmed) == 2)
     env.checkpoints.install_snapshot("source", "endpoint")
     for _ in range(5):
-        one_turn(env.clock)
+        one_iteration(env.clock)
     assert trimmed == [(9, 2)] * 2 and not env.checkpoints.busy
 
 
@@ -295,7 +295,7 @@ def test_a_full_disk_does_not_wait_for_a_snapshot_that_waits_for_the_maintenance
     monkeypatch.setattr(env.data, "maintenance", lambda key_counts: Endless())
     env.apply(1, a="1")
     for _ in range(20):
-        one_turn(env.clock)
+        one_iteration(env.clock)
     env.checkpoints.install_snapshot("source", "endpoint")
     monkeypatch.setattr(env.data, "maintenance", lambda key_counts: None)
     done = env.checkpoints.free_disk_space()

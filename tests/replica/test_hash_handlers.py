@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import WorksAtOnce
-from tests.replica.replica_fakes import one_turn
+from tests.replica.replica_fakes import one_iteration
 from tests.support.handler_context import context_of
 from twisted_kv.replica.handlers.hash_handlers import (
     COUNT_SECONDS,
@@ -102,9 +102,9 @@ def test_hashes_are_computed_over_several_turns(env: Env) -> None:
     env.member.slices = 3
     answer = env.request()
     assert not answer.called
-    one_turn(env.clock)
+    one_iteration(env.clock)
     assert not answer.called
-    one_turn(env.clock)
+    one_iteration(env.clock)
     assert decoded(answer).state == "told"
 
 
@@ -112,7 +112,7 @@ def test_hashes_for_peers_are_computed_with_pauses(env: Env) -> None:
     """They are not urgent, so other requests have priority."""
     env.member.slices = 2
     answer = env.handlers.handlers[PEER_DIGESTS](DIGESTS_REQUEST.encode(DigestsRequest(7, 0)))
-    one_turn(env.clock)
+    one_iteration(env.clock)
     assert not answer.called
     env.clock.advance(PACE_SECONDS)
     assert decoded(answer).state == "told"
@@ -183,7 +183,7 @@ def test_no_hashes_while_a_snapshot_is_installed(env: Env, at: int) -> None:
     env.member.is_replacing_state, env.member.slices = False, 3
     answer = env.request(at)
     env.member.is_replacing_state = True
-    one_turn(env.clock)
+    one_iteration(env.clock)
     assert decoded(answer) == Digests(2, 5, "counting")
 
 

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
 from tests.replica.member_group import GID, Closable
-from tests.replica.replica_fakes import one_turn
+from tests.replica.replica_fakes import one_iteration
 from tests.support.row_helpers import write_rows
 from twisted_kv.consensus.types import Position
 from twisted_kv.constants import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_SECONDS
@@ -67,14 +67,14 @@ def test_a_member_reads_its_rows_over_several_turns(make_group):
     group.start(1)
     seen = [group.members[1].status()["keys"]]
     while seen[-1] < 2500:
-        one_turn(group.clock)
+        one_iteration(group.clock)
         seen.append(group.members[1].status()["keys"])
     assert max(after - before for before, after in pairwise([0, *seen])) < 400
     group.stop(1)
     checkpoints = []
     group.start(1)
     group.machines[1].take_changes = lambda: checkpoints.append("written")
-    one_turn(group.clock)
+    one_iteration(group.clock)
     stopping = group.members.pop(1).stop()
     group.advance(3)
     assert stopping.called

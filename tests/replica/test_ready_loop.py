@@ -15,7 +15,7 @@ from tests.replica.replica_fakes import (
     RecordingMachine,
     RecordingMessenger,
     ScriptedCore,
-    one_turn,
+    one_iteration,
     turn,
 )
 from twisted_kv.consensus.types import (
@@ -425,7 +425,7 @@ def test_the_bytes_applied_in_one_turn_are_limited(env):
     env.replica.wake()
     applied = []
     for _ in range(3):
-        one_turn(env.clock)
+        one_iteration(env.clock)
         applied.append(env.replica.applied)
         env.clock.rightNow += PAUSE_SECONDS
     assert applied == [2, 4, 6]

@@ -7,7 +7,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from tests.replica.fake_parts import some_parts
-from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_turn
+from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_iteration
 from tests.support.row_helpers import read_rows
 from twisted_kv.consensus.types import Entry
 from twisted_kv.interfaces import SaveRefused
@@ -108,7 +108,7 @@ def test_stored_keys_are_those_of_one_index(tmp_path, monkeypatch, logged_errors
             machine.change(random, MANY if is_growing else FEW)
         states[index] = machine.contents()
         written.on_applied((Entry(index, 1, (b"c" * 20,)),))
-        one_turn(clock)
+        one_iteration(clock)
         position, _ = data.position()
         assert loaded(data) == states[position]
         if position not in positions:

@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from twisted_kv.replica.stats import FSYNC_SECONDS, LONG_SECONDS, TURN_SECONDS, Histogram, Stats
+from twisted_kv.replica.stats import FSYNC_SECONDS, ITERATION_SECONDS, LONG_SECONDS, Histogram, Stats
 
 
-@pytest.mark.parametrize("bounds", [FSYNC_SECONDS, TURN_SECONDS, LONG_SECONDS])
+@pytest.mark.parametrize("bounds", [FSYNC_SECONDS, ITERATION_SECONDS, LONG_SECONDS])
 def test_bounds_ascend(bounds: tuple[float, ...]) -> None:
     assert list(bounds) == sorted(set(bounds))
 

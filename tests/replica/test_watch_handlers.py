@@ -15,7 +15,7 @@ from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, WatchHandlers
+from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_ITERATION, WatchHandlers
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
@@ -120,12 +120,12 @@ def test_only_the_leader_answers(member: Member) -> None:
 @pytest.mark.parametrize("stops", [False, True])
 def test_the_loss_of_the_leadership_does_not_block_the_reactor(member: Member, stops: bool) -> None:
     """Thousands of answers in one turn would keep this member from following the new leader."""
-    waiting = [member.ask(ShardPosition(1, 6)) for _ in range(2 * ANSWERS_PER_TURN)]
+    waiting = [member.ask(ShardPosition(1, 6)) for _ in range(2 * ANSWERS_PER_ITERATION)]
     member.replica.is_leader = False
     member.long_polls.check()
-    assert sum(each.called for each in waiting) == ANSWERS_PER_TURN
+    assert sum(each.called for each in waiting) == ANSWERS_PER_ITERATION
     member.long_polls.check()
-    assert sum(each.called for each in waiting) == ANSWERS_PER_TURN
+    assert sum(each.called for each in waiting) == ANSWERS_PER_ITERATION
     if stops:
         member.long_polls.close()
     else:

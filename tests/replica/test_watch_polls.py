@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
+from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_ITERATION, HISTORY_KEPT_SECONDS, WatchPolls
 from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
 from twisted_kv.state_machine.slices import finish, returning
 from twisted_kv.state_machine.users import Users
@@ -152,9 +152,9 @@ def test_a_change_is_read_once_for_all(group: FakeGroup) -> None:
 @pytest.mark.parametrize("is_deposed", [False, True])
 def test_very_many_answers_do_not_stall_the_server(group: FakeGroup, is_deposed: bool) -> None:
     """A leader that is busy with them for too long would be replaced."""
-    *waiting, canceled = [group.watch(ShardPosition(1, 6)) for _ in range(3 * ANSWERS_PER_TURN)]
+    *waiting, canceled = [group.watch(ShardPosition(1, 6)) for _ in range(3 * ANSWERS_PER_ITERATION)]
     group.change(1, 5)
-    assert sum(each.called for each in waiting) == ANSWERS_PER_TURN and len(group.polls) == 0
+    assert sum(each.called for each in waiting) == ANSWERS_PER_ITERATION and len(group.polls) == 0
     canceled.addErrback(lambda _: None)
     canceled.cancel()
     group.polls.release() if is_deposed else group.clock.advance(0)

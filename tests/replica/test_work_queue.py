@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from tests.replica.replica_fakes import one_turn
+from tests.replica.replica_fakes import one_iteration
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.work_queue import PAUSE_SECONDS, WorkQueue
 from twisted_kv.state_machine.slices import SLICE_WORK
@@ -35,7 +35,7 @@ class Jobs:
     def turn(self):
         self.steps += " "
         self.clock.rightNow += PAUSE_SECONDS
-        one_turn(self.clock)
+        one_iteration(self.clock)
 
 
 @pytest.fixture

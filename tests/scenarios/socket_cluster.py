@@ -48,7 +48,7 @@ from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport.network import PBNetwork
 
 DELAY_SECONDS_MAX = 0.026
-REACTOR_TURN_SECONDS = 0.02
+REACTOR_ITERATION_SECONDS = 0.02
 SCENARIO_SECONDS_MAX = 600.0
 LOSS = 0.1
 
@@ -99,12 +99,12 @@ class SocketLabCluster(LabCluster):
         return second
 
     def sleep(self, seconds: float) -> Deferred[None]:
-        """Wait at least so long, and at least for a proportional number of reactor turns: a busy machine slows the
+        """Wait at least so long, and at least for a proportional number of reactor iterations: a busy machine slows the
         servers too."""
 
         async def turns() -> None:
-            for _ in range(round(seconds / REACTOR_TURN_SECONDS)):
-                await deferLater(self._reactor, REACTOR_TURN_SECONDS)
+            for _ in range(round(seconds / REACTOR_ITERATION_SECONDS)):
+                await deferLater(self._reactor, REACTOR_ITERATION_SECONDS)
 
         return Deferred.fromCoroutine(turns())
 

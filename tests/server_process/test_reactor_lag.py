@@ -101,7 +101,7 @@ def test_a_server_measures_short_blocks_with_few_wake_ups(monkeypatch: pytest.Mo
     monkeypatch.setattr(reactor_setup, "time", SimpleNamespace(monotonic=clock.seconds))
     monkeypatch.setattr(reactor_setup, "poll", poll)
     loop = reactor_setup.ServerLoop(clock)
-    clock.take_longest_turn = loop.take_longest_turn
+    clock.take_longest_iteration = loop.take_longest_iteration
     clock.advance(5)
     lag = ReactorLag(clock)
     loop.poll(0.001)

@@ -123,7 +123,7 @@ def polled():
         end.close()
 
 
-def calls_in_one_turn(reactor, count):
+def calls_in_one_iteration(reactor, count):
     """Return how many of some calls run in one turn, if each of them adds the next."""
     ran = []
 
@@ -134,21 +134,21 @@ def calls_in_one_turn(reactor, count):
 
     reactor.callLater(0, call)
     reactor.runUntilCurrent()
-    in_first_turn = len(ran)
+    in_first_iteration = len(ran)
     while len(ran) < count:
         reactor.runUntilCurrent()
-    return in_first_turn
+    return in_first_iteration
 
 
 def test_a_request_waits_for_others_only_if_some_have_come_together(polled, monkeypatch):
     reactor, poll = polled
     monkeypatch.setattr(reactor_setup, "time", SimpleNamespace(monotonic=lambda: 1.0))
     for _ in range(reactor_setup.QUIET_POLLS):
-        assert calls_in_one_turn(reactor, 5) == 1
+        assert calls_in_one_iteration(reactor, 5) == 1
         poll(1)
-    assert calls_in_one_turn(reactor, 5) == 5
+    assert calls_in_one_iteration(reactor, 5) == 5
     poll(2)
-    assert calls_in_one_turn(reactor, 5) == 1
+    assert calls_in_one_iteration(reactor, 5) == 1
 
 
 def test_connections_are_served_between_slices_of_long_work(polled, monkeypatch):
@@ -157,4 +157,4 @@ def test_connections_are_served_between_slices_of_long_work(polled, monkeypatch)
         poll(1)
     seconds = itertools.count(1.0, 0.6 * reactor_setup.CHAINED_SECONDS_MAX)
     monkeypatch.setattr(reactor_setup, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
-    assert calls_in_one_turn(reactor, 5) == 2
+    assert calls_in_one_iteration(reactor, 5) == 2

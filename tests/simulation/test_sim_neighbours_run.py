@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from tests.simulation.tcp_harness import LARGE, TcpSetup
 from twisted_kv.consensus.types import Entry, Ready
-from twisted_kv.replica.log.work_queue import WorkQueue, in_turns
+from twisted_kv.replica.log.work_queue import WorkQueue, run_in_slices
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, taking_time
@@ -49,7 +49,7 @@ def test_counted_work_keeps_its_host_busy_slice_by_slice(has_queue):
     if has_queue:
         clock.callLater(0, WorkQueue(clock).add, work, done)
     else:
-        clock.callLater(0, lambda: ensureDeferred(in_turns(work, clock)).chainDeferred(done))
+        clock.callLater(0, lambda: ensureDeferred(run_in_slices(work, clock)).chainDeferred(done))
     for each in (clock, other):
         each.callLater(0.5, lambda: served.append(world.clock.seconds()))
     with taking_time(world.clock, 1):

@@ -40,7 +40,7 @@ def reactor_test(timeout: float = 120.0) -> Callable[[Any], Any]:
 
 
 async def turns(count: int = 1) -> None:
-    """Wait for some turns of the reactor."""
+    """Wait for some reactor iterations."""
     from twisted.internet import reactor
 
     for _ in range(count):

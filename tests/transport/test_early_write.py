@@ -1,4 +1,4 @@
-"""Messages are written to the socket at once instead of in the next turn of the reactor."""
+"""Messages are written to the socket at once instead of in the next reactor iteration."""
 
 from __future__ import annotations
 

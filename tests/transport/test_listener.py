@@ -12,7 +12,7 @@ from tests.transport.pb_testing import MemoryTransport, Wire, echo, encoded, mes
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import (
-    ACCEPTED_PER_TURN,
+    ACCEPTED_PER_ITERATION,
     CLOSED_PER_CHECK,
     CONNECTION_LIMITS,
     ListeningPort,
@@ -361,7 +361,7 @@ def test_the_connections_accepted_in_one_turn_are_limited():
     ListeningPort(port, factory_with(clock))
     for _ in range(3):
         port.doRead()
-    assert accepted == [ACCEPTED_PER_TURN] * 3
+    assert accepted == [ACCEPTED_PER_ITERATION] * 3
 
 
 # ── authentication ─────────────────────────────────────────────────────────────────────────────────

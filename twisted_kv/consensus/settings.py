@@ -18,7 +18,7 @@ class CoreSettings(msgspec.Struct, frozen=True):
         election_ticks: minimum election timeout. A follower campaigns after a random time between this and its double;
             a leader that hears from no quorum for this long steps down.
         window_messages, window_bytes: limits of entries in flight to one peer; the last message may exceed the bytes.
-            All of them can be sent in one reactor turn, so more would block it.
+            All of them can be sent in one reactor iteration, so more would block it.
         append_bytes_max: entries in one message; a single larger entry is sent alone.
         entry_bytes_max: commands in one entry; a single larger command gets its own entry.
         committed_bytes_max: entries to apply in one Ready, so that applying never blocks the reactor for long.

@@ -49,7 +49,7 @@ from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
@@ -243,7 +243,7 @@ class Gateway:
     async def _execute(self, caller: str, operation: EtcdOperation) -> dict[str, Any]:
         done = await large_results.execute(self._store, caller, operation)
         result = done if operation.step.steps else done.results[0]
-        return await in_turns(operation.answer(self._header(done.revision), result), self._store.clock)
+        return await run_in_slices(operation.answer(self._header(done.revision), result), self._store.clock)
 
     async def _execute_keeping(
         self, translate: Callable[[Space, Fields, Present], EtcdOperation], asked: Asked
@@ -265,7 +265,7 @@ class Gateway:
                 raise EtcdError(*NO_OPERATION) from None
             if done.succeeded:
                 result = TransactionResult(*done.results[0]) if operation.step.steps else done.results[0]
-                return await in_turns(operation.answer(self._header(done.revision), result), self._store.clock)
+                return await run_in_slices(operation.answer(self._header(done.revision), result), self._store.clock)
 
     async def _delete_range(self, asked: Asked) -> dict[str, Any]:
         return await self._execute(asked.caller, operations.delete_range(self._store.space, asked.fields))

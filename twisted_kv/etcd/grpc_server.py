@@ -53,7 +53,7 @@ from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_B
 from twisted_kv.etcd.members import ClientRoute, make_url
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.scheduling.twisted_internals import early_writer
 from twisted_kv.transport.rate_limit import client_network
@@ -65,8 +65,8 @@ HEADERS_BYTES_MAX: Final = 48 * KIB
 CALL_BYTES: Final = 1 * KIB
 """Counted for each call, besides its messages."""
 WINDOW_BYTES: Final = 1 * MIB
-TURN_BYTES_MAX: Final = 1 * MIB
-"""Of answers, written to one connection in one turn of the reactor."""
+ITERATION_BYTES_MAX: Final = 1 * MIB
+"""Of answers, written to one connection in one reactor iteration."""
 MESSAGES_AT_ONCE_MAX: Final = 128
 
 _PREFIX: Final = Struct(">BI")
@@ -106,12 +106,12 @@ class _GrpcFrames(H2Connection):
 
 @implementer(IPushProducer)
 class GrpcConnection(protocol.Protocol):
-    """A connection. All frames of one turn of the reactor are written together.
+    """A connection. All frames of one reactor iteration are written together.
 
     Attributes:
         held_bytes: size of its calls in progress.
         is_paused: whether the client does not read fast enough.
-        turn_bytes: size of the answers that are written at the end of this turn.
+        iteration_bytes: size of the answers that are written at the end of this iteration.
         calls: stream → call in progress.
         blocked: the calls that have more to send than the client takes.
     """
@@ -123,7 +123,7 @@ class GrpcConnection(protocol.Protocol):
         self.frames = _GrpcFrames()
         self.held_bytes = 0
         self.is_paused = False
-        self.turn_bytes = 0
+        self.iteration_bytes = 0
         self.calls: dict[int, GrpcCall] = {}
         self.blocked: dict[GrpcCall, None] = {}
         self.clock = clock
@@ -134,7 +134,7 @@ class GrpcConnection(protocol.Protocol):
     @property
     def is_full(self) -> bool:
         """Whether nothing more can be sent at the moment."""
-        return self.is_paused or self.turn_bytes >= TURN_BYTES_MAX
+        return self.is_paused or self.iteration_bytes >= ITERATION_BYTES_MAX
 
     def connectionMade(self) -> None:
         self.place = client_network(self.transport.getPeer())
@@ -176,7 +176,7 @@ class GrpcConnection(protocol.Protocol):
             call.cancel()
 
     def write_soon(self) -> None:
-        """Write the new frames at the end of this turn of the reactor."""
+        """Write the new frames at the end of this reactor iteration."""
         if not self._writing.is_running and not self._is_closed:
             self._writing.start(0, self._write)
 
@@ -217,7 +217,7 @@ class GrpcConnection(protocol.Protocol):
     def _write(self) -> None:
         if data := self.frames.data_to_send():
             self._send(data)
-        was_full, self.turn_bytes = self.is_full, 0
+        was_full, self.iteration_bytes = self.is_full, 0
         if was_full:
             self._unblock()
 
@@ -297,7 +297,7 @@ class GrpcCall:
     async def send(self, answer: dict[str, Any]) -> None:
         """Send a message; return when the client can take another one."""
         data = bytearray(_PREFIX.size)
-        await in_turns(self._method.append(answer, data), self._connection.clock)
+        await run_in_slices(self._method.append(answer, data), self._connection.clock)
         _PREFIX.pack_into(data, 0, 0, len(data) - _PREFIX.size)
         if self._is_over:
             raise CancelledError
@@ -325,7 +325,7 @@ class GrpcCall:
                 break
             frames.send_data(self._stream, bytes(self._unsent[:size]))
             del self._unsent[:size]
-            connection.turn_bytes += size
+            connection.iteration_bytes += size
         # A single large answer must not use up the memory that all calls may hold.
         counted, self._unsent_bytes = self._unsent_bytes, min(len(self._unsent), MESSAGE_BYTES_MAX)
         self._hold(self._unsent_bytes - counted)

@@ -41,7 +41,7 @@ from twisted_kv.etcd.leader_probe import LeaderProbe
 from twisted_kv.etcd.members import ClientRoute
 from twisted_kv.etcd.messages import append_json, parse
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
@@ -333,7 +333,7 @@ class Calls(Resource):
 
     async def _encode(self, answer: dict[str, Any]) -> bytes:
         text = bytearray()
-        await in_turns(append_json(answer, text), self._clock)
+        await run_in_slices(append_json(answer, text), self._clock)
         return bytes(text)
 
     def _error_answer(self, error: EtcdError) -> HttpAnswer:

@@ -10,7 +10,7 @@ from twisted_kv.etcd.errors import ANSWER_LACKS_MEMORY, COMPACTED, FUTURE_REVISI
 from twisted_kv.etcd.operations import ALL_KEYS, RangeRequest
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.commands import ReadAt
 
 ENTRY_BYTES: Final = 64
@@ -71,7 +71,7 @@ async def read_request(store: EtcdStore, caller: str, request: RangeRequest) -> 
     lacks_values = request.lacks_values or request.chooses_by_numbers
     query = ReadAt(start, end, request.revision, request.keys_max, request.is_reversed, lacks_values)
     found = await read_pages(store, caller, query)
-    chosen, more = await in_turns(request.choose(found.entries), store.clock)
+    chosen, more = await run_in_slices(request.choose(found.entries), store.clock)
     if lacks_values and not request.lacks_values:
         complete = {entry.key: entry for entry in chosen}
         for is_chosen, neighbours in groupby([entry.key for entry in found.entries], complete.__contains__):

@@ -23,7 +23,7 @@ from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, Leade
 from twisted_kv.etcd.older_reads import read_from_older_server
 from twisted_kv.etcd.operations import EtcdOperation
 from twisted_kv.etcd.space import Space
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, ReadAt, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -221,7 +221,7 @@ class EtcdStore:
         return await self._decode(await clerk.router.read_encoded(self.space.prefix, transaction, None))
 
     async def _decode(self, result: bytes) -> TransactionResult:
-        done = await in_turns(decode_result(result), self.clock)
+        done = await run_in_slices(decode_result(result), self.clock)
         self._note(done.revision)
         return done
 

@@ -31,7 +31,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.redis.dispatch import execute_next
 from twisted_kv.redis.execution.jobs import is_long
-from twisted_kv.redis.execution.key_reader import TURN_SECONDS
+from twisted_kv.redis.execution.key_reader import ITERATION_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, Shaped, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import ConnectionActivity, RedisClient, RedisListener
@@ -239,7 +239,7 @@ class RedisConnection(Protocol):
                     return
                 if client.login is not None:  # Redis has no error after which its clients try again
                     await listener.access.wait_for_turn(client.login.caller)
-            elif listener.clock.seconds() - began > TURN_SECONDS:
+            elif listener.clock.seconds() - began > ITERATION_SECONDS:
                 await deferLater(listener.clock, 0)
                 began = listener.clock.seconds()
             if client.is_leaving or (client.login is not None and not listener.access.is_valid(client.login)):

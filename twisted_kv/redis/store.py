@@ -139,7 +139,7 @@ class RedisStore:
         """
         self._ready.append(queue)
         if self._timer is None:
-            self._timer = self._clock.callLater(0, self._after_turn)
+            self._timer = self._clock.callLater(0, self._after_iteration)
 
     def queue_of(self, name: QueueName, is_shared: bool = True) -> CommandQueue:
         queue = self._queues.get(name) if is_shared else None
@@ -189,7 +189,7 @@ class RedisStore:
             self._route(job, replies, place, queues.get(replies.whole))
         return True
 
-    def _after_turn(self) -> None:
+    def _after_iteration(self) -> None:
         self._timer = self._clock.callLater(0, self._start_queues)
 
     def _start_queues(self) -> None:

@@ -21,7 +21,20 @@ FSYNC_SECONDS: Final[tuple[float, ...]] = (
     1.024,
     4.096,
 )
-TURN_SECONDS: Final[tuple[float, ...]] = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5)
+ITERATION_SECONDS: Final[tuple[float, ...]] = (
+    0.0001,
+    0.0002,
+    0.0005,
+    0.001,
+    0.002,
+    0.005,
+    0.01,
+    0.02,
+    0.05,
+    0.1,
+    0.2,
+    0.5,
+)
 LONG_SECONDS: Final[tuple[float, ...]] = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 REQUEST_SECONDS: Final[tuple[float, ...]] = (0.00025, 0.0005, 0.001, 0.0025, *LONG_SECONDS)
 
@@ -79,7 +92,7 @@ class Stats:
         leader_changes: how often a new leader was seen, or the same one again after a time without.
         elections: how often this replica was a candidate.
         saves: seconds from the start of a save until it is on disk.
-        applies: seconds to apply the entries committed in one turn.
+        applies: seconds to apply the entries committed in one iteration.
         checkpoints: seconds per checkpoint.
         checkpoint_rows: rows written by checkpoints.
         snapshots_installed: snapshots installed from a peer.
@@ -100,7 +113,7 @@ class Stats:
         self.applied = self.reads = 0
         self.leader_changes = self.elections = 0
         self.saves = Histogram(FSYNC_SECONDS)
-        self.applies = Histogram(TURN_SECONDS)
+        self.applies = Histogram(ITERATION_SECONDS)
         self.checkpoints = Histogram(LONG_SECONDS)
         self.checkpoint_rows = 0
         self.snapshots_installed = self.snapshots_failed = 0

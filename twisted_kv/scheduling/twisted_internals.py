@@ -77,7 +77,7 @@ def _second(_: Any, result: Any) -> Any:
 def early_writer(transport: Any) -> Callable[[bytes], None]:
     """Return the function to write to a transport: ``write``, unless it is a socket whose state can be checked.
 
-    It writes to the socket at once if nothing is queued, whereas ``write`` waits for the next turn of the reactor. So
+    It writes to the socket at once if nothing is queued, whereas ``write`` waits for the next reactor iteration. So
     the followers receive an entry before the leader syncs its own log (Raft thesis §10.2.1), and each message needs
     fewer system calls.
     """
@@ -106,7 +106,7 @@ def early_writer(transport: Any) -> Callable[[bytes], None]:
 
 
 def _tls_writer(transport: Any) -> Callable[[bytes], None]:
-    """Twisted's TLS collects data for one turn, and the socket below it waits for a further one."""
+    """Twisted's TLS collects data for one iteration, and the socket below it waits for a further one."""
     flush, encrypt = transport._aggregator.flush, type(transport).write
     transport.transport.write = early_writer(transport.transport)
 

@@ -1,7 +1,7 @@
 """A call of a reactor without a delay.
 
-Each request has such calls, which wait for the other requests of the same turn. As timers, they would cost a tenth of
-a read, since Twisted and asyncio keep all timers in heaps.
+Each request has such calls, which wait for the other requests of the same iteration. As timers, they would cost a tenth
+of a read, since Twisted and asyncio keep all timers in heaps.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Measures for how long the reactor is blocked: meanwhile the server neither answers nor sends heartbeats.
 
-The lag is the longest turn of the server's loop (reactor_setup), which a timer collects. With any other loop it is
+The lag is the longest iteration of the server's loop (reactor_setup), which a timer collects. With any other loop it is
 the delay of that timer, and blocks that are shorter than its interval may not be noticed.
 """
 
@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 PROBE_SECONDS: Final = 0.02
 COLLECT_SECONDS: Final = 0.2
-"""The interval if the loop times its turns. Frequent wake-ups would take much of an idle server's CPU time."""
+"""The interval if the loop times its iterations. Frequent wake-ups would take much of an idle server's CPU time."""
 RECENT_SECONDS: Final = 60.0
 WARN_SECONDS: Final = 0.25
 """A lag of this length is logged: a longer one may cause an election."""
@@ -33,10 +33,10 @@ class ReactorLag:
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        take = getattr(clock, "take_longest_turn", None)
+        take = getattr(clock, "take_longest_iteration", None)
         self._probe_seconds = PROBE_SECONDS if take is None else COLLECT_SECONDS
-        self._take_longest_turn: Callable[[], float] = take or (lambda: 0.0)
-        self._take_longest_turn()  # the start of the process does not count
+        self._take_longest_iteration: Callable[[], float] = take or (lambda: 0.0)
+        self._take_longest_iteration()  # the start of the process does not count
         self.longest = 0.0
         # (time, lag) of those without a longer one after them: the first is the longest of the last minute.
         self._recent: deque[tuple[float, float]] = deque()
@@ -69,7 +69,7 @@ class ReactorLag:
 
     def _measure(self) -> None:
         now = self._clock.seconds()
-        lag = max(now - self._due, self._take_longest_turn())
+        lag = max(now - self._due, self._take_longest_iteration())
         self.longest = max(self.longest, lag)
         while self._recent and self._recent[-1][1] <= lag:
             self._recent.pop()

@@ -27,13 +27,13 @@ def prepare_reactor(reactor: Any) -> None:
         reactor.callLater, reactor.runUntilCurrent, reactor.timeout = loop.call_later, loop.run, loop.timeout
         reactor.stop, reactor.getDelayedCalls = loop.stop, loop.delayed_calls
         if can_poll(reactor):
-            reactor.doIteration, reactor.take_longest_turn = loop.poll, loop.take_longest_turn
+            reactor.doIteration, reactor.take_longest_iteration = loop.poll, loop.take_longest_iteration
 
 
 class ServerLoop:
     """Runs calls without a delay when the reactor would: after the timers that are due, and before it waits again.
 
-    A request passes through several such calls. Each lets it wait for one turn, so that others can join its batch.
+    A request passes through several such calls. Each lets it wait for one iteration, so that others can join its batch.
     While requests arrive alone, nobody would join, so the calls run one after the other.
     """
 
@@ -47,8 +47,8 @@ class ServerLoop:
         self._calls: list[UndelayedCall] = []
         self._running: list[UndelayedCall] = []
         self._quiet_polls = 0
-        self._turn_began = time.monotonic()
-        self._longest_turn = 0.0
+        self._iteration_began = time.monotonic()
+        self._longest_iteration = 0.0
 
     def call_later(self, delay: float, callable: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Replaces ``callLater``."""
@@ -65,19 +65,19 @@ class ServerLoop:
     def poll(self, timeout: float | None) -> None:
         """Replaces ``doIteration``."""
         now = time.monotonic()
-        if now - self._turn_began > self._longest_turn:
-            self._longest_turn = now - self._turn_began
-        ready, self._turn_began = poll(self._reactor, timeout, time.monotonic)
-        if timeout is not None and self._turn_began > now + timeout:  # the process was frozen, or had no CPU
-            self._turn_began = now + timeout
+        if now - self._iteration_began > self._longest_iteration:
+            self._longest_iteration = now - self._iteration_began
+        ready, self._iteration_began = poll(self._reactor, timeout, time.monotonic)
+        if timeout is not None and self._iteration_began > now + timeout:  # the process was frozen, or had no CPU
+            self._iteration_began = now + timeout
         if ready:
             self._quiet_polls = self._quiet_polls + 1 if ready == 1 else 0
 
-    def take_longest_turn(self) -> float:
+    def take_longest_iteration(self) -> float:
         """Return the longest time without a poll since the previous call, in seconds (reactor_lag)."""
         now = time.monotonic()
-        longest = max(self._longest_turn, now - self._turn_began)
-        self._turn_began, self._longest_turn = now, 0.0
+        longest = max(self._longest_iteration, now - self._iteration_began)
+        self._iteration_began, self._longest_iteration = now, 0.0
         return longest
 
     def run(self) -> None:

@@ -124,7 +124,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
         state: "rows": rows of a frozen copy; "ahead": rows of a copy that is still served, valid only from the leader;
             "wait": this group has not applied the configuration yet, ask again later; "gone": the copy was deleted, so
             the destination has stored it. Two states are used inside the server only: "sorting": ask again in the
-            next reactor turn; "handing": commit the move, log Freeze, then ask again.
+            next reactor iteration; "handing": commit the move, log Freeze, then ask again.
         runs: encoded rows of the copy in the source group. A chunk contains each row at most once.
         cursor: for the next request.
         caught_up: whether there are no more rows at the moment.

@@ -1,4 +1,4 @@
-"""Work that may be too long for one turn of the reactor (docs/internals/design.md, "Long-running work").
+"""Work that may be too long for one reactor iteration (docs/internals/design.md, "Long-running work").
 
 Such work is a generator. Wherever it can pause, it yields how much it has done since its last yield, and in the end it
 returns its result. The replica decides where it really pauses (replica/log/work_queue). The amounts are counted, never
@@ -36,7 +36,7 @@ PASS_WORK: Final = KEY_WORK // 8
 STEP_WORK: Final = 4 * KEY_WORK
 """The work of one command, query, operation, step or condition, besides its bytes and its ranges."""
 SLICE_WORK = 4 * MIB
-"""The work of one turn, which takes about a hundredth of a second."""
+"""The work of one iteration, which takes about a hundredth of a second."""
 LARGER_STEP_WORK = SLICE_WORK // 32
 """For ``in_larger_steps``. No constant: in some simulated runs it is small."""
 

@@ -3,7 +3,7 @@
 At the limit a new connection replaces an unauthenticated one, else the one that was silent longest, else one that only
 waits, as clients do that watch keys. So none of these can lock out other servers, which are never silent for long.
 Handshakes that make progress have a higher limit than idle ones, so that clients that start together do not evict each
-other. Only a few connections are accepted per reactor turn, so that many new ones do not delay the heartbeats of a
+other. Only a few connections are accepted per reactor iteration, so that many new ones do not delay the heartbeats of a
 leader.
 """
 
@@ -36,7 +36,7 @@ CHECK_AGAIN_SECONDS: Final = 0.05
 CLOSED_PER_CHECK: Final = 20
 WAITING_SECONDS: Final = 30.0
 """After so long without another call, a connection with a pending call only waits. Its client repeats the call."""
-ACCEPTED_PER_TURN: Final = 8
+ACCEPTED_PER_ITERATION: Final = 8
 """With TLS each takes up to a millisecond. Twisted's own limit starts at 100 and grows."""
 DEFERRED_ACCEPT_SECONDS: Final = 15
 SYN_COOKIES: Final = Path("/proc/sys/net/ipv4/tcp_syncookies")
@@ -325,13 +325,13 @@ def _defer_accepts(port: Any) -> None:
 
 
 def _limit_accepts(port: Any) -> None:
-    """Limit the connections accepted per reactor turn: Twisted raises ``numberAccepts`` after each one."""
+    """Limit the connections accepted per reactor iteration: Twisted raises ``numberAccepts`` after each one."""
     if not hasattr(port, "numberAccepts"):
         return
     take_in = port.doRead
 
     def take_in_few() -> Any:
-        port.numberAccepts = ACCEPTED_PER_TURN
+        port.numberAccepts = ACCEPTED_PER_ITERATION
         return take_in()
 
     port.doRead = take_in_few

@@ -17,7 +17,7 @@ from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 
 class LocalCalls:
-    """An INetwork. Calls of the own handlers behave like remote ones: they are answered in a later turn of the reactor,
+    """An INetwork. Calls of the own handlers behave like remote ones: they are answered in a later reactor iteration,
     have a timeout, and go on if the caller cancels them.
 
     Args:

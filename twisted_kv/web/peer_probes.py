@@ -12,13 +12,13 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.interfaces import INetwork
-from twisted_kv.replica.stats import LONG_SECONDS, TURN_SECONDS, Histogram
+from twisted_kv.replica.stats import ITERATION_SECONDS, LONG_SECONDS, Histogram
 from twisted_kv.scheduling.tasks import Periodic, RunningTasks
 from twisted_kv.transport.protocol import WHO, WHO_REQUEST, Who
 
 PROBE_SECONDS: Final = 5.0
 TIMEOUT_SECONDS: Final = 2.0
-ROUND_TRIP_SECONDS: Final = tuple(sorted({*TURN_SECONDS, *LONG_SECONDS} - {0.0001, 5.0, 10.0, 30.0, 60.0}))
+ROUND_TRIP_SECONDS: Final = tuple(sorted({*ITERATION_SECONDS, *LONG_SECONDS} - {0.0001, 5.0, 10.0, 30.0, 60.0}))
 
 assert TIMEOUT_SECONDS < PROBE_SECONDS
 

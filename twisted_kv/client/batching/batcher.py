@@ -1,10 +1,11 @@
 """Sends the calls to one group in batches.
 
-All calls queued in a reactor turn are sent together, in their order; those that follow the answer of the only batch in
-flight are sent at once. While several batches are in flight, further calls wait until they form one of the same size.
-Each attempt forms its batches anew, so a cancelled or timed-out call is not sent again. According to its answer a call
-is settled, sent again with the same ids, or returned to the Clerk, which finds the right group. Calls that
-wait for a transaction are repeated in a request of their own, which the leader holds, so they delay no other calls.
+All calls queued in a reactor iteration are sent together, in their order; those that follow the answer of the only
+batch in flight are sent at once. While several batches are in flight, further calls wait until they form one of the
+same size. Each attempt forms its batches anew, so a cancelled or timed-out call is not sent again. According to its
+answer a call is settled, sent again with the same ids, or returned to the Clerk, which finds the right group. Calls
+that wait for a transaction are repeated in a request of their own, which the leader holds, so they delay no other
+calls.
 """
 
 from __future__ import annotations
@@ -145,7 +146,7 @@ class Batcher(ABC):
         self.level = 0
 
     def submit(self, call: Call) -> None:
-        """Queue a call, to be sent at the end of this reactor turn. Changes of leases go first, then retried calls."""
+        """Queue a call, to be sent at the end of this reactor iteration. Lease changes go first, then retried calls."""
         if call.verb == CHANGE_LEASE:
             self._lease_changes.append(call)
         else:
@@ -236,7 +237,7 @@ class Batcher(ABC):
         if self._in_flight or self._timer is not None or self._stopped or type(answer) is not Outcomes:
             self._flush_in(0)
         else:
-            # No other answer can add calls to the next batch in this turn, so it need not wait for the end of it.
+            # No other answer can add calls to the next batch in this iteration, so it need not wait for the end of it.
             self._flush()
 
     def _measure(self, answer: Any, request: Request, seconds: float, in_flight: int) -> None:

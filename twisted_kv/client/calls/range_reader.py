@@ -1,6 +1,6 @@
 """Asks the groups that serve some shards, until each shard is covered by one answer, also while shards move.
 
-The range reads that begin in one reactor turn are sent to a group in few requests. Each read has its own answer. A
+The range reads that begin in one reactor iteration are sent to a group in few requests. Each read has its own answer. A
 server leaves out the last ones if the answer is long enough; these are sent again. A server that does not know such
 requests answers the first one; then the others are sent one by one.
 """
@@ -69,7 +69,7 @@ class RangeReader:
         self._batcher = RangeBatcher(clock)
 
     def close(self) -> None:
-        """Send nothing that waits for the end of this reactor turn."""
+        """Send nothing that waits for the end of this reactor iteration."""
         self._batcher.close()
 
     async def scan(self, scan: Scan, deadline: float) -> Scanned:
@@ -324,7 +324,7 @@ class RangeBatcher:
     """Queue of range reads.
 
     Args:
-        clock: tells when the reactor turn ends.
+        clock: tells when the reactor iteration ends.
     """
 
     def __init__(self, clock: IReactorTime) -> None:

@@ -261,7 +261,7 @@ class _Request:
         return waiting.known is self.positions or _later(waiting.known, self.positions) == waiting.known
 
     def join(self, waiting: Waiting) -> None:
-        """Add a watch. The request is sent at the end of this turn of the reactor, unless it is under way."""
+        """Add a watch. The request is sent at the end of this reactor iteration, unless it is under way."""
         waiting.request = self
         same = self._waiting.get(waiting.bounds)
         if same is None:

@@ -156,7 +156,7 @@ class CommandQueue:
     def start(self) -> None:
         """Execute the next jobs."""
         self._take_jobs(self._clock.seconds())
-        self._reader.begin_turn()
+        self._reader.begin_iteration()
         serve = self._serve if self._shared.waiters.by_key and self._serves_waiters else None
         groups = () if isinstance(self.name, int) else self.name
         self._batch = batch = CommandBatch(

@@ -189,8 +189,8 @@ async def run_all(
         replies.append(reply)
         if view.filled and on_filled is not None:
             await on_filled(view)
-        if (view.used or len(replies) > BATCH_KEYS) and view.source.is_turn_over():
-            await view.source.next_turn()
+        if (view.used or len(replies) > BATCH_KEYS) and view.source.is_iteration_over():
+            await view.source.next_iteration()
     return replies
 
 

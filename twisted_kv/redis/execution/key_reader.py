@@ -31,7 +31,7 @@ from twisted_kv.state_machine.operations import DELETE
 from twisted_kv.state_machine.transactions import Step
 
 PAGES_PER_READ: Final = 128
-TURN_SECONDS: Final = 0.02
+ITERATION_SECONDS: Final = 0.02
 """Commands that need not wait for the store let the reactor run after so long."""
 
 
@@ -43,9 +43,9 @@ class KeyReader:
         self._background = shared.background
         self._clock = shared.background.clock
         self._cache = shared.pages
-        self._values = ShardReads(clerk, shared, False, self.begin_turn)
-        self._entries = ShardReads(clerk, shared, True, self.begin_turn)
-        self._turn_began = 0.0
+        self._values = ShardReads(clerk, shared, False, self.begin_iteration)
+        self._entries = ShardReads(clerk, shared, True, self.begin_iteration)
+        self._iteration_began = 0.0
         self.guesses = Guesses(shared.keys, clerk.router.caller)
 
     def flush(self) -> None:
@@ -113,16 +113,16 @@ class KeyReader:
     def value_bytes_max(self) -> int:
         return self._clerk.router.value_bytes_max
 
-    def begin_turn(self) -> None:
-        """The reactor has just had a turn."""
-        self._turn_began = self._clock.seconds()
+    def begin_iteration(self) -> None:
+        """Note that a new reactor iteration has begun."""
+        self._iteration_began = self._clock.seconds()
 
-    def is_turn_over(self) -> bool:
-        return self._clock.seconds() - self._turn_began > TURN_SECONDS
+    def is_iteration_over(self) -> bool:
+        return self._clock.seconds() - self._iteration_began > ITERATION_SECONDS
 
-    async def next_turn(self) -> None:
+    async def next_iteration(self) -> None:
         await deferLater(self._clock, 0)
-        self.begin_turn()
+        self.begin_iteration()
 
     async def run_in_thread(self, work: Callable[[], Any]) -> Any:
         return await self._background.run_in_thread(work)

@@ -1,4 +1,4 @@
-"""Reads the keys that all connections of a user need in one reactor turn, with one request to each group.
+"""Reads the keys that all connections of a user need in one reactor iteration, with one request to each group.
 
 This is faster than a call of the Clerk for each key, and the keys of a group are of one moment. Nothing is repeated:
 after any failure the caller uses the Clerk, which also finds the new leader or group. If the member in this process
@@ -24,7 +24,7 @@ from twisted_kv.state_machine.operations import check_key
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 BATCH_KEYS: Final = 1000
-"""So many keys are sent without waiting for the end of the turn."""
+"""So many keys are sent without waiting for the end of the iteration."""
 AT_ONCE_KEYS_MAX: Final = 100
 """More keys always take a request. A large command makes many such reads, and the reactor must run between them."""
 
@@ -37,7 +37,7 @@ Results = tuple[list[Any] | None, bool]
 
 
 class _Read:
-    """A call of ``read`` in a turn that asks several groups. It has the keys from ``start`` on and before ``end``."""
+    """A call of ``read`` in an iteration that asks several groups. It has the keys in the slice ``start:end``."""
 
     def __init__(self, done: Deferred[Results], start: int, end: int, is_snapshot: bool) -> None:
         self.done = done
@@ -52,7 +52,7 @@ class ShardReads:
 
     Args:
         reads_entries: whether the result of a key is its Entry in place of its value.
-        on_waited: called when the reactor has had a turn during a read.
+        on_waited: called when a reactor iteration has passed during a read.
     """
 
     def __init__(self, clerk: Clerk, shared: SharedParts, reads_entries: bool, on_waited: Callable[[], None]) -> None:

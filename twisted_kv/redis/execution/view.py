@@ -70,11 +70,11 @@ class IViewSource(Protocol):
     def value_bytes_max(self) -> int:
         """Return the limit of the cluster for a value. It is known after the first read."""
 
-    def is_turn_over(self) -> bool:
-        """Return whether commands have run for so long that the reactor must get a turn."""
+    def is_iteration_over(self) -> bool:
+        """Return whether commands have run for so long that they must yield to the reactor."""
 
-    async def next_turn(self) -> None:
-        """Give the reactor a turn."""
+    async def next_iteration(self) -> None:
+        """Yield to the reactor for one iteration."""
 
     async def run_in_thread(self, work: Callable[[], Any]) -> Any:
         """Return the result of a function."""

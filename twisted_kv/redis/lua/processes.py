@@ -28,7 +28,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.access.user_cache import UserCache
 from twisted_kv.constants import MIB
 from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.redis.execution.key_reader import TURN_SECONDS
+from twisted_kv.redis.execution.key_reader import ITERATION_SECONDS
 from twisted_kv.redis.replies import RedisError
 from twisted_kv.scheduling.tasks import Timer
 
@@ -159,7 +159,7 @@ class _Process:
         self.size = 0
         self.processor_seconds = 0.0
         self._clock = clock
-        self._turn_began = self._measured_at = time.monotonic()
+        self._iteration_began = self._measured_at = time.monotonic()
         self._socket, other = socket.socketpair()
         command = [sys.executable, "-P", "-m", "twisted_kv.redis.script_process", str(SCRIPT_MEMORY_BYTES_MAX)]
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -212,15 +212,15 @@ class _Process:
             now = time.monotonic()
             if now > deadline:
                 raise LimitExceeded(f"the script has run for more than {SCRIPT_SECONDS_MAX:g} s")
-            is_turn_over = now - self._turn_began > TURN_SECONDS
+            is_iteration_over = now - self._iteration_began > ITERATION_SECONDS
             self._poll.register(self._socket, event)
-            if not is_turn_over and self._poll.poll(1000 * POLL_SECONDS):
+            if not is_iteration_over and self._poll.poll(1000 * POLL_SECONDS):
                 return
-            if now - self._measured_at > TURN_SECONDS:
+            if now - self._measured_at > ITERATION_SECONDS:
                 self._measured_at = now
                 self._check_memory()
-            await deferLater(self._clock, 0 if is_turn_over else POLL_SECONDS / 2)
-            self._turn_began = time.monotonic()
+            await deferLater(self._clock, 0 if is_iteration_over else POLL_SECONDS / 2)
+            self._iteration_began = time.monotonic()
         raise ScriptStopped(self.stop_reason)
 
     def _check_memory(self) -> None:

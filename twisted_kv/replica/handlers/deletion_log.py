@@ -27,7 +27,7 @@ from twisted_kv.replica.handlers.deletion_counts import (
     deleted_by_bulk,
     deleted_by_transaction,
 )
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.bulk_writes import BulkWrite
 from twisted_kv.state_machine.commands import LOGGED_CHARACTERS_MAX, Done, Outcome, RestoreReport, Undecided, Write
@@ -112,7 +112,7 @@ class DeletionLog:
                 await self._long_polls.wait_until(lambda: not spanning.are_open([id_]), DECISION_SECONDS_MAX)
                 (outcome,) = spanning.read_decisions(ReadDecisions((id_,), caller))
             if type(outcome) is Done and self._is_new(id_):
-                for keys in await in_turns(deleted_by_transaction(transaction, outcome.value), self._clock):
+                for keys in await run_in_slices(deleted_by_transaction(transaction, outcome.value), self._clock):
                     self.add(caller, keys, requested_at)
 
         for place, (operation, outcome) in enumerate(zip(command.operations, outcomes, strict=False)):

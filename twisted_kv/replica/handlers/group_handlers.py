@@ -27,7 +27,7 @@ from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS, FairQueue
 from twisted_kv.replica.log.proposals import Hold
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
@@ -253,7 +253,7 @@ class GroupHandlers(GroupWrites):
                 return await referred
             (value_bytes_max, shards), key = self._limits(), None if query.is_spanning else query.key
             checking = check_steps(key, query.transaction, value_bytes_max, shards, only_reads=True)
-            checked = await in_turns(checking, self._clock)
+            checked = await run_in_slices(checking, self._clock)
             if isinstance(checked, Refused):
                 return Rejected(self._node, checked.error, checked.text)
             extent = extent_of(checked, key)

@@ -31,7 +31,7 @@ from twisted_kv.replica.log import proposals
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
-from twisted_kv.replica.log.work_queue import in_turns, never
+from twisted_kv.replica.log.work_queue import never, run_in_slices
 from twisted_kv.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.state_machine.bulk_writes import check_bulk_write
 from twisted_kv.state_machine.commands import (
@@ -227,7 +227,7 @@ class GroupWrites(Handlers):
 
         if len(write.body) <= CHECKED_AT_ONCE_BYTES:
             return after_check(finish(self._check_composite(write)))
-        return ensureDeferred(in_turns(self._check_composite(write), self._clock)).addCallback(after_check)
+        return ensureDeferred(run_in_slices(self._check_composite(write), self._clock)).addCallback(after_check)
 
     async def _write_short(self, write: CheckedWrite, sizes: Sequence[float], proceed: Proceed) -> Any:
         """Execute the short operations of a batch. Raises NeedsPermit if there are none, or all of them must wait."""

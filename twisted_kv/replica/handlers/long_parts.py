@@ -24,7 +24,7 @@ from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.group_handlers import NOTHING, GroupHandlers
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
 from twisted_kv.replica.log.proposals import Hold
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.scheduling.callers import BEGUN_WORK
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, UNDECIDED, Done, Outcome
@@ -120,7 +120,7 @@ class LongParts(Handlers):
         """
         steps = [part.step for part in parts]
         failed, admitted = dict(refused), [place not in refused for place in range(len(parts))]
-        work = await in_turns(self._divide(parts, admitted), self._clock)
+        work = await run_in_slices(self._divide(parts, admitted), self._clock)
         await self._keys.prepare([each.extent for each in work])
         # After a change of leader, some shards have a lock but no vote. The missing locks come first.
         work.sort(key=lambda each: self._spanning.has_lock(steps[each.place].id, (each.shard,)))
@@ -155,7 +155,7 @@ class LongParts(Handlers):
         outcomes: list[Outcome] = []
         for place, part in enumerate(parts):
             if place not in failed:
-                vote = await in_turns(part.votes.join(part.transaction, part.shards), self._clock)
+                vote = await run_in_slices(part.votes.join(part.transaction, part.shards), self._clock)
                 outcomes.append(Done(VOTES.encode(vote)))
             else:
                 outcomes.append(failed[place])

@@ -21,7 +21,7 @@ from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_parts import CheckedPart, LongParts
 from twisted_kv.replica.handlers.long_work import Patience
 from twisted_kv.replica.handlers.turns import LOCK_SECONDS_LEFT, Turns
-from twisted_kv.replica.log.work_queue import in_turns, never
+from twisted_kv.replica.log.work_queue import never, run_in_slices
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
@@ -181,7 +181,7 @@ class TransactionHandlers(Handlers):
         if not request.seconds > 0 or not request.age >= 0:
             self._turns.end(request.number)
             return self._outcomes((Done(None),))
-        call = await in_turns(self._call_of_turn(request, caller), self._clock)
+        call = await run_in_slices(self._call_of_turn(request, caller), self._clock)
         if call is None:
             return self._outcomes((Done(None),))
         seconds = _limited(seconds_left)
@@ -297,7 +297,7 @@ class TransactionHandlers(Handlers):
     async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
         steps: Sequence[Any] = command.steps
-        checked = await in_turns(self._check_parts(steps, is_own), self._clock)
+        checked = await run_in_slices(self._check_parts(steps, is_own), self._clock)
         if isinstance(checked, Refused):
             return await self._keys.refuse(checked)
         if command.is_probe:

@@ -103,9 +103,9 @@ POLLS_MAX: Final = 50_000
 """More are answered at once: long polls use memory."""
 POLL_SECONDS_MIN: Final = 5.0
 HISTORY_KEPT_SECONDS: Final = 600.0
-ANSWERS_PER_TURN: Final = 100
-"""If a change, or the loss of the leadership, concerns very many clients, the other answers are sent in later turns of
-the reactor."""
+ANSWERS_PER_ITERATION: Final = 100
+"""If a change, or the loss of the leadership, concerns very many clients, the other answers are sent in later reactor
+iterations."""
 
 
 class _Poll:
@@ -239,7 +239,7 @@ class WatchPolls:
     def release(self, at_once: bool = True) -> None:
         """Answer all requests, because this member does not lead any more.
 
-        ``at_once``: in this turn of the reactor, because the member stops.
+        ``at_once``: in this reactor iteration, because the member stops.
         """
         self._watched_at.clear()  # the watches go to another member, so these times are wrong if this one leads again
         for poll_set in list(self._poll_sets.values()):
@@ -249,7 +249,7 @@ class WatchPolls:
         if at_once:
             self._sending.stop()
         if not self._sending.is_running:
-            self._send(len(self._unsent) if at_once else ANSWERS_PER_TURN)
+            self._send(len(self._unsent) if at_once else ANSWERS_PER_ITERATION)
 
     def _check_shards(self, known: Mapping[int, int]) -> Work[None]:
         """Answer those for whom there are changes in some shards, given as in ``_revisions``."""
@@ -275,7 +275,7 @@ class WatchPolls:
                 self._unsent.append((poll, page))
         self._users_version = users.version
         if not self._sending.is_running:
-            self._send(ANSWERS_PER_TURN)
+            self._send(ANSWERS_PER_ITERATION)
 
     def _check_changed(self, present: dict[int, int]) -> Work[None]:
         """Find the requests that the new changes concern. All others wait for what follows these changes.
@@ -304,7 +304,7 @@ class WatchPolls:
             self._unsent.append((poll, page))
             yield STEP_WORK
         if not self._sending.is_running:
-            self._send(ANSWERS_PER_TURN)
+            self._send(ANSWERS_PER_ITERATION)
 
     def _concerned(self, poll_set: _PollSet, changed: Container[int]) -> Work[Iterable[_Poll]]:
         """Return the requests whose keys have changed in these shards, or may have changed."""
@@ -327,7 +327,7 @@ class WatchPolls:
             if not poll.answer.called:
                 poll.answer.callback(page)
         if self._unsent:
-            self._sending.start(0, self._send, ANSWERS_PER_TURN)
+            self._sending.start(0, self._send, ANSWERS_PER_ITERATION)
 
     def _read_new(self, poll_set: _PollSet, poll: _Poll) -> Work[ChangesPage | None]:
         """Read what no request has got yet. So the history need not reach back to the request."""

@@ -290,7 +290,7 @@ class Checkpoints:
             unchanged = (Batch(*place, rows).parts() for place in checkpoint.replaced for rows in keys[place])
             for batches in slices(chain.from_iterable(unchanged), self._pace):
                 await run(partial(checkpoint.write, batches, unchanged=True))
-                await self._next_turn()
+                await self._next_iteration()
             if not await self._replica.between_jobs():
                 self._stopped = True  # the replica has stopped, perhaps in the middle of an entry
                 raise CancelledError
@@ -300,10 +300,10 @@ class Checkpoints:
             for shard, num in changes.dropped:
                 await run(partial(checkpoint.drop, shard, num))
             for _ in changes.rows.sort_in_steps():
-                await self._next_turn()
+                await self._next_iteration()
             for batches in slices(changes.rows.batches(), self._pace):
                 await run(partial(checkpoint.write, batches))
-                await self._next_turn()
+                await self._next_iteration()
             await self._replica.wait_for_members()
         except BaseException:
             self._abort(checkpoint)
@@ -334,7 +334,7 @@ class Checkpoints:
                 if self._bytes > bytes_max:
                     work.end_soon()
                     self.has_unfinished_merge = True
-                await self._next_turn()
+                await self._next_iteration()
         except (SaveRefused, CancelledError):
             self.has_unfinished_merge = True
             self._abort(work)
@@ -356,7 +356,7 @@ class Checkpoints:
             return  # the checkpoint was for a backup: the log is never compacted
         self._checkpoint_positions.append((index, term))
         if self._kept_bytes > LOG_KEPT_TIMES_MAX * self.log_bytes_max:
-            await self._next_turn()  # with an inline disk, the core has not yet advanced to this index
+            await self._next_iteration()  # with an inline disk, the core has not yet advanced to this index
             await self._drop_entries(spared=0)
         elif len(self._checkpoint_positions) > 1:
             await self._drop_entries(spared=1)
@@ -374,7 +374,7 @@ class Checkpoints:
 
     async def _trim_log(self, index: int, term: int) -> None:
         while not await self._log_disk.run(partial(self._log_store.trim, index, term, TRIMMED_AT_ONCE)):
-            await self._next_turn()
+            await self._next_iteration()
 
     async def _install(self, source: SnapshotSource, endpoint: str) -> None:
         """Install a snapshot, and delete the entries that it replaces: an idle group writes no checkpoint."""
@@ -428,7 +428,7 @@ class Checkpoints:
             lambda failure: _log.failure("A transaction could not be rolled back", failure, event="rollback_failed")
         )
 
-    def _next_turn(self) -> Deferred[None]:
+    def _next_iteration(self) -> Deferred[None]:
         return deferLater(self._clock, 0)
 
 

@@ -1,4 +1,4 @@
-"""Encodes and addresses the messages of a consensus core, one request per peer and turn, and decodes those of peers.
+"""Encodes and addresses consensus messages, one request per peer and reactor iteration, and decodes those of peers.
 
 A message is dropped unless it is for this node and comes from a directory that belongs to the group: a member whose
 directory was deleted has a new incarnation, and must not count as the voter that it was.

@@ -1,10 +1,10 @@
 """Drives the consensus core of one replica: saves, sends and applies each ``Ready``, then answers those who wait.
 
-The loop runs at most once per reactor turn, after all messages of that turn were stepped. So a turn costs one
-transaction, one append per peer and one answer per batch, however many commands arrived in it.
+The loop runs at most once per reactor iteration, after all messages of that iteration were stepped. So an iteration
+costs one transaction, one append per peer and one answer per batch, however many commands arrived in it.
 
-Entries are applied, and reads answered, by a queue that may need many turns for them (work_queue). The loop goes on
-saving and sending meanwhile, so long work causes no election.
+Entries are applied, and reads answered, by a queue that may need many iterations for them (work_queue). The loop goes
+on saving and sending meanwhile, so long work causes no election.
 """
 
 from __future__ import annotations
@@ -342,7 +342,7 @@ class Replica:
         self.wake()
 
     def wake(self) -> None:
-        """Run the loop in the next reactor turn, once."""
+        """Run the loop in the next reactor iteration, once."""
         if self._next_run is None and self._takes_ready:
             self._next_run = self._clock.callLater(0, self._run_loop)
 

@@ -28,7 +28,7 @@ from twisted_kv.state_machine.slices import Work
 SLICE_WORK = slices.SLICE_WORK
 """No constant: in some simulated runs it is small."""
 PAUSE_SECONDS: Final = 0.001
-"""Between two whole slices. A turn reads only 64 KiB of a connection, and a heartbeat may follow a large entry."""
+"""Between two whole slices. An iteration reads only 64 KiB per connection; a heartbeat may follow a large entry."""
 do_step: Callable[[Work[Any]], int] = next
 """Does work up to its next yield. No constant: in some simulated runs the work takes time."""
 
@@ -47,7 +47,7 @@ def never() -> bool:
     return False
 
 
-async def in_turns(work: Work[T], clock: IReactorTime) -> T:
+async def run_in_slices(work: Work[T], clock: IReactorTime) -> T:
     """Do work that needs no queue, since it does not use a state machine; return its result."""
     left = slices.SLICE_WORK
     try:
@@ -64,8 +64,8 @@ async def in_turns(work: Work[T], clock: IReactorTime) -> T:
 class WorkQueue:
     """The jobs of one replica.
 
-    Short jobs run at once, until together they have used up a slice. So a turn has at most the rest of one slice and
-    one whole slice, however many jobs arrive in it.
+    Short jobs run at once, until together they have used up a slice. So an iteration has at most the rest of one slice
+    and one whole slice, however many jobs arrive in it.
     """
 
     def __init__(self, clock: IReactorTime) -> None:

@@ -25,7 +25,7 @@ from twisted_kv.constants import ENTRY_BYTES_MAX, VALUE_BYTES_CEILING
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.handlers.long_work import LongWork
 from twisted_kv.replica.handlers.reservations import Reservations
-from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.replica.tasks.contention import Contention
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
@@ -241,7 +241,7 @@ class Coordinator:
 
     async def _collect_votes(self, id_: TransactionId, row: Begun) -> None:
         """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
-        voting = self._votings[id_] = await in_turns(self._begin_voting(id_, row), self._clock)
+        voting = self._votings[id_] = await run_in_slices(self._begin_voting(id_, row), self._clock)
         voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
         all_shards = sorted({*voting.shards.values()})
         self._contention.add(voting)
@@ -252,9 +252,9 @@ class Coordinator:
                 if not groups and voting.reserved:
                     await self._conclude(voting)
                 elif not groups:
-                    await self._decide(await in_turns(self._decision(voting), self._clock))
+                    await self._decide(await run_in_slices(self._decision(voting), self._clock))
                 elif any(shards not in voting.parts for shards in groups.values()):
-                    await in_turns(voting.divide([*groups.values()]), self._clock)
+                    await run_in_slices(voting.divide([*groups.values()]), self._clock)
                 else:
                     await self._ask(voting, dict(sorted(groups.items())))
             gid = max(voting.waited, key=voting.waited.__getitem__, default=self._gid)

@@ -1,6 +1,6 @@
 """Sends the steps of two-phase commit to the groups that serve their shards, this group included.
 
-The steps of one kind for one group that are sent in one reactor turn share a request.
+The steps of one kind for one group that are sent in one reactor iteration share a request.
 """
 
 from __future__ import annotations

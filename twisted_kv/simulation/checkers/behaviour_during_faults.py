@@ -243,7 +243,7 @@ class ForwardingChecker:
         return failure
 
     def _check_answer(self, answer: bytes, body: bytes) -> bytes:
-        # The handler answers in the same turn in which its call to the leader fails.
+        # The handler answers in the same iteration in which its call to the leader fails.
         if body in self._lost:
             self._lost.discard(body)
             result = ANSWERS.decode(answer)

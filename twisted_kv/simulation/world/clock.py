@@ -125,7 +125,8 @@ class VirtualClock:
         assert delay >= 0, f"a call {-delay} s ago"
         timer = VirtualCall(self, owner, work, args, kwargs)
         owner.timers[timer] = None
-        # As in a reactor, what arrives during the work of a turn is handled before the calls that the turn requests.
+        # As in a reactor, what arrives during the work of an iteration is handled before the calls that the iteration
+        # requests.
         due = (math.nextafter(owner.busy_until, math.inf) if owner.busy_until > self._now else self._now) + delay
         # Rounding must not swallow a delay: a caller that waits for the rest of a deadline would never see it pass.
         self._enqueue(timer, math.nextafter(due, math.inf) if delay and due == self._now else due)
@@ -295,7 +296,7 @@ class VirtualCall:
 
     @property
     def _is_host_dead(self) -> bool:
-        """True if the call was cancelled because its host died. Code that still runs in that turn may use it."""
+        """True if the call was cancelled because its host died. Code that still runs in that iteration may use it."""
         return self.order == INACTIVE and self.host is not None and self.host.stopped
 
     @property

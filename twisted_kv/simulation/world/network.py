@@ -357,7 +357,7 @@ class SimulatedRequest:
 
 
 class SimulatedNetwork:
-    """The INetwork of one host. Messages that a host sends in the turn in which it dies are discarded."""
+    """The INetwork of one host. Messages that a host sends in the iteration in which it dies are discarded."""
 
     def __init__(self, hub: Hub, host: Host) -> None:
         self._hub = hub

@@ -88,7 +88,7 @@ class TcpHub(Hub):
         for endpoint in [endpoint for endpoint, served in self._listening_ports.items() if served[0] is host]:
             self.stop_listening(endpoint)
         closing = gather([*transport.closing_ports, transport.network.close()])
-        # Calls in flight fail in the turn in which the last connection closes, some of them after this callback.
+        # Calls in flight fail in the iteration in which the last connection closes, some of them after this callback.
         return closing.addCallback(lambda _: deferLater(host.clock, 0, self._find_leaks, host, transport))
 
     def heal(self) -> None:

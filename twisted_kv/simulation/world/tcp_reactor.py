@@ -3,8 +3,8 @@
 Random numbers and the conditions of each link decide when bytes arrive, in what pieces, and when a connection breaks.
 Protocols see what they would see with Twisted's own sockets:
 
-- Written data is sent in the next turn of the host, split anywhere, as far as the receive window allows. A producer
-  that writes more is paused.
+- Written data is sent in the next iteration of the host, split anywhere, as far as the receive window allows. A
+  producer that writes more is paused.
 - The connections of a link with a bandwidth share one queue, from which the data arrives in packets.
 - Loss delays all data that follows, and sometimes breaks the connection. Where a message is withheld, its direction of
   the connection is frozen until ``TcpConnections.thaw``.
@@ -207,7 +207,7 @@ class SimulatedSocket:
         self._peer_closed = False
         streams.opened(self)
 
-    # ── called by the protocol, in turns of its host ───────────────────────────────────────────────
+    # ── called by the protocol, in iterations of its host ──────────────────────────────────────────
 
     def write(self, data: bytes) -> None:
         if not (self.connected and self.open) or not data:
@@ -263,7 +263,7 @@ class SimulatedSocket:
     def getPeer(self) -> IPv4Address:
         return IPv4Address("TCP", self.peer_name, self._peer_number)
 
-    # ── called by ports and connectors, in turns of the host ───────────────────────────────────────
+    # ── called by ports and connectors, in iterations of the host ──────────────────────────────────
 
     def connect_protocol(self, protocol: Any) -> None:
         """Connect the protocol of the program."""
@@ -281,7 +281,7 @@ class SimulatedSocket:
             self._close(reset=bool(self._unread))
 
     def call_soon(self, work: Callable[..., None], *arguments: object) -> None:
-        """Call ``work`` in the next turn of the host."""
+        """Call ``work`` in the next iteration of the host."""
         self.host.clock.callLater(0, work, *arguments)
 
     # ── work of the operating system ───────────────────────────────────────────────────────────────
@@ -432,7 +432,7 @@ class SimulatedSocket:
         )
 
     def _connection_lost(self, error: Exception) -> None:
-        """Tell the protocol that the connection is lost; called in a turn of the host."""
+        """Tell the protocol that the connection is lost; called in an iteration of the host."""
         if not self.connected:
             return
         self.connected = False
@@ -610,7 +610,7 @@ class Port:
         return IPv4Address("TCP", *self._address)
 
     def accept(self, end: SimulatedSocket) -> None:
-        """Accept a connection. The process handles it in its next turn."""
+        """Accept a connection. The process handles it in its next iteration."""
         end.call_soon(self._build, end)
 
     def _build(self, end: SimulatedSocket) -> None:
@@ -656,7 +656,7 @@ class Connector:
         return IPv4Address("TCP", *self._address)
 
     def on_connected(self, end: SimulatedSocket) -> None:
-        """Handle the confirmation of the other side, in a turn of the host."""
+        """Handle the confirmation of the other side, in an iteration of the host."""
         if not self.connecting:
             end.refuse()
             return

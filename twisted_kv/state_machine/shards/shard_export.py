@@ -21,7 +21,7 @@ from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor,
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
 RUN_KEYS = 10_000
-"""Keys that are sorted in one reactor turn."""
+"""Keys that are sorted in one reactor iteration."""
 SKIPPED_MAX: Final = 10_000
 """A chunk ends, perhaps without a row, after so many rows that were deleted since the move began."""
 _ROW_BYTES: Final = 16
