@@ -275,7 +275,7 @@ class AccessControl:
         if wait := self.retry_after(caller):
             raise Overloaded(f"too many requests by {caller.replace(':', ' ', 1)}", wait)
 
-    async def wait_for_turn(self, caller: str) -> None:
+    async def wait_for_rate_limit(self, caller: str) -> None:
         """Count a request that cannot be refused; wait while the caller has made too many."""
         while wait := self.retry_after(caller):
             await deferLater(self.clock, max(wait, WAIT_SECONDS_MIN))

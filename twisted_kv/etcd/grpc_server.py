@@ -361,7 +361,7 @@ class GrpcCall:
         if needs_leader:
             gateway.leader.check()
         if path in gateway.two_way_streams:
-            stream = gateway.two_way_streams[path](asked, partial(self._receive_in_turn, asked.caller), self.send)
+            stream = gateway.two_way_streams[path](asked, partial(self._receive_rate_limited, asked.caller), self.send)
         else:
             asked = asked._replace(fields=await self._receive_only_request())
             # A client can send the request long after the headers.
@@ -376,10 +376,10 @@ class GrpcCall:
             stream = gateway.streams[path](asked, self.send)
         await self._handle(gateway.leader.run_with_leader(stream) if needs_leader else stream)
 
-    async def _receive_in_turn(self, caller: str) -> list[Fields]:
+    async def _receive_rate_limited(self, caller: str) -> list[Fields]:
         """Return the next requests of a stream, which count as one. An error would end its watches, so they wait."""
         if requests := await self.receive():
-            await self._connection.listener.access.wait_for_turn(caller)
+            await self._connection.listener.access.wait_for_rate_limit(caller)
         return requests
 
     async def _receive_only_request(self) -> Fields:

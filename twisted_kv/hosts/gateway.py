@@ -69,7 +69,7 @@ class HostGateway:
         self._network = network
         self._call_leader = call_leader
         self._sign = sign
-        self._turn = 0
+        self._rotation = 0
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -107,10 +107,10 @@ class HostGateway:
         # Only a controller that has just responded may hold the probe: a frozen one would look the same.
         answer = await self._forward(protocol.FIND_LEADER, FIND_LEADERS.encode(FindLeader(0.0)), PROBE_SECONDS)
         if isinstance(answer, ReachableLeader) and answer.leader == NOBODY and seconds:
-            turn = self._turn
+            rotation = self._rotation
             answer = await self._forward(protocol.FIND_LEADER, LONG_POLL_PROBE, FORWARD_SECONDS + PROBE_SECONDS)
             if getattr(answer, "leader", NOBODY) == NOBODY:  # that controller may be cut off from the others
-                self._turn = turn + 1
+                self._rotation = rotation + 1
         elif isinstance(answer, NotLeading):  # the controllers may be too old for the probe, so only a request can tell
             return Rejected(NOBODY, "Unavailable", "no controller has answered the probe")
         return ReachableLeader(answer.leader, answer.leader) if isinstance(answer, ReachableLeader) else answer
@@ -122,18 +122,18 @@ class HostGateway:
         own = [row.address.endpoint(server.slot) for server in row.needed_servers]
         controllers = sorted(self._supervisor.controllers, key=lambda endpoint: endpoint not in own)
         for _ in controllers:
-            turn = self._turn
+            rotation = self._rotation
             try:
-                answer = await self._network.call(controllers[turn % len(controllers)], verb, body, seconds)
+                answer = await self._network.call(controllers[rotation % len(controllers)], verb, body, seconds)
                 decoded = ANSWERS.decode(answer)
                 if not isinstance(decoded, NotLeading) and not (isinstance(decoded, Busy) and not decoded.leads):
                     return decoded
             except NotSent:
                 pass
             except (LostAnswer, Malformed):
-                self._turn = turn + 1
+                self._rotation = rotation + 1
                 return Unsettled(NOBODY, NOBODY)
-            self._turn = turn + 1
+            self._rotation = rotation + 1
         return NotLeading(NOBODY, NOBODY)
 
     async def _forward_hosts_request(self, body: bytes) -> Any:

@@ -154,7 +154,7 @@ class Supervisor:
         self._given_gateways = gateways
         self._running: dict[ServerID, ServerRow] = {}
         self._deleted: dict[ServerID, bool] = {}  # whether the deletion is complete
-        self._gateway_turn = 0
+        self._gateway_rotation = 0
         self._reached_at = clock.seconds()
         self._warning_seconds = WARNING_SECONDS
 
@@ -297,8 +297,8 @@ class Supervisor:
         )
 
     def _next_gateway(self) -> str:
-        self._gateway_turn += 1
-        return self.gateways[(self._gateway_turn - 1) % len(self.gateways)]
+        self._gateway_rotation += 1
+        return self.gateways[(self._gateway_rotation - 1) % len(self.gateways)]
 
     async def _on_failed_report(self, error: KVError) -> None:
         self.problem = error.text

@@ -238,7 +238,7 @@ class RedisConnection(Protocol):
                 if not requests:
                     return
                 if client.login is not None:  # Redis has no error after which its clients try again
-                    await listener.access.wait_for_turn(client.login.caller)
+                    await listener.access.wait_for_rate_limit(client.login.caller)
             elif listener.clock.seconds() - began > ITERATION_SECONDS:
                 await deferLater(listener.clock, 0)
                 began = listener.clock.seconds()

@@ -28,7 +28,7 @@ class FollowerPages:
     def __init__(self, network: INetwork, clock: IReactorTime) -> None:
         self._network = network
         self._clock = clock
-        self._turns = 0
+        self._rotation = 0
         self._retry_at: dict[str, float] = {}
         self._in_flight = RunningTasks()
         self._is_closed = False
@@ -76,5 +76,5 @@ class FollowerPages:
             for endpoint in leader.endpoints
             if endpoint != leader.server and retry_at.get(endpoint, now) <= now
         ]
-        self._turns += 1
-        return followers[self._turns % len(followers)] if followers else None
+        self._rotation += 1
+        return followers[self._rotation % len(followers)] if followers else None

@@ -56,7 +56,7 @@ from twisted_kv.state_machine.operations import PUT, check_write
 
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
-TURN_TTL_MAX: Final = 10.0
+IDLE_LOCK_TTL_MAX: Final = 10.0
 """An idle worker that dies delays the others for so long, whatever the time to live of the jobs."""
 ANSWER_SECONDS: Final = 0.01
 """The wait for a take ends so long after the timeout of its request, whose error says more."""
@@ -335,9 +335,11 @@ class JobQueue:
     def _key(self, kind: str, name: str) -> str:
         return f"{self._prefix}{kind}/{name}"
 
-    def _make_turn(self, ends_at: float) -> Lock:
+    def _make_idle_lock(self, ends_at: float) -> Lock:
         wait = None if ends_at == inf else self._seconds_until(ends_at)
-        return _IdleLock(self._clerk, self._watch_requests, self._key("turn", ""), min(self._ttl, TURN_TTL_MAX), wait)
+        return _IdleLock(
+            self._clerk, self._watch_requests, self._key("turn", ""), min(self._ttl, IDLE_LOCK_TTL_MAX), wait
+        )
 
     def _seconds_until(self, ends_at: float) -> float:
         return max(0.0, ends_at - self._clock.seconds())
@@ -366,12 +368,12 @@ class JobQueue:
                     return found
                 if not self._seconds_until(ends_at):
                     return None
-                turn = self._make_turn(ends_at)
-                await turn.acquire()
+                idle_lock = self._make_idle_lock(ends_at)
+                await idle_lock.acquire()
                 # The release is not awaited: a cancellation of that wait would lose an attempt of the job.
-                return await ensureDeferred(self._wait_for_job(turn, ends_at)).addBoth(_release, turn)
+                return await ensureDeferred(self._wait_for_job(idle_lock, ends_at)).addBoth(_release, idle_lock)
             except LockHeld:
-                continue  # the worker that has the turn may be dead
+                continue  # the worker that has the idle lock may be dead
             except Closed:
                 raise
             except (LeaseLost, OutcomeUnknown, Overloaded, Unavailable) as error:
@@ -384,14 +386,14 @@ class JobQueue:
     def _no_answer(self) -> Unavailable:
         return Unavailable(f"no answer to the request for a job of {self._name!r}: try again")
 
-    async def _wait_for_job(self, turn: Lock, ends_at: float) -> Job | None:
+    async def _wait_for_job(self, idle_lock: Lock, ends_at: float) -> Job | None:
         while isinstance(found := await self._take(), NoJob):
             if not (seconds := self._seconds_until(ends_at)):
                 return None
             if found.is_locked:  # a transaction that is aborted changes no key
                 await self._router.pause(REPEAT_SECONDS)
                 continue
-            changed = ensureDeferred(self._wait_for_change(turn, found.revision))
+            changed = ensureDeferred(self._wait_for_change(idle_lock, found.revision))
             with suppress(TimeoutError):
                 await (changed if seconds == inf else changed.addTimeout(seconds, self._clock))
         return found
@@ -457,10 +459,10 @@ class JobQueue:
             lease.forget()
         return taken
 
-    async def _wait_for_change(self, turn: Lock, revision: int) -> None:
+    async def _wait_for_change(self, idle_lock: Lock, revision: int) -> None:
         """Wait until a job is added, or a worker has ended."""
         own = self._key("turn", "")
-        watch = await turn._watch(self._prefix, revision)
+        watch = await idle_lock._watch(self._prefix, revision)
         try:
             async for change in watch:
                 if not change.key.startswith(own):
@@ -508,8 +510,8 @@ class JobQueue:
         return FinishedJob("absent" if may_be_removed and await self._clerk.entry(claim.value_key) is None else "lost")
 
 
-def _release(result: Any, turn: Lock) -> Any:
-    turn.release()
+def _release(result: Any, idle_lock: Lock) -> Any:
+    idle_lock.release()
     return result
 
 

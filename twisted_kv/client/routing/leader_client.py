@@ -451,17 +451,17 @@ def refers_to(answer: Any, gid: int) -> bool:
     >>> refers_to(Outcomes(1, (WrongGroup(5, 7),)), 7), refers_to(WrongGroup(5, 8), 7)
     (True, False)
     """
-    turned_away = _turned_away(answer)
-    return len(turned_away) > 0 and all(each.gid == gid for each in turned_away)
+    misrouted = _misrouted(answer)
+    return len(misrouted) > 0 and all(each.gid == gid for each in misrouted)
 
 
 def is_unconfigured(answer: Any) -> bool:
     """Return whether a server has executed nothing, because its group has no configuration."""
-    turned_away = _turned_away(answer)
-    return len(turned_away) > 0 and all(each.num == 0 for each in turned_away)
+    misrouted = _misrouted(answer)
+    return len(misrouted) > 0 and all(each.num == 0 for each in misrouted)
 
 
-def _turned_away(answer: Any) -> Sequence[WrongGroup]:
+def _misrouted(answer: Any) -> Sequence[WrongGroup]:
     """Return the outcomes of an answer if all are WrongGroup, else none."""
     outcomes: Sequence[Any] = answer.outcomes if type(answer) is Outcomes else (answer,)
     for each in outcomes:

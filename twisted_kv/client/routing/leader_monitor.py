@@ -132,7 +132,7 @@ class LeaderMonitor:
         self._random = random
         self._network = network
         self._connections = connections_of(network)
-        self._standby_turns = 0
+        self._standby_rotation = 0
         self._answer_due = answer_due
         self._bytes_in_flight = bytes_in_flight
         self._on_route = on_route
@@ -218,8 +218,8 @@ class LeaderMonitor:
         route = self.route
         if route is not None and self.is_confirmed and len(self.servers) > 1:
             followers = [each.endpoint for each in self.servers if each is not route.server]
-            self._standby_turns += 1
-            self._connections.keep_open(followers[self._standby_turns % len(followers)])
+            self._standby_rotation += 1
+            self._connections.keep_open(followers[self._standby_rotation % len(followers)])
 
     # Events of requests.
 

@@ -159,16 +159,16 @@ class ControllerHandlers(Handlers):
 
     def _forward(self, answer: bytes, verb: str, body: bytes) -> bytes | Deferred[bytes]:
         """Replace the answer NotLeading by that of the leader."""
-        turned = ANSWERS.decode(answer)
+        refusal = ANSWERS.decode(answer)
         # While another epoch begins, the last leader may belong to the controllers no more.
-        if not isinstance(turned, NotLeading) or turned.leader == self._node or turned.leader not in self._peers:
+        if not isinstance(refusal, NotLeading) or refusal.leader == self._node or refusal.leader not in self._peers:
             return answer
-        asked = self._network.call(self._peers[turned.leader], FORWARDED + verb, body, LEADER_SECONDS)
+        asked = self._network.call(self._peers[refusal.leader], FORWARDED + verb, body, LEADER_SECONDS)
         # A frozen leader would never answer. The client cannot notice that, since this controller is responsive.
-        replaced = self._long_polls.wait_until(partial(self._is_replaced, turned.leader), 2 * LEADER_SECONDS)
-        replaced.addCallbacks(lambda _: asked.cancel() if self._is_replaced(turned.leader) else None, lambda _: None)
+        replaced = self._long_polls.wait_until(partial(self._is_replaced, refusal.leader), 2 * LEADER_SECONDS)
+        replaced.addCallbacks(lambda _: asked.cancel() if self._is_replaced(refusal.leader) else None, lambda _: None)
         asked.addBoth(_cancel_other, replaced)
-        return asked.addCallbacks(self._on_forwarded, self._on_forward_failed, (answer,), errbackArgs=(answer, turned))
+        return asked.addCallbacks(self._on_forwarded, self._on_forward_failed, (answer,), errbackArgs=(answer, refusal))
 
     def _is_replaced(self, leader: int) -> bool:
         replica = self._replica()
@@ -181,11 +181,11 @@ class ControllerHandlers(Handlers):
                 return answer
         return forwarded
 
-    def _on_forward_failed(self, failure: Failure, answer: bytes, turned: NotLeading) -> bytes:
+    def _on_forward_failed(self, failure: Failure, answer: bytes, refusal: NotLeading) -> bytes:
         if failure.check(NotSent):
             return answer
         failure.trap(LostAnswer, CancelledError)
-        return ANSWERS.encode(Unsettled(self._node, turned.leader))
+        return ANSWERS.encode(Unsettled(self._node, refusal.leader))
 
     def enroll(self, command: OpenAdminSession) -> Deferred[Any]:
         """Handle CTL_ENROLL."""

@@ -156,7 +156,7 @@ class GroupHandlers(GroupWrites):
             self._stats.shard_bytes_sent += len(answer)
         return answer
 
-    def _in_turn(self, read: Callable[[], Deferred[Any]]) -> Deferred[Any]:
+    def _schedule_read(self, read: Callable[[], Deferred[Any]]) -> Deferred[Any]:
         """Execute a read when it is its caller's turn."""
         caller = CALLER.get()
         if caller is None:
@@ -183,7 +183,7 @@ class GroupHandlers(GroupWrites):
         outcomes = replica.read_at_once(query) if replica is not None and len(body) <= CHECKED_AT_ONCE_BYTES else None
         if outcomes is not None:
             return self._answer(self._outcomes(outcomes))
-        return self._in_turn(partial(self._read_keys, query))
+        return self._schedule_read(partial(self._read_keys, query))
 
     def _permissions_of(self, caller: str) -> Outcomes:
         writable = self._machine.users.prefixes_to_write(caller)
@@ -288,7 +288,7 @@ class GroupHandlers(GroupWrites):
 
     def _read_page(self, query: ScanQuery, answer: Callable[[Any], Any]) -> Deferred[Any]:
         if not self._machine.uses_held(query):
-            return self._in_turn(partial(self._read, query, answer))
+            return self._schedule_read(partial(self._read, query, answer))
         if isinstance(query, ReadRange):
             return self._answer(RangePage((), (), 0, None, query.shards, () if query.others else None, is_locked=True))
         return self._answer(LOCKED)
@@ -326,7 +326,10 @@ class GroupHandlers(GroupWrites):
         frozen = False
         while True:
             conflicts = partial(self._machine.uses_held, query)
-            answer, replica = await self._in_turn(partial(self._run, self._export(query), conflicts)), self._replica()
+            answer, replica = (
+                await self._schedule_read(partial(self._run, self._export(query), conflicts)),
+                self._replica(),
+            )
             if replica is None or not isinstance(answer, PullAnswer):
                 return answer
             if query.taker in self._asked_at:

@@ -275,8 +275,8 @@ class GroupWrites(Handlers):
         in the lane of keys if it turns out to have many, or while such work holds its shard.
         """
         (operation,), spanning = write.command.operations, self._machine.spanning
-        if (turned_away := self._machine.wrong_group_outcomes(write.command)) is not None:
-            return self._outcomes(turned_away)
+        if (misrouted := self._machine.wrong_group_outcomes(write.command)) is not None:
+            return self._outcomes(misrouted)
         id_ = self._id_of(operation)
         if spanning.has_begun(id_, write.command.caller):
             return await self._check_steps(write._replace(end_permit=lambda: None, is_large_value=False), proceed)
@@ -360,9 +360,9 @@ class GroupWrites(Handlers):
     def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
         """Log the operations that can be executed now. The others get LOCKED, and come again in a long poll."""
         command, body, extents, caller, _, _, end_permit, _ = write
-        turned_away = self._machine.wrong_group_outcomes(command)
-        if turned_away is not None:
-            return self._answer(self._outcomes(turned_away))
+        misrouted = self._machine.wrong_group_outcomes(command)
+        if misrouted is not None:
+            return self._answer(self._outcomes(misrouted))
         turns, keys = self._turns, sum([extent.keys for extent in extents.values()]) if extents else 0
         if turns is not None and turns.reserved:
             calls = calls or [turns.mark(call_of_write(operation)) for operation in command.operations]
@@ -379,8 +379,8 @@ class GroupWrites(Handlers):
         if len(passing) < len(command.operations):
             operations = tuple([command.operations[place] for place in passing])
             command = Write(operations, command.caller, command.cluster)
-            if (turned_away := self._machine.wrong_group_outcomes(command)) is not None:
-                return self._answer(answer(turned_away))
+            if (misrouted := self._machine.wrong_group_outcomes(command)) is not None:
+                return self._answer(answer(misrouted))
             body = GROUP_COMMANDS.encode(command)
         return self._submit(body, answer, None, caller, keys)
 

@@ -176,8 +176,8 @@ class Proposals:
             return ensureDeferred(self._submit_fragments(proposal))
         if proposal.has_waited and self._is_group:
             write = GROUP_COMMANDS.decode(proposal.command)
-            if isinstance(write, Write) and (turned_away := self._machine.wrong_group_outcomes(write)) is not None:
-                return succeed(turned_away)
+            if isinstance(write, Write) and (misrouted := self._machine.wrong_group_outcomes(write)) is not None:
+                return succeed(misrouted)
         if proposal.hold is not None:
             return self._append_held(proposal.command, proposal.hold)
         return self._append(proposal.command)

@@ -121,9 +121,9 @@ class MemberRequests(Handlers):
         if isinstance(following, Refused):
             return following
         if len(following.voters) < len(members.voters) and (
-            turned := await self._check_removal(replica, request.node, following)
+            refusal := await self._check_removal(replica, request.node, following)
         ):
-            return turned
+            return refusal
         if following is not members:
             answer = await self._submit(GROUP_COMMANDS.encode(SetMembers(following)), unchanged)
             if answer == Done(False):
