@@ -97,7 +97,7 @@ def first_out_of_order(named, calls):
     ("section", "operation", "essential"),
     [
         ("A put", Store.put, ("handle_append", "LogStore.save")),
-        ("A retry", Store.retry, ("GroupWrites.check_write", "Sessions.recall")),
+        ("A retry", Store.retry, ("GroupWrites.admit_write", "Sessions.recall")),
         ("A get", Store.get, ("handle_heartbeat", "ClientRequests.read")),
         ("A shard move", Store.move, ("ShardMoves.freeze", "ShardMoves.install")),
     ],

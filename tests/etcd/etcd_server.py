@@ -77,7 +77,7 @@ class OneGroup:
 
     # As a replica.
 
-    def check_write(self, size: int) -> None:
+    def throttle_write(self, size: int) -> None:
         pass
 
     def submit(self, command: bytes, caller: Any = None, hold: Any = None, keys: int = 0) -> Deferred[Any]:

@@ -40,7 +40,7 @@ class FakeLeader(WorksAtOnce):
     def read(self, query):
         return self.all_applied
 
-    def check_write(self, size):
+    def throttle_write(self, size):
         pass
 
     def submit(self, command, caller=None):

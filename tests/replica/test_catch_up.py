@@ -45,7 +45,7 @@ class Leader:
     def write(self, size):
         """Return whether it was accepted."""
         try:
-            self.catch_up.check_write(size)
+            self.catch_up.throttle_write(size)
         except Overloaded:
             return False
         self.index += 1

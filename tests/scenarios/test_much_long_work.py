@@ -497,7 +497,7 @@ def test_a_group_that_slows_down_writes_begins_no_long_part_of_another_home(stor
     replica = store.cluster._open_cluster.replica(store.cluster.leader(store.gid))
     steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
     with monkeypatch.context() as patch:
-        patch.setattr(replica, "check_write", refuse)
+        patch.setattr(replica, "throttle_write", refuse)
         call = store.cluster.start(store.clerk.transact((), steps))
         assert not store.cluster._pass_until(lambda: store.machine().spanning.has_locks, 1)
     store.run(call)

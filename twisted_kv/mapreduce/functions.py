@@ -18,7 +18,7 @@ from distributed.protocol.serialize import deserialize_bytes, serialize_bytes
 from msgspec import msgpack
 
 from twisted_kv.errors import KVError
-from twisted_kv.state_machine.operations import PUT, check_key, check_write
+from twisted_kv.state_machine.operations import PUT, check_key, validate_write
 from twisted_kv.state_machine.rows import Value
 
 Map = Callable[[str, Any], Iterable[tuple[str, Any]]]
@@ -108,7 +108,7 @@ class Functions:
             value = result if isinstance(result, str | bytes) else _JSON.encode(result)
         except (TypeError, ValueError) as error:
             raise _Invalid(f"it returned {reprlib.repr(result)}, which is not text, bytes or JSON: {error}") from None
-        refused = check_write(PUT, self._into, value, self._value_bytes_max)
+        refused = validate_write(PUT, self._into, value, self._value_bytes_max)
         if refused is not None:
             raise _Invalid(f"its result cannot be stored: {refused.text}")
         # Subclasses, such as enumerations, cannot be encoded.

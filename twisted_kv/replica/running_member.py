@@ -108,8 +108,8 @@ class RunningMember:
             self._expiry_clock = ExpiryClock(replica, self._group, parts.clock)
             self._background.append(self._expiry_clock)
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
-            pressure = DiskPressure(parts, self._group, self.checkpoints, replica.check_write)
-            replica.check_write = pressure.check_write
+            pressure = DiskPressure(parts, self._group, self.checkpoints, replica.throttle_write)
+            replica.throttle_write = pressure.throttle_write
             self._background.append(pressure)
         self._raiser: LevelRaiser | None = None
         if parts.raises_level:

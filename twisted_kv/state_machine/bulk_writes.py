@@ -16,7 +16,7 @@ from twisted_kv.constants import MIB
 from twisted_kv.state_machine.commands import Operation, Refused
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
-from twisted_kv.state_machine.operations import DELETE, PUT, check_write
+from twisted_kv.state_machine.operations import DELETE, PUT, validate_write
 
 BULK_KEYS_MAX: Final = 1000
 BULK_BYTES_MAX: Final = 2 * MIB
@@ -47,7 +47,7 @@ def check_bulk_write(operation: Operation, value_bytes_max: int, shards: int) ->
     if bulk.ttls_ms and len(bulk.ttls_ms) != len(bulk.values):
         return Refused("BadRequest", "a write of many keys has a time to live for each key, or for none")
     for key, value in bulk.values.items():
-        if refused := check_write(DELETE if value is None else PUT, key, value, value_bytes_max):
+        if refused := validate_write(DELETE if value is None else PUT, key, value, value_bytes_max):
             return refused
     if shards and len({*shards_of([operation.key, *bulk.values], shards)}) > 1:
         return Refused("BadRequest", "the keys of a write of many keys must be in one shard")

@@ -105,8 +105,8 @@ class Rules(NamedTuple):
     """What the servers have to know of an operation.
 
     Attributes:
-        execute: function of the old value (None: no key), an argument that ``check_write`` accepts, and the cluster's
-            limit of the value size in bytes.
+        execute: function of the old value (None: no key), an argument that ``validate_write`` accepts, and the
+            cluster's limit of the value size in bytes.
         argument: what it takes besides the key.
         reveals: what its result contains of the value before it. "value" and "computed" need the right to read; a
             "value" can be large, so it counts for the limit of stored results.
@@ -226,10 +226,10 @@ def check_operation(operation: Any, value_bytes_max: int) -> Refused | None:
     Args:
         operation: an ``Operation`` whose fields may have any type, since it comes from the network.
     """
-    return check_write(operation.verb, operation.key, operation.value, value_bytes_max) or check_numbers(operation)
+    return validate_write(operation.verb, operation.key, operation.value, value_bytes_max) or check_numbers(operation)
 
 
-def check_write(verb: str, key: object, value: object, value_bytes_max: int) -> Refused | None:
+def validate_write(verb: str, key: object, value: object, value_bytes_max: int) -> Refused | None:
     """Return why verb, key or value of a write are invalid, or None."""
     rules = RULES.get(verb)
     if rules is None:

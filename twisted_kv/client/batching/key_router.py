@@ -50,7 +50,7 @@ from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange, Refus
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
-from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key, check_write
+from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key, validate_write
 from twisted_kv.state_machine.shard_routes import Address, address_of, next_addresses, sources_to_ask
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_SCAN, Rejected
@@ -274,7 +274,7 @@ class KeyRouter:
     def _check(self, verb: str, key: Any, value: Any) -> Refused | None:
         if verb in TRANSACTION_VERBS or verb in (CHANGE_LEASE, CHANGE_JOB, WRITE_BULK):  # checked when it was encoded
             return None
-        return check_key(key) if verb in READ_VERBS else check_write(verb, key, value, self.value_bytes_max)
+        return check_key(key) if verb in READ_VERBS else validate_write(verb, key, value, self.value_bytes_max)
 
     async def fetch_configuration(self, deadline: float) -> Configuration:
         """Return the newest configuration, from the controllers."""

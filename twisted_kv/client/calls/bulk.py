@@ -49,7 +49,7 @@ from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.operations import DELETE, PUT, check_key, check_write
+from twisted_kv.state_machine.operations import DELETE, PUT, check_key, validate_write
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.state_machine.transactions import steps_max
@@ -327,7 +327,7 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         if checked:
             await router.pause(0)
         for key, value in some.items():
-            if refused := check_write(verb, key, value, limit):
+            if refused := validate_write(verb, key, value, limit):
                 named = f" (the key is {quote(key)})" if check_key(key) is None else ""
                 raise by_name(refused.error, refused.text + named)
         if not {*map(type, some), *map(type, some.values())} <= {str, bytes, type(None)}:

@@ -52,7 +52,7 @@ from twisted_kv.errors import (
 )
 from twisted_kv.state_machine.keys.job_names import JobCounts, id_of
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakeJob, TakenJob
-from twisted_kv.state_machine.operations import PUT, check_write
+from twisted_kv.state_machine.operations import PUT, validate_write
 
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
@@ -131,7 +131,7 @@ class Job:
         except KVError as refusal:
             return fail(refusal)
         value_bytes_max = self._queue._router.value_bytes_max
-        if value is not None and (refused := check_write(PUT, self.claim.value_key, value, value_bytes_max)):
+        if value is not None and (refused := validate_write(PUT, self.claim.value_key, value, value_bytes_max)):
             return fail(by_name(refused.error, refused.text))
         self._is_settled = True
         if self.value is not None and self.attempt >= self._queue._attempts_max:
@@ -351,7 +351,7 @@ class JobQueue:
         return StoredJobs(self._clerk, self._prefix, timeout)
 
     async def _put(self, job: Enqueue, timeout: float | None) -> str:
-        if (refused := check_write(PUT, self._prefix, job.value, VALUE_BYTES_CEILING)) is not None:
+        if (refused := validate_write(PUT, self._prefix, job.value, VALUE_BYTES_CEILING)) is not None:
             raise by_name(refused.error, refused.text)
         deadline = self._router.deadline_after(timeout)
         name, steps = (await self._clerk._prepare_jobs([job], deadline)).add(job)

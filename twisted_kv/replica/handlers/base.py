@@ -84,7 +84,7 @@ class IRequestReplica(Protocol):
     def status(self) -> CoreStatus: ...
 
     @property
-    def check_write(self) -> Callable[[int], None]: ...
+    def throttle_write(self) -> Callable[[int], None]: ...
 
     def submit(
         self, command: bytes, caller: Caller | None = None, hold: Hold | None = None, keys: int = 0
@@ -263,7 +263,7 @@ class Handlers:
         """Check long work before it begins, since its pieces are not refused any more."""
         try:
             if (replica := self._replica()) is not None:
-                replica.check_write(size)
+                replica.throttle_write(size)
         except Overloaded:
             return self._answer(self._on_overloaded(Failure()))
         return None

@@ -167,9 +167,9 @@ class GroupWrites(Handlers):
     def write(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WRITE: the body becomes the log command."""
         command = decode_write(body)
-        return self.check_write(command, body, self.submit_write)
+        return self.admit_write(command, body, self.submit_write)
 
-    def check_write(
+    def admit_write(
         self, command: Write, body: bytes, proceed: Proceed, patience: Patience | None = None
     ) -> Deferred[Any]:
         """Refuse a batch of writes that must not be logged; otherwise proceed.

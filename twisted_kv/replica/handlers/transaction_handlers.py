@@ -129,7 +129,7 @@ class TransactionHandlers(Handlers):
         seconds_left = request.seconds_left or (2 * seconds if seconds < LOCK_POLL_SECONDS else inf)
         patience = Patience(now + seconds, now + (request.seconds_left or inf))  # a guess must not refuse a call
         queue_write = partial(self._queue_write, patience, now + seconds_left)
-        return self._keys.check_write(write, GROUP_COMMANDS.encode(write), queue_write, patience)
+        return self._keys.admit_write(write, GROUP_COMMANDS.encode(write), queue_write, patience)
 
     def _queue_scan(self, scan: ScanQuery, until: float, has_permit: bool) -> Deferred[Any]:
         call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))

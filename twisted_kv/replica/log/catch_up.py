@@ -154,7 +154,7 @@ class CatchUp:
         self._update(self._peers() if self._transfers or self._behind_since else ())
         return min([transfer.index for transfer in self._transfers.values()], default=inf)
 
-    def check_write(self, size: int) -> None:
+    def throttle_write(self, size: int) -> None:
         """Count a command of this size; raise Overloaded if it must not be appended now."""
         if not self._transfers:
             return

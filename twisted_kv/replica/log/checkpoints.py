@@ -98,7 +98,7 @@ class Checkpoints:
         self._written_seconds = 0.0
         self._installer = SnapshotInstaller(parts, replica, self._on_installed, self._abort)
         self.catch_up = CatchUp(parts, lambda: replica.status().peers)
-        replica.check_write = self.catch_up.check_write
+        replica.throttle_write = self.catch_up.throttle_write
 
     @property
     def busy(self) -> bool:

@@ -63,7 +63,7 @@ class DiskPressure(Periodic):
         # Small and large writes are limited separately, so that locks do not wait for bulk data.
         self._free_at = {False: 0.0, True: 0.0}
 
-    def check_write(self, size: int) -> None:
+    def throttle_write(self, size: int) -> None:
         """Raise Overloaded if the leader must not log a client's write of this size yet."""
         self._check_other(size)
         if size > SMALL_BYTES:

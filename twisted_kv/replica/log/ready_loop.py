@@ -82,7 +82,7 @@ class Replica:
 
     Attributes:
         members: of its group; the listener keeps them up to date.
-        check_write: gets the size of each write, and may raise Overloaded. Work in pieces calls it before it begins.
+        throttle_write: gets the size of each write, and may raise Overloaded. Work in pieces calls it before it begins.
         is_replacing_state: whether a snapshot is replacing the state, which belongs to no index meanwhile.
     """
 
@@ -90,7 +90,7 @@ class Replica:
         self, parts: MemberParts, core: IConsensus, messenger: IMessenger, applied: int, listener: IReplicaListener
     ) -> None:
         self.members = Members()
-        self.check_write: Callable[[int], None] = lambda size: None
+        self.throttle_write: Callable[[int], None] = lambda size: None
         self.is_replacing_state = False
         self._log_fields = parts.log_fields
         self._stats = parts.stats
@@ -241,7 +241,7 @@ class Replica:
         if not self.is_leader:
             raise NotLeader(self._standing.leader)
         if caller is not None and caller is not BEGUN_WORK:
-            self.check_write(len(command))
+            self.throttle_write(len(command))
         return self._proposals.submit(command, caller, hold, keys)
 
     def _propose(self, command: bytes) -> Ticket:

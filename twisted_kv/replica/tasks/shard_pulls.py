@@ -236,7 +236,7 @@ class ShardPulls:
         """Append a chunk to the log; return whether it was the next one of the state."""
         facts = (answer.runs, answer.cursor, answer.caught_up, answer.last, answer.total_bytes)
         install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts, rescue))
-        self._replica.check_write(len(install))
+        self._replica.throttle_write(len(install))
         reply = await self._replica.submit(install, BEGUN_WORK)
         self._count_chunk((task.shard, task.num), len(install), answer.last)
         return bool(reply == Done(True))

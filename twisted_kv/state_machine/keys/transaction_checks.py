@@ -28,7 +28,7 @@ from twisted_kv.state_machine.operations import (
     check_key,
     check_numbers,
     check_operation,
-    check_write,
+    validate_write,
 )
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
@@ -244,7 +244,7 @@ def _check_step(step: Step, value_bytes_max: int) -> Refused | None:
             return Refused("BadRequest", "only keys of a range that is read can be ordered by their age")
     if step.verb in READ_VERBS:
         return check_key(step.key)
-    return check_write(step.verb, step.key, step.data if step.text is None else step.text, value_bytes_max)
+    return validate_write(step.verb, step.key, step.data if step.text is None else step.text, value_bytes_max)
 
 
 def _check_end(part: Condition | Step) -> Refused | None:
