@@ -1,7 +1,7 @@
 """Load beyond the highest throughput: ``python -m benchmarks.loads.flood TASK``.
 
 It puts in a closed loop of some callers or at a fixed rate. It prints ``begin`` and ``end`` of the measurement, and
-finally an OverloadResult as JSON. Refused calls are not repeated.
+finally an OverloadResult as JSON. A refused call is not repeated.
 """
 
 from __future__ import annotations

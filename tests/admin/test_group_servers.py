@@ -13,7 +13,7 @@ from twisted_kv.admin.group_servers import open_group
 from twisted_kv.admin.member_admin import RETRY_SECONDS
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest, KVError, NoSuchGroup, Reason
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.members import ServerChange, encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, KV_CONTROLLERS, PresentControllers
@@ -24,7 +24,7 @@ MEMBERS = formed_members({1: "a", 2: "b", 3: "c"}, {1: "e1", 2: "e2", 3: "e3"})
 class Clerk:
     """Knows the owner of group 7, and the endpoint of a controller; records requests to the leader."""
 
-    def __init__(self, *refusals: Refused) -> None:
+    def __init__(self, *refusals: ErrorOutcome) -> None:
         self.asked: list[Any] = []
         self.refusals = list(refusals)
         """The first answers to the request to add a server."""
@@ -77,21 +77,21 @@ def test_impossible_changes_do_not_begin(change: ServerChange, error: type[KVErr
     assert "add" not in [each[1] for each in clerk.asked]
 
 
-SILENT = Refused("Unavailable", "e2 does not answer")
-IN_USE = Refused("BadRequest", f"e2 {Reason.ADDRESS_IN_USE.value}")
+SILENT = ErrorOutcome("Unavailable", "e2 does not answer")
+IN_USE = ErrorOutcome("BadRequest", f"e2 {Reason.ADDRESS_IN_USE.value}")
 
 
 @pytest.mark.parametrize(
     ("refusals", "requests"),
     [
         ([SILENT] * 20, {"add"}),
-        ([Refused("BadRequest", "e2 is node 5, not 4")], {"add"}),
+        ([ErrorOutcome("BadRequest", "e2 is node 5, not 4")], {"add"}),
         ([SILENT, IN_USE], {"add", "remove"}),
     ],
     ids=["none", "another one", "the new one"],
 )
 def test_a_server_is_removed_first_only_if_the_new_one_answers_at_its_address(
-    refusals: list[Refused], requests: set[str]
+    refusals: list[ErrorOutcome], requests: set[str]
 ) -> None:
     """Else the group would be left with fewer servers."""
     clerk = Clerk(*refusals)

@@ -17,7 +17,7 @@ from twisted_kv.admin.member_admin import (
     MemberAdmin,
 )
 from twisted_kv.errors import BadRequest, Unavailable
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.members import encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS
 
@@ -46,7 +46,7 @@ class Leader:
         self.endpoints = endpoints
         if self.refused.get(request.action, 0):
             self.refused[request.action] -= 1
-            return succeed(Refused(self.error, self.text or f"{self.refused[request.action]} entries behind"))
+            return succeed(ErrorOutcome(self.error, self.text or f"{self.refused[request.action]} entries behind"))
         return succeed(Done(encode_report(MEMBERS)))
 
 

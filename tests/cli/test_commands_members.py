@@ -9,7 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from tests.cli.fake_command_line import CommandLine
 from twisted_kv.cli.commands import members
 from twisted_kv.client.controller_clerk import Owner
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.members import (
     GroupMember,
@@ -40,7 +40,7 @@ class Group:
         self.requests.append(request)
         present = self.members.find(request.node)
         if request.action == "add" and request.endpoint in [voter.endpoint for voter in self.members.voters]:
-            return succeed(Refused("BadRequest", "this is the address of another member"))
+            return succeed(ErrorOutcome("BadRequest", "this is the address of another member"))
         if request.action == "add" and present is None:
             self.members = self.members.with_learner(GroupMember(request.node, "new", request.endpoint))
         elif request.action == "promote" and request.node not in self.members.incarnations:

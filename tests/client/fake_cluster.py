@@ -27,10 +27,10 @@ from twisted_kv.state_machine.commands import (
     READS,
     SCANS,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
-    Refused,
     Scanned,
     Write,
     WrongGroup,
@@ -60,12 +60,12 @@ from twisted_kv.transport.protocol import (
     KV_WRITE,
     WHO,
     Busy,
+    ErrorAnswer,
     Iam,
     NotLeading,
     Outcomes,
     PresentControllers,
     ReachableLeader,
-    Rejected,
     Unsettled,
     WrongCluster,
 )
@@ -170,7 +170,7 @@ class FakeCluster:
         if verb == CTL_QUERY:
             num = CONFIGURATION_QUERIES.decode(body).num
             if num < -1:
-                return ANSWERS.encode(Refused("NoSuchShard", "out of range"))
+                return ANSWERS.encode(ErrorOutcome("NoSuchShard", "out of range"))
             configuration = self.configurations[num] if num < len(self.configurations) else self.newest
             return ANSWERS.encode(ConfigurationAnswer(self.name, configuration, ""))
         command = CONTROLLER_COMMANDS.decode(body)
@@ -189,7 +189,7 @@ class FakeCluster:
     def _change(self, change: Any) -> Any:
         self.changes.append(change)
         if isinstance(change, Join) and any(gid < 1 for gid, _ in change.groups):
-            return Refused("BadRequest", "a gid is at least 1")
+            return ErrorOutcome("BadRequest", "a gid is at least 1")
         self.configurations.append(self.assigned(self.newest.num + 1, tuple(self.groups), len(self.newest.shards)))
         return Configured(self.newest)
 
@@ -504,7 +504,7 @@ def elected(cluster: FakeCluster, endpoint: str, verb: str, body: bytes) -> Any:
 
 
 def rejected(cluster: FakeCluster, endpoint: str, verb: str, body: bytes) -> Any:
-    return ANSWERS.encode(Rejected(1, "BadRequest", "bad"))
+    return ANSWERS.encode(ErrorAnswer(1, "BadRequest", "bad"))
 
 
 def nonsense(cluster: FakeCluster, endpoint: str, verb: str, body: bytes) -> Any:

@@ -205,7 +205,7 @@ def limit_rate(cluster: FakeCluster) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 4])
 def test_overload_keeps_throughput_and_refuses_the_other_calls_at_once(cluster: FakeCluster, clerk: Clerk, times):
-    """Refused calls get Overloaded with retry_after instead of a timeout."""
+    """Calls that are shed get Overloaded with retry_after instead of a timeout."""
     limit_rate(cluster)
     done, failures, most = [], [], 0
     for _ in range(round(8 / TURN)):

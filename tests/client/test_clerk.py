@@ -37,8 +37,8 @@ from twisted_kv.transport.protocol import (
     KV_READ,
     KV_WRITE,
     Busy,
+    ErrorAnswer,
     Outcomes,
-    Rejected,
     WrongCluster,
 )
 
@@ -283,7 +283,7 @@ def test_a_rejected_call_does_not_fail_the_others_of_its_batch(cluster: FakeClus
 
     def reject_key(cluster, endpoint, verb, body):
         if any(operation.value == "bad" for operation in GROUP_COMMANDS.decode(body).operations):
-            return ANSWERS.encode(Rejected(1, "ValueTooLarge", "too large here"))
+            return ANSWERS.encode(ErrorAnswer(1, "ValueTooLarge", "too large here"))
         return fake.fine(cluster, endpoint, verb, body)
 
     cluster.faults = [reject_key] * 50
@@ -490,7 +490,7 @@ def test_without_a_controller_a_write_is_unavailable(cluster: FakeCluster):
 
 
 def test_a_rejection_by_the_controllers_fails_the_call_at_once(cluster: FakeCluster):
-    cluster.faults = [fake.answering(Rejected(1, "NotAuthorized", "no"))]
+    cluster.faults = [fake.answering(ErrorAnswer(1, "NotAuthorized", "no"))]
     with pytest.raises(KVError, match="no"):
         cluster.result(cluster.clerk().put("k", "v"), seconds=1)
 
@@ -702,7 +702,7 @@ def test_a_failed_call_can_cancel_others_that_fail_with_it(cluster: FakeCluster,
 
     def denied(cluster: FakeCluster, endpoint, asked, body):
         if asked == verb:
-            return ANSWERS.encode(Rejected(1, "NotAuthorized", "no"))
+            return ANSWERS.encode(ErrorAnswer(1, "NotAuthorized", "no"))
         return fake.fine(cluster, endpoint, asked, body)
 
     cluster.nemesis = lambda: denied

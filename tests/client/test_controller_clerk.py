@@ -19,7 +19,7 @@ from twisted_kv.errors import (
     WrongType,
 )
 from twisted_kv.interfaces import CallNotAuthorized, NotSent
-from twisted_kv.state_machine.commands import Expired, Refused
+from twisted_kv.state_machine.commands import ErrorOutcome, Expired
 from twisted_kv.state_machine.controller_commands import Join, Leave, Move, Readdress
 from twisted_kv.transport.protocol import CTL_CHANGE, CTL_ENROLL, Iam
 
@@ -120,10 +120,10 @@ def test_a_refusal_that_servers_do_not_store_leaves_earlier_attempts_open(
     cluster: FakeCluster, clerk: ControllerClerk, error
 ):
     """Hazard 40: the first attempt may still be in a log."""
-    cluster.faults = [fake.silent, fake.answering(Refused(error, "not now"))]
+    cluster.faults = [fake.silent, fake.answering(ErrorOutcome(error, "not now"))]
     with pytest.raises(OutcomeUnknown):
         cluster.result(clerk.move(1, 1))
-    cluster.faults = [fake.answering(Refused(error, "not now"))]
+    cluster.faults = [fake.answering(ErrorOutcome(error, "not now"))]
     with pytest.raises((Overloaded, Unavailable)):
         cluster.result(clerk.move(1, 1))
 

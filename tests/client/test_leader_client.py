@@ -27,10 +27,10 @@ from twisted_kv.transport.protocol import (
     KV_WATCH,
     RELAY,
     Busy,
+    ErrorAnswer,
     NotLeading,
     Outcomes,
     ReachableLeader,
-    Rejected,
     Unsettled,
     WrongCluster,
     WrongServer,
@@ -254,7 +254,7 @@ def test_requests_are_retried_until_a_server_executes_them(cluster: FakeCluster,
         (Unsettled(1, 0), OutcomeUnknown),
         (Busy(1, 0.1), Unavailable),
         (Busy(1, 0.1, leads=True), Overloaded),
-        (Rejected(1, "NotAuthorized", "no"), NotAuthorized),
+        (ErrorAnswer(1, "NotAuthorized", "no"), NotAuthorized),
     ],
 )
 def test_errors_at_the_deadline(cluster: FakeCluster, client: LeaderClient, answer, error):
@@ -268,7 +268,7 @@ def test_errors_at_the_deadline(cluster: FakeCluster, client: LeaderClient, answ
 def test_a_rejection_after_an_attempt_without_an_answer_leaves_the_outcome_unknown(
     cluster: FakeCluster, client: LeaderClient
 ):
-    no = fake.answering(Rejected(1, "NotAuthorized", "no"))
+    no = fake.answering(ErrorAnswer(1, "NotAuthorized", "no"))
     with pytest.raises(OutcomeUnknown):
         request(cluster, client, [fake.dropped, no])
     with pytest.raises(NotAuthorized):
@@ -354,7 +354,7 @@ def test_a_server_of_another_group_is_skipped(cluster: FakeCluster, client: Lead
     attempt(cluster, client)
     assert attempted_endpoints(cluster) == ["g1a", "g1b"]
     answers = [attempt(cluster, client, other_server) for _ in cluster.groups[1].endpoints]
-    assert isinstance(answers[-1], Rejected) and answers[-1].error == "BadRequest"
+    assert isinstance(answers[-1], ErrorAnswer) and answers[-1].error == "BadRequest"
 
 
 def test_new_endpoints_do_not_inherit_the_faults_of_old_ones(cluster: FakeCluster, client: LeaderClient):

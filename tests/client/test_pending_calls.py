@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted_kv.client.batching.load_shedding import QueueEstimator
 from twisted_kv.client.batching.pending_calls import READ, Call, PendingCalls, Session
 from twisted_kv.errors import Closed, NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
-from twisted_kv.state_machine.outcomes import Refused
+from twisted_kv.state_machine.outcomes import ErrorOutcome
 
 
 @pytest.fixture
@@ -113,7 +113,7 @@ def test_the_error_shows_whether_a_call_may_have_been_executed(
 
 def test_a_missing_right_is_reported_with_the_key(calls: PendingCalls):
     call, results = begin(calls)
-    call.refuse(Refused("NotAuthorized", "user bob may not write this key"))
+    call.refuse(ErrorOutcome("NotAuthorized", "user bob may not write this key"))
     assert type(results[0].value) is NotAuthorized
     assert results[0].value.text == "user bob may not write this key (the key is 'k')"
 

@@ -11,7 +11,7 @@ from twisted_kv.client.coordination.shard_changes import UNAVAILABLE_SECONDS, ne
 from twisted_kv.client.routing.failed_attempts import NoAnswer
 from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.state_machine.commands import WATCHES, ChangesPage, ShardPosition
-from twisted_kv.transport.protocol import NotLeading, Rejected
+from twisted_kv.transport.protocol import ErrorAnswer, NotLeading
 
 PAGE = ChangesPage((), (ShardPosition(3, 8),), revisions=(7,))
 MOVED = ChangesPage((), (), missing=(3,))
@@ -65,7 +65,7 @@ def result(asked: Deferred[Any]) -> Any:
 
 
 def test_it_follows_the_shard_to_another_leader_or_group() -> None:
-    upgrading = Rejected(1, "Unavailable", "not every server knows this call")
+    upgrading = ErrorAnswer(1, "Unavailable", "not every server knows this call")
     routes = Routes(NotLeading(1, 2), NoAnswer("lost"), MOVED, upgrading, PAGE)
     assert result(routes.ask()) == PAGE
     assert routes.searches == 2, "a new leader is found without the controllers"
@@ -97,7 +97,7 @@ def test_it_can_be_cancelled() -> None:
 
 
 def test_a_refusal_is_raised() -> None:
-    assert result(Routes(Rejected(1, "NotAuthorized", "no")).ask()).check(NotAuthorized)
+    assert result(Routes(ErrorAnswer(1, "NotAuthorized", "no")).ask()).check(NotAuthorized)
 
 
 def test_it_ends_when_another_cluster_replaces_this_one() -> None:

@@ -21,7 +21,7 @@ from twisted_kv.replica.handlers import watch_handlers
 from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedClerk, SimulatedCluster
-from twisted_kv.transport.protocol import Rejected
+from twisted_kv.transport.protocol import ErrorAnswer
 
 SHARDS = 8
 
@@ -471,14 +471,14 @@ def test_a_refused_watch_says_so_to_everybody_who_waits_for_its_start() -> None:
     canceling.addErrback(lambda _: canceled.cancel())
     canceled.addErrback(failures.append)
     watch.started.addErrback(failures.append)
-    routes.leaders[0].give(Rejected(1, "NotAuthorized", "no"))
+    routes.leaders[0].give(ErrorAnswer(1, "NotAuthorized", "no"))
     watch.started.addErrback(failures.append)
     assert [failure.type for failure in failures] == [CancelledError, NotAuthorized, NotAuthorized]
     watch.next().addErrback(failures.append)
     routes.clock.advance(0)
     for leader in routes.leaders:
         if not leader.waiting.called:
-            leader.give(Rejected(1, "NotAuthorized", "no"))
+            leader.give(ErrorAnswer(1, "NotAuthorized", "no"))
     assert failures[-1].type is NotAuthorized and len(failures) == 4
     watch.close()
 

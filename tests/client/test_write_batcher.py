@@ -99,6 +99,6 @@ def test_a_repeated_request_to_open_returns_the_same_session(cluster: FakeCluste
 def test_a_full_session_is_retried(cluster: FakeCluster):
     """Servers do not store the refusal "Overloaded", so the same ids can still be executed."""
     clerk = warm(cluster)
-    cluster.faults = [fake.answering(Outcomes(1, (fake.Refused("Overloaded", "answers waiting"),)))]
+    cluster.faults = [fake.answering(Outcomes(1, (fake.ErrorOutcome("Overloaded", "answers waiting"),)))]
     cluster.result(clerk.append("k", "+"))
     assert cluster.times_executed("+") == 1

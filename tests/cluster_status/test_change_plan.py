@@ -8,7 +8,7 @@ from tests.support.controller_machine import JOIN_1, JOIN_2, JOIN_3, SHARDS, Con
 from twisted_kv.cluster_status.change_plan import plan_change, plan_lines
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.errors import GroupExists, KVError, NoSuchGroup, NoSuchShard
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import Change, Join, Leave, Move
 
 
@@ -47,7 +47,7 @@ def test_a_plan_matches_what_the_controller_does(before: list[Change], change: C
 def test_a_plan_fails_with_the_error_of_the_controller(change: Change, kind: type[Exception]) -> None:
     controller = Controller(JOIN_1)
     refused = controller.execute(change)
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, ErrorOutcome)
     with pytest.raises(kind) as caught:
         plan_change(controller.newest, change, {})
     assert isinstance(caught.value, KVError) and caught.value.text == refused.text

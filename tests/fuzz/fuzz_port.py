@@ -23,7 +23,7 @@ from twisted_kv.transport.protocol import ANSWERS
 from twisted_kv.transport.wire_errors import from_wire
 
 UNLIMITED = Budget(1 << 30, 1 << 24, 64)
-REFUSALS = frozenset({"Rejected", "Busy", "NotLeading"})
+REFUSALS = frozenset({"ErrorAnswer", "Busy", "NotLeading"})
 READ_VERBS = frozenset({"kv_read", "kv_scan", "ctl_query", "ctl_next", "who", "get", "status", "query"})
 PEER_EVERY = 4
 TERMS_MAX = 1 << 20

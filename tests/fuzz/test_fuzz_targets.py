@@ -102,13 +102,17 @@ def test_bytes_of_a_call_that_stay_counted_are_found(monkeypatch: pytest.MonkeyP
 @pytest.mark.pure
 @pytest.mark.usefixtures("quick")
 def test_a_read_that_writes_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Refused requests must not change the state."""
+    """A refused request must not change the state."""
 
     def rejecting(self: GroupHandlers, text: str, error: str = "BadRequest") -> Any:
         replica = self._replica()
         if replica is not None and replica.is_leader:
             replica.submit(commands.GROUP_COMMANDS.encode(move_commands.Freeze(1, 1)))
-        return GroupHandlers._answer(commands.Refused("BadRequest", text)) if not replica else reject(self, text, error)
+        return (
+            GroupHandlers._answer(commands.ErrorOutcome("BadRequest", text))
+            if not replica
+            else reject(self, text, error)
+        )
 
     reject = GroupHandlers._reject
     monkeypatch.setattr(GroupHandlers, "_reject", rejecting)

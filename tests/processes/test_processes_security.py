@@ -41,13 +41,13 @@ from twisted_kv.state_machine.commands import (
     READS,
     SCANS,
     WRITES,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
     RangePage,
     Read,
     ReadRange,
-    Refused,
     Scan,
     Write,
 )
@@ -618,7 +618,7 @@ async def test_a_user_cannot_impersonate_another(harness):
         for caller in ("", "admin:alice", "user:web"):
             # Large enough to be transferred in parts.
             large = Write((Operation("p", "web/said", "x" * MIB, 1, 1, 1),), caller)
-            assert isinstance((await ask(protocol.KV_WRITE, WRITES, large)).outcomes[0], Expired | Refused)
+            assert isinstance((await ask(protocol.KV_WRITE, WRITES, large)).outcomes[0], Expired | ErrorOutcome)
             [outcome] = (await ask(protocol.KV_READ, READS, Read(("web/said",), caller))).outcomes
             assert outcome.error == "NotAuthorized"
             assert (await ask(protocol.KV_SCAN, SCANS, Scan(shard, None, MIB, caller))).keys == ()

@@ -35,8 +35,8 @@ from twisted_kv.transport.protocol import (
     Cut,
     CutRequest,
     CutRows,
+    ErrorAnswer,
     NotLeading,
-    Rejected,
     RowsRequest,
     WrongServer,
 )
@@ -151,7 +151,7 @@ def test_invalid_requests_are_rejected(env: Any) -> None:
         handlers.handlers[ADM_ROWS](b"nonsense"),
         handlers.handlers[ADM_ROWS](ROWS_REQUEST.encode(RowsRequest(7, 0, None, 1000))),
     ):
-        assert isinstance(decoded(answer), Rejected)
+        assert isinstance(decoded(answer), ErrorAnswer)
     assert decoded(request_snapshot(handlers, gid=8)) == WrongServer(2, 7, 8)
     assert decoded(handlers.handlers[ADM_ROWS](ROWS_REQUEST.encode(RowsRequest(8, 1, None, 1000)))).snapshot == 0
 
@@ -180,7 +180,7 @@ def test_a_damaged_data_file_is_reported(env: Any) -> None:
     answer = decoded(
         handlers.handlers[ADM_ROWS](ROWS_REQUEST.encode(RowsRequest(7, decoded(answer).snapshot, None, 1000)))
     )
-    assert isinstance(answer, Rejected) and "damaged" in answer.text
+    assert isinstance(answer, ErrorAnswer) and "damaged" in answer.text
 
 
 def test_the_revisions_are_raised_by_the_leader(env: Any) -> None:
@@ -194,7 +194,7 @@ def test_the_revisions_are_raised_by_the_leader(env: Any) -> None:
     group.submit, group.is_leader = submit, True
     raising = RaiseRevisions(77)
     assert decoded(handlers.handlers[ADM_REVISIONS](RAISE_REVISIONS.encode(raising))) == Done([0, 3])
-    assert isinstance(decoded(handlers.handlers[ADM_REVISIONS](RAISE_REVISIONS.encode(RaiseRevisions(0)))), Rejected)
+    assert isinstance(decoded(handlers.handlers[ADM_REVISIONS](RAISE_REVISIONS.encode(RaiseRevisions(0)))), ErrorAnswer)
     assert submitted == [raising]
 
 

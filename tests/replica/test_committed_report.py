@@ -24,10 +24,10 @@ from twisted_kv.transport.protocol import (
     CTL_QUERY,
     INDEX_REQUESTS,
     PEER_INDEX,
+    ErrorAnswer,
     Hello,
     IndexRequest,
     NotLeading,
-    Rejected,
 )
 
 LOG = Restored(HardState(3, 1), Position(), (Entry(1, 2), Entry(2, 3)))
@@ -82,7 +82,7 @@ def test_the_report_of_this_group_counts(answer: Any, found: Position) -> None:
 
 def test_without_the_controllers_only_a_confirmed_leader_counts() -> None:
     silent = Unavailable("no controller answers")
-    others = {"a": NotLeading(2, 0), "b": Rejected(3, "BadRequest", "another group"), "c": LostAnswer()}
+    others = {"a": NotLeading(2, 0), "b": ErrorAnswer(3, "BadRequest", "another group"), "c": LostAnswer()}
     assert read(silent, peers=others) is None
     assert read(silent, peers={**others, "d": Done(8)}) == Position(9, 3)
 

@@ -25,7 +25,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, O
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT, VERDICT, MajorityHashes, Rejected
+from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT, VERDICT, ErrorAnswer, MajorityHashes
 
 GID = 7
 SHARDS = 4
@@ -362,7 +362,7 @@ def test_unexpected_verdicts_are_ignored(groups: Any) -> None:
     send_verdict()
     assert group.stopped() == [2]
     refused = ANSWERS.decode(member.handlers[PEER_VERDICT](b"nonsense").result)
-    assert isinstance(refused, Rejected)
+    assert isinstance(refused, ErrorAnswer)
 
 
 def test_a_new_leader_compares_soon_and_then_at_the_set_interval(groups: Any) -> None:

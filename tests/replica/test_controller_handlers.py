@@ -36,7 +36,7 @@ from twisted_kv.state_machine.controller_commands import (
 )
 from twisted_kv.state_machine.members import GroupMember, Members, Membership
 from twisted_kv.state_machine.users import User, Users
-from twisted_kv.transport.protocol import Busy, NotLeading, Rejected, Unsettled, WrongCluster
+from twisted_kv.transport.protocol import Busy, ErrorAnswer, NotLeading, Unsettled, WrongCluster
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_requests_for_the_next_configuration_are_counted(replica):
     waits.close()
     assert counts.answers == {
         ("ctl_next", ConfigurationAnswer): 1,
-        ("ctl_next", Rejected): 1,
+        ("ctl_next", ErrorAnswer): 1,
         ("ctl_next", NotLeading): 1,
     }
 
@@ -189,7 +189,7 @@ def test_users_and_records_are_read_through_a_quorum(controller, replica, verb, 
     replica.answer = answer
     assert decoded(controller[verb](query)) == answer
     assert len(replica.submitted) == 1
-    assert isinstance(decoded(controller[verb](b"nonsense")), Rejected)
+    assert isinstance(decoded(controller[verb](b"nonsense")), ErrorAnswer)
 
 
 def test_only_servers_may_read_the_users_of_a_configuration(controller, replica):
@@ -197,7 +197,7 @@ def test_only_servers_may_read_the_users_of_a_configuration(controller, replica)
     replica.answer = replica.held = ConfigurationAnswer("C", Configuration(num=1), "", Users(3, ()))
     query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, 7, 0))
     for verb in ("ctl_query", "peer_ctl_query"):
-        assert isinstance(decoded(controller[verb](query)), Rejected)
+        assert isinstance(decoded(controller[verb](query)), ErrorAnswer)
     assert decoded(controller["ctl_next"](query)).users == Users(3, ())
     assert decoded(controller["peer_ctl_next"](query)).users == Users(3, ())
 
@@ -272,7 +272,7 @@ def test_controllers_that_have_lost_configurations_make_no_other_one(replica, ap
     assert isinstance(group.change(Move(3, 100)), Busy) == (identity == "x")
     group.clock.advance(REPORT_SECONDS)
     text = "group 100 has configuration 7, which the controllers have lost: recover these from newer directories"
-    assert (group.change(Move(3, 100)) == Rejected(1, "BadRequest", text)) is is_refused
+    assert (group.change(Move(3, 100)) == ErrorAnswer(1, "BadRequest", text)) is is_refused
 
 
 @pytest.mark.parametrize(("cluster", "is_refused"), [("C", True), ("another", False)])
@@ -281,7 +281,7 @@ def test_controllers_that_have_also_lost_the_claim_believe_a_group_of_their_clus
     replica.held = replica.answer = ConfigurationAnswer("C", replica.answer.configuration, "")
     group.ask(7, cluster=cluster)
     group.clock.advance(REPORT_SECONDS)
-    assert isinstance(group.change(Move(3, 100)), Rejected) is is_refused
+    assert isinstance(group.change(Move(3, 100)), ErrorAnswer) is is_refused
 
 
 def test_a_recovered_group_gets_no_claim_while_the_former_one_runs(replica):

@@ -10,7 +10,7 @@ from twisted_kv.consensus.types import NotLeader, Role, SoftState
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.handlers.follower_reads import APPLY_SECONDS, FollowerReads
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, IndexRequest, NotLeading, Rejected
+from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, ErrorAnswer, IndexRequest, NotLeading
 
 
 class Follower(FakeReplica):
@@ -87,7 +87,7 @@ def test_a_read_does_not_use_an_index_that_was_requested_before(env):
     assert env.replica.read_indexes == [9, 12, 12] and not env.replica.calls
 
 
-@pytest.mark.parametrize("answer", [LostAnswer("silent"), NotLeading(2, 3), Rejected(2, "BadRequest", "unknown")])
+@pytest.mark.parametrize("answer", [LostAnswer("silent"), NotLeading(2, 3), ErrorAnswer(2, "BadRequest", "unknown")])
 def test_without_an_index_the_leader_must_be_asked(env, answer):
     """Also for the reads that wait for the next request: they have waited long enough."""
     env.read()
@@ -138,5 +138,5 @@ def test_the_leader_confirms_an_index_as_a_read(env):
 @pytest.mark.parametrize("request_of_another", [IndexRequest(8, "group"), IndexRequest(7, "former group")])
 def test_other_groups_get_no_index(env, request_of_another):
     (handler,) = env.reads.handlers.values()
-    assert isinstance(ANSWERS.decode(handler(INDEX_REQUESTS.encode(request_of_another)).result), Rejected)
+    assert isinstance(ANSWERS.decode(handler(INDEX_REQUESTS.encode(request_of_another)).result), ErrorAnswer)
     assert not env.replica.submitted

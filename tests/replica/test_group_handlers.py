@@ -19,13 +19,13 @@ from twisted_kv.state_machine.commands import (
     READS,
     SCANS,
     Done,
+    ErrorOutcome,
     Open,
     Operation,
     RangePage,
     Read,
     ReadRange,
     ReadSteps,
-    Refused,
     Scan,
     Write,
     WrongGroup,
@@ -42,10 +42,10 @@ from twisted_kv.transport.protocol import (
     KV_SCAN,
     WHO_REQUEST,
     Busy,
+    ErrorAnswer,
     NotLeading,
     Outcomes,
     PresentControllers,
-    Rejected,
     Who,
     WrongCluster,
     WrongServer,
@@ -84,7 +84,7 @@ def test_the_request_body_is_logged_unchanged(group, replica):
 )
 def test_invalid_operations_are_rejected_before_they_are_logged(group, replica, operation, error):
     answer = decoded(group["kv_write"](GROUP_COMMANDS.encode(Write((put(), operation)))))
-    assert isinstance(answer, Rejected)
+    assert isinstance(answer, ErrorAnswer)
     assert answer.error == error
     assert replica.submitted == []
 
@@ -95,7 +95,7 @@ def test_only_the_leader_rejects_requests_that_need_a_higher_level(group, replic
     body = GROUP_COMMANDS.encode(Write((Operation("i", "k", "1", 1, 1, 1),)))
     replica.is_leader = True
     answer = decoded(group["kv_write"](body))
-    assert isinstance(answer, Rejected) and answer.error == "Unavailable"
+    assert isinstance(answer, ErrorAnswer) and answer.error == "Unavailable"
     replica.is_leader = False
     assert decoded(group["kv_write"](body)) == NotLeading(1, 2)
 
@@ -108,7 +108,7 @@ def test_only_the_leader_judges_a_write(group, replica):
     reading = SCANS.encode(ReadSteps("a", TRANSACTIONS.encode(Transaction((), (Step("g", "a"), Step("g", "b"))))))
     assert decoded(group[KV_SCAN](reading)) == NotLeading(1, 2)
     replica.is_leader = True
-    assert isinstance(decoded(group[KV_SCAN](reading)), Rejected)
+    assert isinstance(decoded(group[KV_SCAN](reading)), ErrorAnswer)
 
 
 def test_without_a_configuration_no_write_is_too_large(replica):
@@ -137,7 +137,7 @@ def test_misdirected_writes_do_not_grow_the_log(group, replica):
 
 def test_open_needs_a_nonce_of_16_bytes(group, replica):
     replica.answer = (Done(1),)
-    assert isinstance(decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), b"short")))), Rejected)
+    assert isinstance(decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), b"short")))), ErrorAnswer)
     assert decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), bytes(16))))) == Outcomes(1, (Done(1),), 5)
 
 
@@ -148,7 +148,7 @@ PULL = PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, taker=9))
 def test_a_group_of_an_older_version_gets_no_rows(group, replica, newer_fields):
     replica.is_leader, replica.held = True, PullAnswer("rows", last=True)
     request = PULLS.encode(("pl", 3, 4, (None, False, -1, True), 1000, False, 0, 9, *newer_fields))
-    assert decoded(group["shard_pull"](request)) == Rejected(1, "BadRequest", OTHER_FORMAT.format(9))
+    assert decoded(group["shard_pull"](request)) == ErrorAnswer(1, "BadRequest", OTHER_FORMAT.format(9))
 
 
 def test_followers_serve_rows_of_a_frozen_shard(group, replica):
@@ -244,7 +244,7 @@ def test_a_request_of_another_group_is_refused_and_not_recorded(replica):
     asked_at = {9: 0.0}
     clock = Clock()
     clock.advance(5)
-    replica.is_leader, replica.held = True, Refused("NotAuthorized", "not for group 9")
+    replica.is_leader, replica.held = True, ErrorOutcome("NotAuthorized", "not for group 9")
     group = GroupHandlers(context_of(lambda: replica, clock), Machine(), asked_at).handlers
     assert decoded(group["shard_pull"](PULL)) == replica.held
     assert (asked_at, replica.submitted) == ({9: 0.0}, [])

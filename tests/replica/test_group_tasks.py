@@ -19,8 +19,8 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Configure,
     Done,
+    ErrorOutcome,
     Open,
-    Refused,
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import (
@@ -70,7 +70,7 @@ def test_a_recovered_group_serves_only_by_the_newest_configuration(newest):
 def test_a_configuration_that_contradicts_an_earlier_one_is_shown():
     """The controllers were restored from an old copy. ``status`` reports it until they agree again."""
     env = Env([NextConfiguration(1)], **{CTL_NEXT: ConfigurationAnswer("C", configuration(), "me")})
-    env.replica.submit = lambda command: succeed(Refused("BadRequest", "this configuration contradicts"))
+    env.replica.submit = lambda command: succeed(ErrorOutcome("BadRequest", "this configuration contradicts"))
     env.reconciler.poke()
     assert env.group.status(0.0) == {"contradicted": True}
     env.replica.submit = lambda command: succeed(Done(True))

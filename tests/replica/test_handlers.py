@@ -36,7 +36,7 @@ from twisted_kv.state_machine.controller_commands import (
     OpenAdminSession,
 )
 from twisted_kv.state_machine.move_commands import Freeze
-from twisted_kv.transport.protocol import Busy, NotLeading, Outcomes, Rejected, Unsettled
+from twisted_kv.transport.protocol import Busy, ErrorAnswer, NotLeading, Outcomes, Unsettled
 
 
 @pytest.fixture
@@ -59,13 +59,13 @@ def controller(replica):
 @pytest.mark.parametrize("verb", ["kv_write", "kv_read", "kv_open", "kv_scan", "shard_pull", "shard_drop"])
 @pytest.mark.parametrize("body", [b"", b"nonsense", WRITE[:-1], b"\x02" + WRITE[1:], READS.encode(Read(()))[:4]])
 def test_malformed_bodies_are_rejected(group, replica, verb, body):
-    assert isinstance(decoded(group[verb](body)), Rejected)
+    assert isinstance(decoded(group[verb](body)), ErrorAnswer)
     assert replica.submitted == []
 
 
 @pytest.mark.parametrize("verb", ["ctl_enroll", "ctl_change", "ctl_claim", "ctl_query", "ctl_next"])
 def test_a_controller_rejects_malformed_bodies(controller, replica, verb):
-    assert isinstance(decoded(controller[verb](b"nonsense")), Rejected)
+    assert isinstance(decoded(controller[verb](b"nonsense")), ErrorAnswer)
     assert replica.submitted == []
 
 
@@ -73,10 +73,10 @@ def test_a_handler_accepts_only_its_own_commands(group, controller, replica):
     """Otherwise a client could log any command, such as a Freeze, with ``kv_write``."""
     freeze = GROUP_COMMANDS.encode(Freeze(1, 1))
     for verb in ("kv_write", "kv_open", "shard_drop"):
-        assert isinstance(decoded(group[verb](freeze)), Rejected)
+        assert isinstance(decoded(group[verb](freeze)), ErrorAnswer)
     enroll = CONTROLLER_COMMANDS.encode(AdminCommand(1, 1, 1, Leave((1,))))
     for verb in ("ctl_enroll", "ctl_claim"):
-        assert isinstance(decoded(controller[verb](enroll)), Rejected)
+        assert isinstance(decoded(controller[verb](enroll)), ErrorAnswer)
     assert replica.submitted == []
 
 
@@ -128,7 +128,7 @@ def test_answers_are_counted_by_verb_and_kind(replica):
     group["kv_read"](READS.encode(Read(("k",))))
     assert counts.answers == {
         ("kv_write", Outcomes): 2,
-        ("kv_write", Rejected): 1,
+        ("kv_write", ErrorAnswer): 1,
         ("kv_write", WrongGroup): 1,
         ("kv_read", NotLeading): 1,
     }
@@ -173,7 +173,7 @@ def test_the_items_of_a_request_are_limited(group, controller, replica):
     }
     for verb, request in bad.items():
         answer = decoded((group | controller)[verb](encode(request)))
-        assert isinstance(answer, Rejected) and answer.error == "BadRequest", verb
+        assert isinstance(answer, ErrorAnswer) and answer.error == "BadRequest", verb
     assert replica.submitted == []
 
 

@@ -30,7 +30,7 @@ from twisted_kv.transport.protocol import (
     CopyDigest,
     Digests,
     DigestsRequest,
-    Rejected,
+    ErrorAnswer,
 )
 
 
@@ -189,6 +189,6 @@ def test_no_hashes_while_a_snapshot_is_installed(env: Env, at: int) -> None:
 
 def test_invalid_requests_are_rejected(env: Env) -> None:
     for answer in (env.request(gid=8), env.request(at=-1), env.handlers.handlers[ADM_DIGESTS](b"nonsense")):
-        assert isinstance(decoded(answer), Rejected)
+        assert isinstance(decoded(answer), ErrorAnswer)
     env.member = None
     assert isinstance(decoded(env.request()), Busy)

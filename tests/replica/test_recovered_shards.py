@@ -7,7 +7,7 @@ from tests.replica.task_fakes import INSTALL, LAST, PULL, Env, configuration, ol
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
 from twisted_kv.replica.tasks.recovered_shards import LOST_SHARD_SECONDS, TAKEN_SECONDS
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration
@@ -114,7 +114,7 @@ def taker_in(num):
         (GONE, True),
         (OTHER_GONE, False),
         (PullAnswer("ahead"), True),
-        (Refused("NotAuthorized", "it is for another group"), True),
+        (ErrorOutcome("NotAuthorized", "it is for another group"), True),
         (Unavailable("no leader"), False),
     ],
 )

@@ -34,6 +34,7 @@ from twisted_kv.state_machine.commands import (
     UNDECIDED,
     WRITES,
     Done,
+    ErrorOutcome,
     Open,
     Operation,
     OtherRange,
@@ -41,7 +42,6 @@ from twisted_kv.state_machine.commands import (
     ReadAt,
     ReadRange,
     ReadSteps,
-    Refused,
     Scan,
     Write,
     WrongGroup,
@@ -67,9 +67,9 @@ from twisted_kv.transport.protocol import (
     KV_WATCH,
     KV_WRITE,
     Busy,
+    ErrorAnswer,
     NotLeading,
     Outcomes,
-    Rejected,
     Unsettled,
 )
 
@@ -154,7 +154,7 @@ def test_a_slow_batch_is_one_entry_without_values(env: Env) -> None:
         (KV_OPEN, OPENS.encode(Open((3, 1), bytes(16))), [DONE, DONE], [("open", 2, [1, 3])]),
         (KV_WRITE, write("k"), NotLeading(1, 2), []),
         (KV_WATCH, b"", DONE, []),
-        (KV_READ, b"nonsense", Rejected(1, "BadRequest", ""), []),
+        (KV_READ, b"nonsense", ErrorAnswer(1, "BadRequest", ""), []),
         (KV_WAIT, held("write", WRITES.encode(Write((Operation("t", "k", "text", 1, 1, 1),)))), Busy(1, 1), []),
     ],
     ids=["read", "scan", "open", "redirected", "watch", "malformed", "malformed transaction"],
@@ -206,8 +206,8 @@ def damaged(value: Any) -> Iterator[Any]:
 @pytest.mark.parametrize("name", REQUESTS)
 def test_measuring_a_malformed_request_does_not_change_the_response(env: Env, name: str) -> None:
     verb, valid = REQUESTS[name]
-    outcomes = [(LOCKED,), (UNDECIDED,), (WrongGroup(1, 0),), (Refused(ABORTED, ""),), (DONE, DONE), ()]
-    answers = [Rejected(1, "BadRequest", ""), Busy(1, 1, True), *[Outcomes(1, each) for each in outcomes]]
+    outcomes = [(LOCKED,), (UNDECIDED,), (WrongGroup(1, 0),), (ErrorOutcome(ABORTED, ""),), (DONE, DONE), ()]
+    answers = [ErrorAnswer(1, "BadRequest", ""), Busy(1, 1, True), *[Outcomes(1, each) for each in outcomes]]
     for body in map(UNTYPED.encode, damaged(UNTYPED.decode(valid))):
         for answer in answers:
             assert env.ask(verb, body, 1.0, answer) == ANSWERS.encode(answer)
@@ -222,7 +222,7 @@ def test_a_failed_request_is_recorded_and_fails(env: Env) -> None:
 def test_every_error_and_latency_is_counted_while_few_calls_are_sampled(env: Env) -> None:
     body = write("a", "b")
     for number in range(1000):
-        env.ask(KV_WRITE, body, 0.001, [DONE, DONE if number % 10 else Refused("WrongType", "b is no number")])
+        env.ask(KV_WRITE, body, 0.001, [DONE, DONE if number % 10 else ErrorOutcome("WrongType", "b is no number")])
     assert {name: count for name, count in env.stats.errors.items() if count} == {"WrongType": 100}
     assert env.latency("write") == (2000, 2.0)
 
@@ -277,7 +277,7 @@ def test_the_steps_of_a_cross_group_transaction_are_not_searched(env: Env, monke
 
 
 def test_an_aborted_transaction_includes_its_retry(env: Env) -> None:
-    for sequence, outcome in enumerate([Refused(ABORTED, ""), DONE], 1):
+    for sequence, outcome in enumerate([ErrorOutcome(ABORTED, ""), DONE], 1):
         env.ask(KV_WRITE, transact(sequence=sequence), 0.01, [UNDECIDED])
         env.ask(KV_WAIT, decision(sequence), 1, [outcome])
     assert env.slow("ms", "failed") == [(2020, False)] and env.stats.errors[ABORTED] == 1
@@ -286,7 +286,7 @@ def test_an_aborted_transaction_includes_its_retry(env: Env) -> None:
 @pytest.mark.parametrize("idle_seconds", [0, IDLE_SECONDS + 1])
 def test_an_abort_before_the_vote_is_one_failed_call_with_its_key(env: Env, idle_seconds: float) -> None:
     env.ask(KV_WRITE, transact(), 0.01, [UNDECIDED])
-    env.ask(KV_WAIT, decision(), 1, [Refused(ABORTED, "")])
+    env.ask(KV_WAIT, decision(), 1, [ErrorOutcome(ABORTED, "")])
     env.meter.on_voted(Voted(PURCHASE_ID, ANN, 1.0, 200, "sold"))
     env.clock.advance(idle_seconds)
     assert env.slow("key", "waited_for", "error", "unfinished") == [("sold", "lock", ABORTED, False)]
@@ -294,7 +294,7 @@ def test_an_abort_before_the_vote_is_one_failed_call_with_its_key(env: Env, idle
 
 @pytest.mark.parametrize("sequences", [(1, 2), (2, 1)])
 def test_an_uncontended_retry_keeps_the_contended_key(env: Env, sequences: tuple[int, int]) -> None:
-    for sequence, outcome in enumerate([Refused(ABORTED, ""), DONE], 1):
+    for sequence, outcome in enumerate([ErrorOutcome(ABORTED, ""), DONE], 1):
         env.ask(KV_WRITE, transact(sequence=sequence), 0.01, [UNDECIDED])
         env.ask(KV_WAIT, decision(sequence), 1, [outcome])
     for sequence in sequences:
@@ -306,7 +306,7 @@ def test_equal_aborted_transactions_are_all_counted(env: Env) -> None:
     for sequence in (1, 2, 3):
         env.ask(KV_WRITE, transact(sequence=sequence), 0, [UNDECIDED])
     for sequence in (1, 2, 3):
-        env.ask(KV_WAIT, decision(sequence), 1, [Refused(ABORTED, "")])
+        env.ask(KV_WAIT, decision(sequence), 1, [ErrorOutcome(ABORTED, "")])
     env.clock.advance(IDLE_SECONDS + 1)
     assert len(env.slow()) == 3 and env.latency("write") == (3, 6.0)
 
@@ -319,7 +319,7 @@ def test_a_redirect_is_neither_an_error_nor_a_completed_call(
     env.ask(KV_WRITE, transact(), 0, [UNDECIDED])
     env.clock.advance(seconds)
     verb, body = (KV_WAIT, decision()) if is_long_poll else (KV_WRITE, transact())
-    env.ask(verb, body, 0, [Refused(ABORTED, REDIRECT + "sold")])
+    env.ask(verb, body, 0, [ErrorOutcome(ABORTED, REDIRECT + "sold")])
     env.meter.on_voted(Voted(PURCHASE_ID, ANN, seconds, 200, "sold"))
     env.clock.advance(IDLE_SECONDS + 1)
     assert env.slow("key", "waited_for", "failed", "unfinished") == slow

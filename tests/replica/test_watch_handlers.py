@@ -29,7 +29,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.users import Users
-from twisted_kv.transport.protocol import KV_WATCH, NotLeading, Rejected, WrongCluster
+from twisted_kv.transport.protocol import KV_WATCH, ErrorAnswer, NotLeading, WrongCluster
 
 
 class FakeMachine:
@@ -137,6 +137,6 @@ def test_the_loss_of_the_leadership_does_not_block_the_reactor(member: Member, s
 
 def test_refused_requests(member: Member) -> None:
     assert isinstance(decoded(member.ask(ShardPosition(1, 6), cluster="another")), WrongCluster)
-    assert isinstance(decoded(member.watch(b"garbage")), Rejected)
+    assert isinstance(decoded(member.watch(b"garbage")), ErrorAnswer)
     member.replica.is_leader = False
     assert decoded(member.ask(ShardPosition(1, 6))) == NotLeading(1, 2)

@@ -22,7 +22,17 @@ from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport import protocol
-from twisted_kv.transport.protocol import ANSWERS, KV_READ, RELAY, RELAYS, Busy, NotLeading, Outcomes, Rejected, Relay
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    KV_READ,
+    RELAY,
+    RELAYS,
+    Busy,
+    ErrorAnswer,
+    NotLeading,
+    Outcomes,
+    Relay,
+)
 
 READ = READS.encode(Read(("k",)))
 
@@ -224,7 +234,7 @@ def test_a_member_says_whether_the_leader_may_have_got_the_request(setup: Setup)
 
 @pytest.mark.parametrize("request_", [Relay(RELAY, b"", 1), Relay("peer_step", b"", 1), Relay(KV_READ, READ, -1)])
 def test_a_member_passes_on_only_requests_for_a_leader(setup: Setup, request_: Relay) -> None:
-    assert type(setup.result(setup.relay(setup.followers[0], request_))) is Rejected
+    assert type(setup.result(setup.relay(setup.followers[0], request_))) is ErrorAnswer
 
 
 @pytest.mark.parametrize(

@@ -19,10 +19,10 @@ from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     Configure,
     Done,
+    ErrorOutcome,
     Open,
     Operation,
     Read,
-    Refused,
     SetMembers,
     Write,
     WrongGroup,
@@ -155,7 +155,7 @@ def test_a_return_to_an_older_configuration_is_detected(harness: CheckedGroups):
 
 def test_another_configuration_with_the_same_number_must_be_refused(harness: CheckedGroups):
     other = msgspec.structs.replace(harness.made[-1], value_bytes_max=7)
-    assert isinstance(harness.configure(1, other), Refused)
+    assert isinstance(harness.configure(1, other), ErrorOutcome)
     assert harness.found == []
     for replica in harness.groups[1]:
         replica.false_replies[Configure] = Done(False)

@@ -9,7 +9,7 @@ import pytest
 
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.simulation.world.world import chance, one_of
-from twisted_kv.state_machine.commands import Operation, Refused
+from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import OPERATIONS
 from twisted_kv.state_machine.shards.shard import Shard
@@ -112,8 +112,8 @@ class Both:
         facts = operation.verb, operation.key, operation.value, self.sessions[caller], self.sequence, self.sequence
         outcome = finish(self.shard.execute(Operation(*facts), LIMIT, caller=caller))
         expected = self.model.execute(operation.verb, operation.key, operation.value, LIMIT, caller)
-        if isinstance(expected, Refused):
-            assert isinstance(outcome, Refused) and outcome.error == expected.error
+        if isinstance(expected, ErrorOutcome):
+            assert isinstance(outcome, ErrorOutcome) and outcome.error == expected.error
         else:
             assert outcome == expected
 

@@ -12,10 +12,10 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Configure,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
-    Refused,
     Write,
 )
 from twisted_kv.state_machine.configuration import shard_of
@@ -37,7 +37,7 @@ SHARDS = 2
 BOB, EVE = "user:bob", "user:eve"
 ADMIN = "admin:alice"
 ALL = ("",)
-FORBIDDEN = Refused("NotAuthorized", "")
+FORBIDDEN = ErrorOutcome("NotAuthorized", "")
 
 
 class CheckedCluster:
@@ -121,9 +121,9 @@ def test_correct_behaviour_is_no_violation(cluster: CheckedCluster):
     assert cluster.write(3)[0].error == "NotAuthorized"
     assert cluster.write(1, claimed_caller="admin:thief", open_for=BOB) == (Expired(),)
     _, refused = cluster.change(SetUser(User("bob", True)), caller=BOB)
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, ErrorOutcome)
     assert cluster.change(SetUser(User("eve", True)))[1].configuration.num == 1
-    assert not isinstance(cluster.change(SetUser(User("bob", True)), caller=EVE)[1], Refused)
+    assert not isinstance(cluster.change(SetUser(User("bob", True)), caller=EVE)[1], ErrorOutcome)
     cluster.follow()
     assert cluster.found == []
     assert cluster.rights.newest.version == cluster.group.users.version == 5
@@ -166,7 +166,7 @@ def test_one_write_is_answered_in_two_ways(cluster: CheckedCluster, outcomes):
 
 
 def test_outcomes_that_are_not_stored_may_differ(cluster: CheckedCluster):
-    for outcome in (Refused("Overloaded", ""), Done(), Refused("BadRequest", ""), Expired()):
+    for outcome in (ErrorOutcome("Overloaded", ""), Done(), ErrorOutcome("BadRequest", ""), Expired()):
         cluster.write(1, reply=outcome)
     assert cluster.found == []
 

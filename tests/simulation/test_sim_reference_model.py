@@ -14,11 +14,11 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Configure,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
     Read,
-    Refused,
     Scan,
     Scanned,
     Write,
@@ -141,7 +141,7 @@ def test_a_real_group_with_users_agrees_with_the_model(seed, small_tables):
     ("query", "answer"),
     [
         (Read(("a",), "user:eve"), (Done("x"),)),
-        (Read(("a",), "user:bob"), (Refused("NotAuthorized", ""),)),
+        (Read(("a",), "user:bob"), (ErrorOutcome("NotAuthorized", ""),)),
         (Scan(1, None, 10, "user:eve"), Scanned(("a",), ("x",), True)),
     ],
 )
@@ -174,7 +174,7 @@ WRITE = Operation("a", "a", "x", 1, 1, 1)
     [
         (WrongGroup(1, 2), "Done"),
         (Expired(), "Done"),
-        (Refused("Overloaded", "full"), "Done"),
+        (ErrorOutcome("Overloaded", "full"), "Done"),
         (Done("y"), "Done"),
     ],
 )
@@ -199,7 +199,7 @@ def test_a_sequence_number_used_twice_is_detected():
     group.write(WRITE)
     group.answers.append(Done())
     group.write(Operation("a", "a", "y", 1, 1, 1))
-    assert "expected: Refused(error='BadRequest'" in group.found[0][1]
+    assert "expected: ErrorOutcome(error='BadRequest'" in group.found[0][1]
 
 
 def test_a_session_number_given_twice_is_detected():

@@ -8,10 +8,10 @@ from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     Configure,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
-    Refused,
     Write,
     WrongGroup,
 )
@@ -91,8 +91,8 @@ def test_requests_are_replayed_once_they_were_applied():
     [
         (Done(), True),
         (Expired(), True),
-        (Refused("WrongType", ""), True),
-        (Refused("Overloaded", ""), False),
+        (ErrorOutcome("WrongType", ""), True),
+        (ErrorOutcome("Overloaded", ""), False),
         (WrongGroup(1, 2), False),
     ],
 )
@@ -104,7 +104,7 @@ def test_a_write_without_a_final_outcome_is_not_replayed(outcome, is_replayed):
 
 
 @pytest.mark.parametrize(
-    ("reply", "is_replayed"), [(Refused("Unavailable", ""), False), (Refused("NoSuchGroup", ""), True)]
+    ("reply", "is_replayed"), [(ErrorOutcome("Unavailable", ""), False), (ErrorOutcome("NoSuchGroup", ""), True)]
 )
 def test_changes_with_a_final_refusal_are_replayed(reply, is_replayed):
     harness = ReplaySetup()
@@ -150,9 +150,9 @@ def test_altered_commands_have_known_numbers_and_other_content():
     harness.apply(7, WRITE, (Done(),))
     (altered,) = set(harness.misquoted(3))
     assert altered == Write((Operation("a", "k", "x?", 1, 1, 1),))
-    harness.apply(7, altered, (Refused("BadRequest", ""),))
+    harness.apply(7, altered, (ErrorOutcome("BadRequest", ""),))
     assert harness.world.reached == {}
-    harness.apply(7, altered, Refused("BadRequest", ""))
+    harness.apply(7, altered, ErrorOutcome("BadRequest", ""))
     assert harness.world.reached == {"altered command refused": 1}
 
     harness = ReplaySetup()

@@ -4,14 +4,14 @@ from tests.state_machine.group_examples import K0 as ANN
 from tests.state_machine.group_examples import K1 as BOB
 from tests.state_machine.group_examples import serving_both
 from tests.state_machine.scripted_groups import settle
-from twisted_kv.state_machine.commands import AdvanceClock, Operation, Refused
+from twisted_kv.state_machine.commands import AdvanceClock, ErrorOutcome, Operation
 from twisted_kv.state_machine.commit_commands import ABORTED, CommitSteps, FinishPart, LockPart
 from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Step, Transaction
 
 ID, OTHER_ID = (0, 1, 2), (0, 1, 3)
 TO_BOB = Transaction((), (Step("a", BOB, "+"),))
 TO_BOTH = Transaction((), (Step("a", ANN, "+"), Step("a", BOB, "+")))
-ABORT = Refused(ABORTED, "too slow")
+ABORT = ErrorOutcome(ABORTED, "too slow")
 
 
 def operation(transaction=TO_BOTH, sequence=2, key=ANN, session=1):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.state_machine.scripted_groups import CLUSTER, Group, key_in, put
 from twisted_kv.state_machine.claims import LOST
-from twisted_kv.state_machine.commands import Done, RaiseLevel, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, RaiseLevel
 from twisted_kv.state_machine.configuration import ShardOwner
 from twisted_kv.state_machine.controller.config_changes import moved_shards
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -70,7 +70,7 @@ class Controllers:
 
     def follow(self, group):
         for configuration in self.machine.history[group.machine.configuration.num + 1 :]:
-            assert not isinstance(group.configure(configuration, group.gid in configuration.groups), Refused)
+            assert not isinstance(group.configure(configuration, group.gid in configuration.groups), ErrorOutcome)
         group.restart()
         return group
 

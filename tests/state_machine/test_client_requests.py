@@ -9,11 +9,11 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     CloseSessions,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
     Read,
-    Refused,
     Scan,
     Write,
     WrongGroup,
@@ -54,10 +54,10 @@ def test_each_operation_of_a_command_has_its_own_outcome():
     refused, done, expired, wrong_type = groups[1].write(
         append(K0, "yy", 2), append(K0, "y", 3), put(K0, "z", 4, session=7), append(K0, b"y", 5)
     )
-    assert isinstance(refused, Refused) and refused.error == "ValueTooLarge"
+    assert isinstance(refused, ErrorOutcome) and refused.error == "ValueTooLarge"
     assert done == Done()
     assert expired == Expired()
-    assert isinstance(wrong_type, Refused) and wrong_type.error == "WrongType"
+    assert isinstance(wrong_type, ErrorOutcome) and wrong_type.error == "WrongType"
     assert groups[1].get(K0) == Done("x" * 999 + "y")
 
 
@@ -147,13 +147,13 @@ def test_a_missing_right_causes_one_event_for_each_command():
         return [type(outcome) for outcome in served.apply(Write(tuple(operations), "user:bob"))]
 
     events.clear()
-    assert write(1, "b", "c", "d") == [Done, Refused, Refused]
+    assert write(1, "b", "c", "d") == [Done, ErrorOutcome, ErrorOutcome]
     assert events == [AccessDenied("user:bob", "write", 2)]
-    assert write(1, "b", "c", "d") == [Done, Refused, Refused]
+    assert write(1, "b", "c", "d") == [Done, ErrorOutcome, ErrorOutcome]
     served.apply(AdoptUsers(CLUSTER, Users(2, (User("bob"),))))
     assert write(1, "b") == [Done]
     assert events == [AccessDenied("user:bob", "write", 2)]
-    assert write(4, "b") == [Refused]
+    assert write(4, "b") == [ErrorOutcome]
     served.machine.query(Read(("b", "c"), "user:bob"))
     served.machine.query(Read(("b", "c"), "admin:alice"))
     served.machine.query(Read(("b", "c")))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, empty_configuration
 from twisted_kv.state_machine.controller.config_changes import apply_change
 from twisted_kv.state_machine.controller_commands import Join, Leave, Move, Readdress
@@ -42,7 +42,7 @@ def test_a_change_creates_a_new_configuration() -> None:
 def test_an_address_belongs_to_one_group(change: Join | Readdress) -> None:
     """That of a dead server, given to another group, would answer the clients of both."""
     refused = apply_change(TWO, change)
-    assert isinstance(refused, Refused) and "is listed for group" in refused.text
+    assert isinstance(refused, ErrorOutcome) and "is listed for group" in refused.text
     assert isinstance(apply_change(TWO, change, ""), Configuration), "as earlier controllers decide"
 
 
@@ -63,5 +63,5 @@ def test_refusals_give_the_reason() -> None:
     }
     for text, change in refusals.items():
         refused = apply_change(TWO, change)
-        assert isinstance(refused, Refused)
+        assert isinstance(refused, ErrorOutcome)
         assert f"{refused.error}: {refused.text}" == text

@@ -18,8 +18,8 @@ from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,
     Done,
+    ErrorOutcome,
     Expired,
-    Refused,
     SetMembers,
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner, empty_configuration
@@ -102,7 +102,7 @@ class Cluster:
         """Request a change, and check that it is refused and changes nothing."""
         before = self.query(-1)
         answer = self.administer(change)
-        assert isinstance(answer, Refused) and answer.error == error, answer
+        assert isinstance(answer, ErrorOutcome) and answer.error == error, answer
         assert answer.text
         assert self.query(-1) is before
 
@@ -402,7 +402,7 @@ def test_queries_by_number() -> None:
     assert cluster.query(0) == empty_configuration(10, 1000)
     for num in (-2, -100):
         answer = cluster.machine.query(QueryConfiguration(num))
-        assert isinstance(answer, Refused) and answer.error == "BadRequest"
+        assert isinstance(answer, ErrorOutcome) and answer.error == "BadRequest"
 
 
 # ── previous owners ────────────────────────────────────────────────────────────────────────────────
@@ -485,7 +485,7 @@ def test_a_claim_of_a_group_that_never_joined_is_refused(claim: Claim, error: st
     cluster.changed(Move(0, 1))
     cluster.changed(join(3))
     answer = cluster.apply(claim)
-    assert isinstance(answer, Refused) and answer.error == error
+    assert isinstance(answer, ErrorOutcome) and answer.error == error
 
 
 # ── creation of the cluster ────────────────────────────────────────────────────────────────────────
@@ -498,7 +498,7 @@ def test_changes_are_refused_before_the_cluster_is_created() -> None:
     assert isinstance(session, Done)
     early = CONTROLLER_COMMANDS.encode(AdminCommand(session.value, 1, 1, join(1)))
     answer = machine.apply(2, early)
-    assert isinstance(answer, Refused) and answer.error == "Unavailable"
+    assert isinstance(answer, ErrorOutcome) and answer.error == "Unavailable"
     assert machine.query(QueryConfiguration(-1)) == ConfigurationAnswer("", empty_configuration(), "")
     machine.apply(3, CONTROLLER_COMMANDS.encode(CreateCluster("id", 4, 100)))
     assert machine.tasks() == ()
@@ -544,7 +544,7 @@ def test_configurations_with_one_number_and_other_contents_differ() -> None:
 def test_a_cluster_with_invalid_settings_is_not_created(found: CreateCluster) -> None:
     machine = ControllerMachine()
     answer = machine.apply(1, CONTROLLER_COMMANDS.encode(found))
-    assert isinstance(answer, Refused) and answer.error == "BadRequest"
+    assert isinstance(answer, ErrorOutcome) and answer.error == "BadRequest"
     assert machine.tasks() == (InitCluster(),)
 
 
@@ -609,7 +609,7 @@ def test_a_refusal_is_final() -> None:
     cluster.changed(join(1))
     early = AdminCommand(cluster.session, 50, 50, Move(0, 2))
     refused = cluster.apply(early)
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, ErrorOutcome)
     cluster.apply(AdminCommand(cluster.session, 51, 50, join(2)))
     assert cluster.apply(early) == refused
 
@@ -618,7 +618,7 @@ def test_another_change_with_a_used_sequence_is_refused() -> None:
     cluster = Cluster()
     cluster.apply(AdminCommand(cluster.session, 1, 1, join(1)))
     answer = cluster.apply(AdminCommand(cluster.session, 1, 1, join(2)))
-    assert isinstance(answer, Refused) and answer.error == "BadRequest"
+    assert isinstance(answer, ErrorOutcome) and answer.error == "BadRequest"
     cluster.check(1)
 
 
@@ -870,7 +870,7 @@ def test_a_group_recovered_from_an_old_directory_is_refused() -> None:
     change = AdminCommand(cluster.session, 89, 89, Readdress(1, ("tcp:new:1",)), disclaimed="before", claimant="after")
     newest = cluster.machine.query(QueryConfiguration(-1, 1))
     refused = cluster.apply(msgspec.structs.replace(change, known_epoch=2))
-    assert isinstance(refused, Refused) and "node 2 at tcp:b:1, node 4" in refused.text
+    assert isinstance(refused, ErrorOutcome) and "node 2 at tcp:b:1, node 4" in refused.text
     assert cluster.machine.query(QueryConfiguration(-1, 1)) == newest
     for sequence, epoch, claimant in ((90, 3, "after"), (91, None, "last")):
         given = {"sequence": sequence, "floor": sequence, "known_epoch": epoch, "claimant": claimant}

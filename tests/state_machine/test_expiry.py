@@ -13,7 +13,7 @@ from tests.state_machine.scripted_groups import VALUE_BYTES_MAX, Group, History,
 from tests.support.request_checks import check_whole
 from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
-from twisted_kv.state_machine.commands import AdvanceClock, Done, Read, Refused
+from twisted_kv.state_machine.commands import AdvanceClock, Done, ErrorOutcome, Read
 from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, Step
@@ -189,7 +189,7 @@ def test_a_restarted_replica_numbers_the_changes_alike() -> None:
 def test_wrong_times_to_live_are_refused(verb: str, ttl_ms: int) -> None:
     steps = (Step(verb, K0, None if verb == "g" else "x", None, ttl_ms),)
     refused = check_whole(put_steps(K0, steps, 1), VALUE_BYTES_MAX, 2, 0)
-    assert isinstance(refused, Refused) and "time to live" in refused.text
+    assert isinstance(refused, ErrorOutcome) and "time to live" in refused.text
 
 
 actions = st.one_of(

@@ -6,7 +6,7 @@ import pytest
 
 from tests.state_machine.scripted_groups import Group, History, append, put, put_steps
 from twisted_kv.errors import GroupFull, by_name
-from twisted_kv.state_machine.commands import Done, Refused, SetFull
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, SetFull
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.transactions import Step
 
@@ -25,7 +25,7 @@ def test_a_retry_gets_the_result_of_the_first_attempt(group):
     [executed] = group.write(append("k", "v", 1))
     group.apply(FULL)
     [again, refused] = group.write(append("k", "v", 1), append("k", "w", 2))
-    assert again == executed and isinstance(refused, Refused)
+    assert again == executed and isinstance(refused, ErrorOutcome)
     group.apply(SetFull())
     assert group.write(append("k", "w", 2)) == (refused,), "the client was told that this write has no effect"
     assert group.get("k") == Done("v")
@@ -45,7 +45,7 @@ def test_the_state_is_stored(group, state):
     group.apply(state)
     group.checkpoint()
     group.restart()
-    assert isinstance(group.write(put("k", "v", 1))[0], Refused) == (state is FULL)
+    assert isinstance(group.write(put("k", "v", 1))[0], ErrorOutcome) == (state is FULL)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from twisted_kv.errors import Reason
 from twisted_kv.simulation.checkers.model_keys import ModelKeys, ModelLock
-from twisted_kv.state_machine.commands import LOCKED, Operation, Refused, SetFull
+from twisted_kv.state_machine.commands import LOCKED, ErrorOutcome, Operation, SetFull
 from twisted_kv.state_machine.commit_commands import LockedPart
 from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, JOB_RESULTS, FinishedJob, FinishJob, NoJob, TakeJob
@@ -51,7 +51,7 @@ class Queue:
         outcome = finish(self.shard.execute(operation, LIMIT, full=full and FullGroup(full)))
         is_locked = self.model.is_locked(verb, QUEUE, value)
         expected = LOCKED if is_locked else self.model.execute(verb, QUEUE, value, LIMIT, full=full)
-        assert outcome.error == expected.error if isinstance(expected, Refused) else outcome == expected
+        assert outcome.error == expected.error if isinstance(expected, ErrorOutcome) else outcome == expected
         keys = self.shard.keys
         assert {key: keys.entry(key) for key in keys} == {key: self.model.entry(key) for key in self.model.present}
         assert {*map(int, keys.leases)} == self.model.leases.keys()
@@ -144,5 +144,5 @@ def test_an_invalid_change_is_not_logged(key: str, value: Any) -> None:
 def test_the_operation_needs_level_2_and_all_rights_on_the_queue() -> None:
     operation = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), 1, 1, 1)
     assert check_request(operation, LIMIT, 4, 2) is None
-    assert check_request(operation, LIMIT, 4, 1) == Refused("Unavailable", Reason.OLD_SERVERS.value)
+    assert check_request(operation, LIMIT, 4, 1) == ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
     assert [*keys_read(operation)] == [*keys_written(operation)] == [QUEUE]

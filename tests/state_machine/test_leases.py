@@ -11,7 +11,7 @@ from tests.state_machine.scripted_groups import Group, History, append, opened, 
 from tests.support.request_checks import check_whole
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine import slices
-from twisted_kv.state_machine.commands import AdvanceClock, Done, Operation, Read, Refused
+from twisted_kv.state_machine.commands import AdvanceClock, Done, ErrorOutcome, Operation, Read
 from twisted_kv.state_machine.keys import expiry, transaction_execution
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
 from twisted_kv.state_machine.rows import sorted_run
@@ -143,7 +143,7 @@ def test_leases_move_with_the_shard() -> None:
     moved = entries(group)[0]
     assert moved is not None and (moved.lease, moved.ttl) == (7, 0.6)
     assert group.write(change("grant", 4, 1000)) == (
-        Refused("BadRequest", "there is a lease with this number already"),
+        ErrorOutcome("BadRequest", "there is a lease with this number already"),
     )
     group.apply(AdvanceClock(90_000, 90_600))
     assert entries(group) == [None, None]
@@ -154,7 +154,7 @@ def execute(shard: Shard, operation: Operation, caller: str = "") -> Any:
     session = shard.sessions.open(b"n" * 16, caller)
     facts = operation.verb, operation.key, operation.value, session, operation.sequence, operation.floor
     outcome = finish(shard.execute(Operation(*facts), LIMIT, caller=caller))
-    if isinstance(outcome, Refused):
+    if isinstance(outcome, ErrorOutcome):
         return outcome.error
     assert isinstance(outcome, Done)
     return TRANSACTION_RESULTS.decode(outcome.value).results if operation.verb == "t" else outcome.value

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.simulation.checkers import independent_rules
-from twisted_kv.state_machine.commands import Done, Operation, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.operations import LEVELS, OPERATIONS, check_key, check_operation, fnv1a, size_of
 from twisted_kv.state_machine.sessions import request_digest
@@ -36,8 +36,8 @@ def test_operations_equal_the_rules_of_the_simulator(script):
         value, outcome = execute(value, Operation(verb, "k", argument, 1, 1, 1), LIMIT)
         expected, expected_outcome = independent_rules.execute(expected, verb, argument, LIMIT)
         assert (value, type(value)) == (expected, type(expected))
-        if isinstance(expected_outcome, Refused):
-            assert isinstance(outcome, Refused) and outcome.error == expected_outcome.error
+        if isinstance(expected_outcome, ErrorOutcome):
+            assert isinstance(outcome, ErrorOutcome) and outcome.error == expected_outcome.error
         else:
             assert outcome == expected_outcome
 
@@ -72,7 +72,7 @@ def test_a_refused_append_returns_the_old_value():
     for old, argument, error in (("é" * 5, "abc", "ValueTooLarge"), ("a", b"a", "WrongType"), (b"a", "a", "WrongType")):
         value, outcome = execute(old, Operation("a", "k", argument, 1, 1, 1), LIMIT)
         assert value is old
-        assert isinstance(outcome, Refused) and outcome.error == error
+        assert isinstance(outcome, ErrorOutcome) and outcome.error == error
     assert execute("é" * 5, Operation("a", "k", "ab", 1, 1, 1), LIMIT) == ("é" * 5 + "ab", Done())
 
 
@@ -134,7 +134,7 @@ def test_invalid_operations_are_refused(verb, value, numbers, error):
 
 def test_a_refused_value_is_named_as_python_does():
     refused = check_operation(Operation("p", "k", None, 1, 1, 1), LIMIT)
-    assert refused == Refused("WrongType", "a value is text or bytes, not None")
+    assert refused == ErrorOutcome("WrongType", "a value is text or bytes, not None")
 
 
 def test_different_requests_have_different_digests():

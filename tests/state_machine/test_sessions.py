@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine import sessions as sessions_module
-from twisted_kv.state_machine.commands import Done, Expired, Refused, WrongGroup
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, WrongGroup
 from twisted_kv.state_machine.sessions import COUNTER_ROW, RESULT_INLINE_BYTES, Sessions, describe_row
 
 NONCE = b"n" * 16
@@ -66,7 +66,7 @@ def test_refusals_are_stored() -> None:
     """An append that was refused must not succeed in a retry."""
     sessions = Sessions()
     number = sessions.open(NONCE)
-    refused = Refused("ValueTooLarge", "3 MiB")
+    refused = ErrorOutcome("ValueTooLarge", "3 MiB")
     assert sessions.recall(number, 1, 0, DIGEST) is None
     sessions.record(number, 1, DIGEST, refused)
     assert reloaded(sessions).recall(number, 1, 0, DIGEST) == refused
@@ -82,7 +82,7 @@ def test_another_request_with_a_used_sequence_is_an_error() -> None:
     number = sessions.open(NONCE)
     execute(sessions, number, 1, "first")
     answer = sessions.recall(number, 1, 0, DIGEST + 1)
-    assert isinstance(answer, Refused) and answer.error == "BadRequest"
+    assert isinstance(answer, ErrorOutcome) and answer.error == "BadRequest"
     assert sessions.recall(number, 1, 0, DIGEST) == Done("first")
 
 
@@ -134,7 +134,7 @@ def test_too_many_stored_results_are_refused_except_for_the_lowest_sequence() ->
     execute(sessions, number, 2, floor=1)
     execute(sessions, number, 3, floor=1)
     answer = sessions.recall(number, 4, 1, DIGEST)
-    assert isinstance(answer, Refused) and answer.error == "Overloaded"
+    assert isinstance(answer, ErrorOutcome) and answer.error == "Overloaded"
     assert sessions.recall(number, 2, 1, DIGEST) == Done(None), "a retry needs no space"
     execute(sessions, number, 1, floor=1)
     execute(sessions, number, 4, floor=4)
@@ -153,7 +153,7 @@ def test_the_size_of_stored_results_is_limited(value: str | bytes) -> None:
     assert not reloaded(sessions, result_bytes_max=100).has_room_for(number, 41)
     execute(sessions, number, 2, b"y" * 40, floor=1)
     answer = sessions.recall(number, 3, 1, DIGEST)
-    assert isinstance(answer, Refused) and answer.error == "Overloaded"
+    assert isinstance(answer, ErrorOutcome) and answer.error == "Overloaded"
     assert sessions.recall(number, 3, 3, DIGEST) is None, "raising the floor frees space"
     assert sessions.has_room_for(number, 100)
 
@@ -174,14 +174,14 @@ OUTCOMES = st.one_of(
     st.sampled_from([Done(None), Done(True), Done(False), Done(LARGE), Done(LARGE.encode()), Done(41)]),
     st.builds(Done, st.text(max_size=8)),
     st.builds(Done, st.binary(max_size=8)),
-    st.builds(Refused, st.just("WrongType"), st.text(max_size=8)),
+    st.builds(ErrorOutcome, st.just("WrongType"), st.text(max_size=8)),
 )
 
 
 @pytest.mark.slow
 @given(st.lists(OUTCOMES, max_size=20))
 @settings(max_examples=60, deadline=None)
-def test_stored_results_keep_their_types(outcomes: list[Done | Refused]) -> None:
+def test_stored_results_keep_their_types(outcomes: list[Done | ErrorOutcome]) -> None:
     sessions = Sessions()
     number = sessions.open(NONCE)
     for sequence, outcome in enumerate(outcomes, 1):
@@ -310,9 +310,9 @@ class SessionsComparison(RuleBasedStateMachine):
             assert answer == Expired()
         elif (number, sequence) in self.results:
             first, outcome = self.results[number, sequence]
-            assert answer == outcome if first == digest else isinstance(answer, Refused)
+            assert answer == outcome if first == digest else isinstance(answer, ErrorOutcome)
         elif len(held) >= 4 and sequence > self.floors[number]:
-            assert isinstance(answer, Refused) and answer.error == "Overloaded"
+            assert isinstance(answer, ErrorOutcome) and answer.error == "Overloaded"
         else:
             assert answer is None
             size = len(value) if isinstance(value, str | bytes) else 0

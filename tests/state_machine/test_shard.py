@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.state_machine.scripted_groups import filled, opened
 from tests.support.row_helpers import values_of
 from twisted_kv.constants import SESSION_RESULT_BYTES_MAX
-from twisted_kv.state_machine.commands import Done, Expired, Operation, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, Operation
 from twisted_kv.state_machine.keys.key_table import REVISION_SPACE
 from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.rows import BEGINNING, Row
@@ -63,7 +63,7 @@ def test_another_request_with_a_used_sequence_is_refused():
     shard = opened()
     finish(shard.execute(Operation("p", "k", "v", 1, 1, 1), LIMIT))
     answer = finish(shard.execute(Operation("p", "k", "w", 1, 1, 1), LIMIT))
-    assert isinstance(answer, Refused)
+    assert isinstance(answer, ErrorOutcome)
     assert values_of(shard.keys) == {"k": "v"}
 
 
@@ -72,7 +72,7 @@ def test_a_refused_operation_stays_refused():
     shard = opened()
     finish(shard.execute(Operation("p", "k", b"bytes", 1, 1, 1), LIMIT))
     refused = finish(shard.execute(Operation("a", "k", "text", 1, 2, 1), LIMIT))
-    assert isinstance(refused, Refused) and refused.error == "WrongType"
+    assert isinstance(refused, ErrorOutcome) and refused.error == "WrongType"
     finish(shard.execute(Operation("d", "k", None, 1, 3, 1), LIMIT))
     assert finish(shard.execute(Operation("a", "k", "text", 1, 2, 1), LIMIT)) == refused
     assert values_of(shard.keys) == {}
@@ -87,7 +87,7 @@ def test_an_operation_is_refused_if_its_result_cannot_be_stored():
         finish(shard.execute(Operation("p", key, "x" * half, 1, sequence, 1), half))
     assert finish(shard.execute(Operation("h", "a", "1", 1, 3, 1), half)) == Done("x" * half)
     refused = finish(shard.execute(Operation("h", "b", "1", 1, 4, 1), half))
-    assert isinstance(refused, Refused) and refused.error == "Overloaded"
+    assert isinstance(refused, ErrorOutcome) and refused.error == "Overloaded"
     assert values_of(shard.keys)["b"] == "x" * half
     assert finish(shard.execute(Operation("h", "b", "1", 1, 4, 4), half)) == Done("x" * half)
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.state_machine.scripted_groups import filled
 from twisted_kv.constants import MIB, ROWS_CHUNK_BYTES
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Operation, Refused
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.move_commands import Install
 from twisted_kv.state_machine.rows import BEGINNING
@@ -279,7 +279,7 @@ def test_every_stored_result_fits_into_a_command() -> None:
         source.keys.expiries.set(name, 1000)
     read = TRANSACTIONS.encode(Transaction((), (Step("g", "k", end="l"),)))
     outcome = finish(source.execute(Operation("t", "k", read, source.sessions.open(b"n" * 16), 1, 1), LIMIT))
-    assert isinstance(outcome, Refused) and outcome.error == "ValueTooLarge"
+    assert isinstance(outcome, ErrorOutcome) and outcome.error == "ValueTooLarge"
     assert finish(moved_by_commands(source).execute(Operation("t", "k", read, 1, 1, 1), LIMIT)) == outcome
 
 

@@ -24,9 +24,9 @@ from twisted_kv.state_machine.commands import (
     AdoptControllers,
     Configure,
     Done,
+    ErrorOutcome,
     KeepHistory,
     Operation,
-    Refused,
     SetMembers,
     WrongGroup,
 )
@@ -186,14 +186,14 @@ def test_another_controller_is_refused():
     foreign = History(2)
     foreign.assign(2, 2)
     other_content = groups[1].configure(foreign.newest)
-    assert isinstance(other_content, Refused)
+    assert isinstance(other_content, ErrorOutcome)
     history.assign(1, 1, members=(1, 2))
     before = groups[1].machine.digest()
     other_cluster = groups[1].configure(history.newest, cluster="cluster-b")
-    assert isinstance(other_cluster, Refused) and CLUSTER in other_cluster.text
+    assert isinstance(other_cluster, ErrorOutcome) and CLUSTER in other_cluster.text
     more_shards = History(3)
     more_shards.assign(1, 1, 1)
-    assert isinstance(groups[1].configure(more_shards.assign(1, 1, 2)), Refused)
+    assert isinstance(groups[1].configure(more_shards.assign(1, 1, 2)), ErrorOutcome)
     assert groups[1].machine.digest() == before
     assert groups[1].configure(history.newest) == Done(True)
 
@@ -204,7 +204,7 @@ def test_a_contradictory_configuration_is_refused_as_a_whole():
     member = GroupEntry(1, 1, ("ep:1:1",))
     retold = Configuration(2, (0, 1), (member,), (ShardOwner(1, 1, 1), ShardOwner(1, 1, 2)), (None, None), (), 1000)
     before = groups[1].machine.digest()
-    assert isinstance(groups[1].configure(retold), Refused)
+    assert isinstance(groups[1].configure(retold), ErrorOutcome)
     assert groups[1].machine.digest() == before
     assert groups[1].get(K0) == Done("v"), "shard 0 is not parked: nothing was applied"
 
@@ -330,7 +330,7 @@ def test_only_the_destination_can_read_freeze_and_drop_a_copy():
     for frozen in (False, True):
         for freeze in (False, True):
             refused = groups[1].machine.query(PullRows(0, 1, BEGINNING, 10_000, freeze, 1, taker=3))
-            assert refused == Refused("NotAuthorized", "shard 0 of configuration 1 is not for group 3")
+            assert refused == ErrorOutcome("NotAuthorized", "shard 0 of configuration 1 is not for group 3")
         assert groups[1].phases()[0, 1] == ("leaving" if frozen else "handing")
         assert groups[1].apply(Drop(0, 1, 1, taker=3)) == refused
         groups[1].apply(Freeze(0, 1))
@@ -737,7 +737,7 @@ def test_controllers_are_adopted_in_the_order_of_their_changes():
     settle({1: group}, history)
     assert group.apply(AdoptControllers(CLUSTER, 2, ("c4",))) == Done(True)
     assert group.apply(AdoptControllers(CLUSTER, 1, ("c1",))) == Done(False)
-    assert isinstance(group.apply(AdoptControllers("another", 9, ("c9",))), Refused)
+    assert isinstance(group.apply(AdoptControllers("another", 9, ("c9",))), ErrorOutcome)
     assert group.machine.controllers.endpoints == ("c4",)
 
 

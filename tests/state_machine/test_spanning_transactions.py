@@ -22,11 +22,11 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     CloseSessions,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
     ReadSteps,
-    Refused,
     Scan,
     Write,
     WrongGroup,
@@ -131,7 +131,7 @@ def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
         (1, {}, "v+", "then"),
         (2, {}, "v-", "otherwise"),
         (1, {"holds": False}, "v-", "otherwise"),
-        (1, {"refusal": Refused("WrongType", "")}, "v", "abort"),
+        (1, {"refusal": ErrorOutcome("WrongType", "")}, "v", "abort"),
     ],
 )
 def test_a_conclusion_executes_the_branch_of_all_parts_once(store, version, vote, value, branch):

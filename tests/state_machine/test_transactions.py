@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from twisted_kv.entry import Entry
-from twisted_kv.state_machine.commands import Done, Operation, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.keys import transaction_execution
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
@@ -91,7 +91,7 @@ def test_a_refused_step_undoes_all(table: KeyTable) -> None:
     before = table.digest()
     for last, error in ((Step("a", "b", "text"), "WrongType"), (Step("a", "a", "x" * LIMIT), "ValueTooLarge")):
         changed, _, outcome = finish(execute_transaction(Transaction((), (Step("p", "a", "1"), last)), table, LIMIT))
-        assert isinstance(outcome, Refused) and outcome.error == error and repr(last.key) in outcome.text
+        assert isinstance(outcome, ErrorOutcome) and outcome.error == error and repr(last.key) in outcome.text
         assert not changed and table.digest() == before
 
 
@@ -100,7 +100,7 @@ def test_a_refusal_does_not_depend_on_the_version_of_python(table: KeyTable) -> 
     for character in ("\U0001f600", "\U0001fae8"):
         table.change(f"é{character}", "text")
         outcome = finish(execute_transaction(Transaction((), (Step("i", f"é{character}", "1"),)), table, LIMIT)).outcome
-        assert isinstance(outcome, Refused) and outcome.text.startswith(f"'é\\U{ord(character):08x}': ")
+        assert isinstance(outcome, ErrorOutcome) and outcome.text.startswith(f"'é\\U{ord(character):08x}': ")
 
 
 @pytest.mark.pure
@@ -111,7 +111,7 @@ def test_the_size_of_the_results_is_limited(table: KeyTable, monkeypatch: pytest
         finish(execute_transaction(Transaction((), (Step("g", "large"),) * count), table, LIMIT)) for count in (1, 2)
     )
     assert isinstance(one.outcome, Done)
-    assert isinstance(two.outcome, Refused) and two.outcome.error == "ValueTooLarge"
+    assert isinstance(two.outcome, ErrorOutcome) and two.outcome.error == "ValueTooLarge"
 
 
 @pytest.mark.pure
@@ -119,7 +119,7 @@ def test_the_names_of_keys_count_for_the_size_of_the_results(table: KeyTable, mo
     monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 50)
     table.change("x" * 50, "")
     outcome = finish(execute_transaction(Transaction((), (Step("g", "x", end="y"),)), table, LIMIT)).outcome
-    assert isinstance(outcome, Refused) and outcome.error == "ValueTooLarge"
+    assert isinstance(outcome, ErrorOutcome) and outcome.error == "ValueTooLarge"
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_a_refused_inner_step_undoes_all(table: KeyTable) -> None:
     changed, _, outcome = finish(
         execute_transaction(Transaction((), (Step("p", "a", ""), Step("t", "a", steps=inner))), table, LIMIT)
     )
-    assert isinstance(outcome, Refused) and not changed and table.digest() == before
+    assert isinstance(outcome, ErrorOutcome) and not changed and table.digest() == before
 
 
 def operation(transaction: Transaction, key: str = "{t}a") -> Operation:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.state_machine.scripted_groups import CLUSTER, Group
 from tests.state_machine.test_config_controller import Cluster, join
-from twisted_kv.state_machine.commands import AdoptUsers, RaiseLevel, Refused
+from twisted_kv.state_machine.commands import AdoptUsers, ErrorOutcome, RaiseLevel
 from twisted_kv.state_machine.controller_commands import (
     Claim,
     Configured,
@@ -97,7 +97,7 @@ def test_setting_a_password_or_removing_the_user_ends_the_grace_period(
     ],
 )
 def test_an_invalid_rotation_changes_nothing(cluster: Cluster, name: str, new: Any, grace: int, caller: str) -> None:
-    assert isinstance(cluster.administer(RotateSecret(name, new, grace), caller), Refused)
+    assert isinstance(cluster.administer(RotateSecret(name, new, grace), caller), ErrorOutcome)
     assert cluster.machine.users == Users(1, (BOB,))
 
 

@@ -12,10 +12,10 @@ from tests.state_machine.test_config_controller import Cluster, join
 from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Done,
+    ErrorOutcome,
     Open,
     Operation,
     Read,
-    Refused,
     Scan,
     Scanned,
     Write,
@@ -113,20 +113,20 @@ def test_rights_are_checked_where_a_command_is_applied() -> None:
     group = guarded()
     assert by(group, "user:bob", put("a/x", 1)) == Done()
     refused = by(group, "user:bob", put("shared/x", 2))
-    assert isinstance(refused, Refused) and refused.error == "NotAuthorized"
+    assert isinstance(refused, ErrorOutcome) and refused.error == "NotAuthorized"
     assert "shared" not in refused.text, "refusals may be logged, so they contain no keys"
     assert by(group, "user:root", put("shared/x", 3)) == Done()
     assert by(group, "admin:alice", put("shared/y", 4)) == Done()
     assert by(group, "", put("shared/z", 5)) == Done()
     assert group.machine.query(Read(("a/x", "shared/x", "b"), "user:bob"))[:2] == (Done("v"), Done("v"))
-    assert isinstance(group.machine.query(Read(("b",), "user:bob"))[0], Refused)
+    assert isinstance(group.machine.query(Read(("b",), "user:bob"))[0], ErrorOutcome)
 
 
 def test_put_hash_needs_both_rights() -> None:
     """It returns the old value."""
     group = guarded()
     group.apply(AdoptUsers(CLUSTER, Users(2, (User("eve", writes=("a/",)),))))
-    assert isinstance(by(group, "user:eve", put("a/x", 1, "h", "v")), Refused)
+    assert isinstance(by(group, "user:eve", put("a/x", 1, "h", "v")), ErrorOutcome)
     assert by(group, "user:eve", put("a/x", 2)) == Done()
 
 
@@ -141,7 +141,7 @@ def test_a_retry_of_a_refused_operation_is_refused() -> None:
     assert by(group, "user:bob", refused) == second
     assert group.get("a/x") == Done("v")
     assert group.get("b/x") == Done(None)
-    assert isinstance(by(group, "user:bob", put("a/x", 3)), Refused), "removed rights end with the next command"
+    assert isinstance(by(group, "user:bob", put("a/x", 3)), ErrorOutcome), "removed rights end with the next command"
 
 
 def test_a_scan_returns_only_keys_that_the_user_may_read() -> None:
@@ -176,7 +176,7 @@ def test_only_a_newer_table_of_the_same_cluster_is_adopted() -> None:
     before = group.machine.users
     assert group.apply(AdoptUsers(CLUSTER, Users(1, ()))) == Done(False)
     assert group.apply(AdoptUsers(CLUSTER, Users(0, ()))) == Done(False)
-    assert isinstance(group.apply(AdoptUsers("another", Users(9, ()))), Refused)
+    assert isinstance(group.apply(AdoptUsers("another", Users(9, ()))), ErrorOutcome)
     assert group.machine.users == before
     assert group.machine.tasks()[0].users == 1
     assert group.apply(AdoptUsers(CLUSTER, Users(5, ()))) == Done(True)
@@ -225,17 +225,17 @@ def test_only_administrators_may_change_the_cluster() -> None:
     cluster.administer(SetUser(ROOT))
     for caller in ("user:bob", "user:eve", "group:1"):
         refused = cluster.administer(join(1), caller)
-        assert isinstance(refused, Refused) and refused.error == "NotAuthorized"
+        assert isinstance(refused, ErrorOutcome) and refused.error == "NotAuthorized"
     assert cluster.machine.query(QueryConfiguration(-1)).configuration.num == 0
     for caller in ("user:root", "admin:alice"):
         assert isinstance(cluster.administer(join(1), caller), Configured)
     cluster.administer(RemoveUser("root"), "user:root")
-    assert isinstance(cluster.administer(join(2), "user:root"), Refused), "a removed user has no rights"
+    assert isinstance(cluster.administer(join(2), "user:root"), ErrorOutcome), "a removed user has no rights"
 
 
 def test_impossible_changes_are_refused() -> None:
     cluster = Cluster()
-    assert isinstance(cluster.administer(SetUser(User("a b"))), Refused)
+    assert isinstance(cluster.administer(SetUser(User("a b"))), ErrorOutcome)
 
 
 def test_the_number_of_users_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -243,7 +243,7 @@ def test_the_number_of_users_is_limited(monkeypatch: pytest.MonkeyPatch) -> None
     cluster = Cluster()
     cluster.administer(SetUser(BOB))
     cluster.administer(SetUser(ROOT))
-    assert isinstance(cluster.administer(SetUser(User("eve"))), Refused)
+    assert isinstance(cluster.administer(SetUser(User("eve"))), ErrorOutcome)
     assert isinstance(cluster.administer(SetUser(User("bob"))), Configured), "known users can still be changed"
 
 
@@ -253,7 +253,7 @@ def test_the_size_of_the_table_is_limited(monkeypatch: pytest.MonkeyPatch) -> No
     many = tuple([f"{number}/" * 40 for number in range(20)])
     assert isinstance(cluster.administer(SetUser(User("ann", reads=many))), Configured)
     monkeypatch.setattr(config_controller, "TABLE_BYTES_MAX", 1000)
-    assert isinstance(cluster.administer(SetUser(User("bob", reads=many))), Refused)
+    assert isinstance(cluster.administer(SetUser(User("bob", reads=many))), ErrorOutcome)
     assert isinstance(cluster.administer(SetUser(User("ann", reads=many[1:]))), Configured), "it becomes smaller"
     assert isinstance(cluster.administer(RemoveUser("ann")), Configured)
     assert isinstance(cluster.administer(SetUser(User("bob"))), Configured)

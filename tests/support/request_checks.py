@@ -1,6 +1,6 @@
 """The checks of a leader before it logs a request, done at once."""
 
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
 from twisted_kv.state_machine.slices import finish
 
@@ -8,7 +8,7 @@ from twisted_kv.state_machine.slices import finish
 def check_transaction(*arguments, **options):
     """Return why `check_steps` refuses a transaction, or None."""
     checked = finish(check_steps(*arguments, **options))
-    return checked if isinstance(checked, Refused) else None
+    return checked if isinstance(checked, ErrorOutcome) else None
 
 
 def check_whole(operation, value_bytes_max, shards, level):

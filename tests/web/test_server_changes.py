@@ -12,7 +12,7 @@ from twisted.logger import LogEvent, globalLogPublisher
 from twisted_kv.admin.member_admin import RETRY_SECONDS
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.members import GroupMember, ServerChange, encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, Iam
@@ -45,11 +45,11 @@ class Cluster:
     def call_leader(self, endpoints: Any, verb: str, body: bytes, timeout: float) -> Deferred[Any]:
         request = CHANGE_MEMBERS.decode(body)
         if request.endpoint == "wrong":
-            return succeed(Refused("BadRequest", "wrong is a controller"))
+            return succeed(ErrorOutcome("BadRequest", "wrong is a controller"))
         if request.action == "add" and self.members.find(request.node) is None:
             self.members = self.members.with_learner(GroupMember(request.node, "new", request.endpoint))
         elif request.action in ("check", "promote") and not self.has_caught_up:
-            return succeed(Refused("Unavailable", "node 4 copies the data"))
+            return succeed(ErrorOutcome("Unavailable", "node 4 copies the data"))
         elif request.action == "promote":
             assert f"e{request.node}" in self.endpoints, "clients could not find it as leader"
             self.members = self.members.with_voter(request.node)

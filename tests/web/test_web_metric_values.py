@@ -30,7 +30,7 @@ from twisted_kv.hosts.messages import HostSummary, Overview, StepSummary
 from twisted_kv.placement.layout import Action
 from twisted_kv.replica.stats import Histogram
 from twisted_kv.state_machine.hosts import PlacementSettings
-from twisted_kv.transport.protocol import KV_READ, KV_WRITE, NotLeading, Outcomes, Rejected
+from twisted_kv.transport.protocol import KV_READ, KV_WRITE, ErrorAnswer, NotLeading, Outcomes
 from twisted_kv.web.metric_definitions import METRICS
 from twisted_kv.web.metric_values import samples_of
 from twisted_kv.web.server_view import HostView, MemberView, ServerView
@@ -135,7 +135,7 @@ def test_two_copies_of_a_shard_are_added(tmp_path: Path) -> None:
 
 def test_requests_by_verb_and_outcome(tmp_path: Path) -> None:
     view = group_view(tmp_path, Replica())
-    for kind in (Outcomes, Outcomes, NotLeading, Rejected, ZeroDivisionError, ValueError):
+    for kind in (Outcomes, Outcomes, NotLeading, ErrorAnswer, ZeroDivisionError, ValueError):
         view.member.stats.count_answer(KV_WRITE, kind)
     found = values(view)
     outcomes = {name[-2:]: value for name, value in found.items() if name[0] == "requests_total" and value}

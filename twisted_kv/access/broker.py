@@ -30,7 +30,7 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.credentials import LOGIN, PROVE
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
 from twisted_kv.interfaces import Handler
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.users import NAME_PATTERN, Users
 from twisted_kv.transport import scram
 from twisted_kv.transport.dispatcher import ClientConnection
@@ -42,7 +42,7 @@ from twisted_kv.transport.protocol import (
     RELAYED_VERBS,
     RELAYS,
     Busy,
-    Rejected,
+    ErrorAnswer,
     Relay,
 )
 from twisted_kv.transport.rate_limit import TokenBuckets, client_network
@@ -256,7 +256,7 @@ class ConnectionPermissions:
             raise self._refuse(error, refusals.LOGINS) from None
 
     def _enroll(self, body: bytes) -> Deferred[bytes]:
-        """Pass on the request of a host. Refused ones are limited like failed logins."""
+        """Pass on the request of a host. Refusals are limited like failed logins."""
         try:
             self._access.throttle.begin(self._place, "")
         except Overloaded as error:
@@ -264,7 +264,7 @@ class ConnectionPermissions:
             return succeed(ANSWERS.encode(Busy(NOBODY, error.retry_after)))
 
         def count(answer: bytes) -> bytes:
-            if isinstance(decoded := ANSWERS.decode(answer), Refused | Rejected):
+            if isinstance(decoded := ANSWERS.decode(answer), ErrorOutcome | ErrorAnswer):
                 self._refuse(NotAuthorized(decoded.text), refusals.LOGIN)
             else:
                 self._access.throttle.forgive(self._place, "")

@@ -15,7 +15,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.errors import BadRequest, KVError, Unavailable, by_name
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.members import MembersReport, parse_report
 from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, ChangeMember
 
@@ -209,7 +209,7 @@ class MemberAdmin:
         group = self._cluster, self._identity
         body = CHANGE_MEMBERS.encode(ChangeMember(self._gid, action, node, endpoint, *group, **fields))
         answer = await self._call_leader(self._endpoints, ADM_MEMBERS, body, self._seconds)
-        if isinstance(answer, Refused):
+        if isinstance(answer, ErrorOutcome):
             raise by_name(answer.error, answer.text)
         members = parse_report(answer.value)
         # The given ones stay: clients may reach the servers at other endpoints than the servers reach each other.

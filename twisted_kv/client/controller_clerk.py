@@ -34,7 +34,7 @@ from twisted_kv.errors import NotAuthorized, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.waiting import gather
-from twisted_kv.state_machine.commands import Done, Expired, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
     AUDIT_QUERIES,
@@ -326,7 +326,7 @@ class ControllerClerk:
                 session.end(sequence)
             if isinstance(answer, Configured):
                 return answer.configuration
-            if isinstance(answer, Refused):
+            if isinstance(answer, ErrorOutcome):
                 # Servers do not store these two refusals as results: an earlier attempt may still be executed.
                 if maybe_executed and answer.error in ("Overloaded", "Unavailable"):
                     raise outcome_unknown(answer.text)
@@ -344,7 +344,7 @@ class ControllerClerk:
             body = ENROLL.encode(OpenAdminSession(session.nonce, self._cluster))
             answer, _ = await self._call(CTL_ENROLL, body, deadline, is_write=False)
             outcome = answer.outcomes[0]
-            if isinstance(outcome, Refused):
+            if isinstance(outcome, ErrorOutcome):
                 raise by_name(outcome.error, outcome.text)
             assert isinstance(outcome, Done), outcome
             session.number = outcome.value
@@ -358,7 +358,7 @@ class ControllerClerk:
         await self._find_cluster(deadline)
         body = CONFIGURATION_QUERIES.encode(QueryConfiguration(num, gid, cluster=self._cluster))
         answer, _ = await self._call(CTL_QUERY, body, deadline, is_write=False)
-        if isinstance(answer, Refused):
+        if isinstance(answer, ErrorOutcome):
             raise by_name(answer.error, answer.text)
         assert isinstance(answer, ConfigurationAnswer), answer
         self._cluster = answer.cluster

@@ -14,7 +14,7 @@ from twisted_kv.cluster_status.hosts import GroupHosts, host_warnings
 from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.cluster_status.report import NO_MEMBER, ClusterReport, Groups, representative_member
 from twisted_kv.errors import by_name
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 from twisted_kv.state_machine.controller.config_changes import apply_change
 from twisted_kv.state_machine.controller_commands import ConfigurationChange, Join
@@ -33,7 +33,7 @@ def plan_change(newest: Configuration, change: ConfigurationChange, groups: Grou
         KVError: the controllers would refuse the change with this error.
     """
     next_configuration = apply_change(newest, change)
-    if isinstance(next_configuration, Refused):
+    if isinstance(next_configuration, ErrorOutcome):
         raise by_name(next_configuration.error, next_configuration.text)
     return {
         "configuration": newest.num,
@@ -84,7 +84,7 @@ def _named(shards: list[int]) -> str:
 
 def moving_shards(newest: Configuration, change: ConfigurationChange) -> list[tuple[int, int, int]]:
     """Return shard, old gid and new gid of each shard that a change reassigns; nothing if it would be refused."""
-    if isinstance(after := apply_change(newest, change), Refused):
+    if isinstance(after := apply_change(newest, change), ErrorOutcome):
         return []
     owners = enumerate(zip(newest.shards, after.shards, strict=True))
     return [(shard, old, new) for shard, (old, new) in owners if old != new]

@@ -27,7 +27,7 @@ from twisted_kv.placement import rules
 from twisted_kv.placement.effects import effect_of
 from twisted_kv.placement.layout import IDLE_ACTIONS, MEMBER_ACTIONS, Action, Layout, PlacementStep
 from twisted_kv.replica.member import Member
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.hosts import HostsChange
 from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, ChangeMember
@@ -169,7 +169,7 @@ class Arranger:
             answer = await self._call_leader(endpoints, ADM_MEMBERS, CHANGE_MEMBERS.encode(request), STEP_SECONDS)
         except KVError as error:
             return error.text
-        if isinstance(answer, Refused):
+        if isinstance(answer, ErrorOutcome):
             return answer.text
         if step.action is Action.LEAD:
             self._observer.handovers.add(self._member.parts.clock.seconds(), step)

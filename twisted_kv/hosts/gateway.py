@@ -20,7 +20,7 @@ from twisted_kv.errors import KVError, Overloaded, Unavailable
 from twisted_kv.hosts.messages import ENROLL_REQUESTS, HOST_REPORTS, ReportAnswer, as_answer, from_answer
 from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.interfaces import Handler, INetwork, LeaderCall, LostAnswer, NotSent
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport import protocol
@@ -29,11 +29,11 @@ from twisted_kv.transport.protocol import (
     FIND_LEADERS,
     IAM,
     Busy,
+    ErrorAnswer,
     FindLeader,
     Iam,
     NotLeading,
     ReachableLeader,
-    Rejected,
     Unsettled,
     WrongCluster,
 )
@@ -101,7 +101,7 @@ class HostGateway:
         try:
             seconds = FIND_LEADERS.decode(body).seconds
         except Malformed as error:
-            return Rejected(NOBODY, "BadRequest", str(error))
+            return ErrorAnswer(NOBODY, "BadRequest", str(error))
         if seconds is None:  # a client of version 0.3, which is looking for a relay
             return ReachableLeader(NOBODY, NOBODY)
         # Only a controller that has just responded may hold the probe: a frozen one would look the same.
@@ -112,7 +112,7 @@ class HostGateway:
             if getattr(answer, "leader", NOBODY) == NOBODY:  # that controller may be cut off from the others
                 self._rotation = rotation + 1
         elif isinstance(answer, NotLeading):  # the controllers may be too old for the probe, so only a request can tell
-            return Rejected(NOBODY, "Unavailable", "no controller has answered the probe")
+            return ErrorAnswer(NOBODY, "Unavailable", "no controller has answered the probe")
         return ReachableLeader(answer.leader, answer.leader) if isinstance(answer, ReachableLeader) else answer
 
     async def _forward(self, verb: str, body: bytes, seconds: float = FORWARD_SECONDS) -> Any:
@@ -143,7 +143,7 @@ class HostGateway:
         except (Unavailable, Overloaded):
             return Unsettled(NOBODY, NOBODY)
         except KVError as error:
-            return Rejected(NOBODY, type(error).__name__, error.text)
+            return ErrorAnswer(NOBODY, type(error).__name__, error.text)
 
     async def _enroll(self, body: bytes) -> Any:
         try:
@@ -153,11 +153,11 @@ class HostGateway:
             answer = await self._call_leader(
                 self._supervisor.controllers, protocol.HOST_REPORT, report, FORWARD_SECONDS
             )
-            if isinstance(answer, Refused) or not request.public_key:
+            if isinstance(answer, ErrorOutcome) or not request.public_key:
                 return answer
             return as_answer(self._sign(from_answer(answer, ReportAnswer), request.public_key, request.names))
         except ValueError as error:
-            return Rejected(NOBODY, "BadRequest", str(error))
+            return ErrorAnswer(NOBODY, "BadRequest", str(error))
         except KVError:
             return Busy(NOBODY, 1.0)
 

@@ -108,7 +108,7 @@ class HostAdmin:
         return await self._request("revoke", token_hash=id)
 
     async def remove(self, *hosts: str) -> Overview:
-        """Let hosts hand over their servers. Refused as a whole, with BadRequest, if one would have no place."""
+        """Let hosts hand over their servers. Fails as a whole, with BadRequest, if one would have no place."""
         return await self._request_for_hosts("remove", hosts)
 
     async def keep(self, *hosts: str) -> Overview:

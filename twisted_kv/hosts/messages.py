@@ -14,7 +14,7 @@ from twisted_kv.cluster_status.report import BackupStatus
 from twisted_kv.codec import Codec
 from twisted_kv.errors import BadRequest, CommandRefused, by_name
 from twisted_kv.placement.layout import Action, HostProgram, HostTimings
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings, ServerID
 from twisted_kv.state_machine.users import Users
@@ -336,6 +336,6 @@ def as_answer(value: Struct) -> Done:
 
 def from_answer(answer: Any, kind: type[T]) -> T:
     """Return the value in an answer. Raises the KVError of a refusal."""
-    if isinstance(answer, Refused):
+    if isinstance(answer, ErrorOutcome):
         raise by_name(answer.error, answer.text)
     return msgspec.json.decode(answer.value, type=kind)

@@ -47,7 +47,7 @@ from twisted_kv.placement.occupancy import Occupancy
 from twisted_kv.placement.survival import failures_survived, find_stop_obstacle, limited_by_links
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, unchanged
 from twisted_kv.replica.member import Member
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.configuration import newest_member
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
@@ -149,7 +149,7 @@ class HostRegistry(Handlers):
             try:
                 return await self.confirm() or await answer(request)
             except (BadRequest, NotAuthorized) as error:
-                return Refused(type(error).__name__, error.text)
+                return ErrorOutcome(type(error).__name__, error.text)
 
         return self._wrong_cluster(request.cluster) or ensureDeferred(handle())
 

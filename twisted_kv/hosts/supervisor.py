@@ -36,7 +36,7 @@ from twisted_kv.hosts.messages import (
 from twisted_kv.hosts.timing_probes import TimingProbes
 from twisted_kv.interfaces import INetwork, LeaderCall, LostAnswer, NotSent
 from twisted_kv.placement.layout import HostProgram, HostTimings
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerID, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
@@ -262,7 +262,7 @@ class Supervisor:
             answer = ANSWERS.decode(await self._call_as_guest(gateway, HOST_ENROLL, body, ENROLL_SECONDS))
         except (NotSent, LostAnswer, Malformed) as error:
             raise Unavailable(f"the host at {gateway} does not answer: {error}") from None
-        if not isinstance(answer, Done | Refused):
+        if not isinstance(answer, Done | ErrorOutcome):
             raise Unavailable(f"the host at {gateway} has no answer from the controllers yet")
         return from_answer(answer, ReportAnswer)
 

@@ -36,11 +36,11 @@ from twisted_kv.replica.waiting_calls import REDIRECTED, WaitingCalls, first_cau
 from twisted_kv.state_machine.commands import (
     LOCKED,
     Done,
+    ErrorOutcome,
     Expired,
     Outcome,
     RangePage,
     Read,
-    Refused,
     Undecided,
     WrongGroup,
 )
@@ -54,9 +54,9 @@ from twisted_kv.transport.protocol import (
     KV_WAIT,
     KV_WRITE,
     Busy,
+    ErrorAnswer,
     NotLeading,
     Outcomes,
-    Rejected,
     Unsettled,
     WrongCluster,
     WrongServer,
@@ -70,7 +70,7 @@ _RETRIED: Final[dict[str | None, Cause]] = {
     ABORTED: "group",
     REDIRECTED: "group",
 }
-_NOT_EXECUTED: Final = frozenset({Busy, Rejected, Unsettled, Failure})
+_NOT_EXECUTED: Final = frozenset({Busy, ErrorAnswer, Unsettled, Failure})
 _REDIRECTIONS: Final = frozenset({NotLeading, WrongCluster, WrongServer})
 
 
@@ -159,7 +159,7 @@ class RequestMeter:
                     error = name
                     self._stats.errors[name] = self._stats.errors.get(name, 0) + 1
                 is_linked = is_linked or type(outcome) in (WrongGroup, Undecided) or name in _RETRIED
-        if type(answer) is Rejected and verb != KV_WAIT and now - began < SLOW_SECONDS:
+        if type(answer) is ErrorAnswer and verb != KV_WAIT and now - began < SLOW_SECONDS:
             return
         with suppress(Malformed):
             if verb not in (KV_WAIT, KV_OPEN) and type(answer) not in _NOT_EXECUTED:
@@ -230,9 +230,9 @@ class RequestMeter:
 def _error_of(outcome: Any) -> str | None:
     """Return the name of the error in an outcome or answer. Servers choose it from a fixed set."""
     match outcome:
-        case Refused() if outcome.error == ABORTED and outcome.text.startswith(REDIRECT):
+        case ErrorOutcome() if outcome.error == ABORTED and outcome.text.startswith(REDIRECT):
             return REDIRECTED
-        case Refused() | Rejected():
+        case ErrorOutcome() | ErrorAnswer():
             return outcome.error
         case Busy():
             return "Overloaded" if outcome.leads else "Unavailable"

@@ -44,7 +44,7 @@ from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server_process.event_buffer import RecentEvents
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.transport.protocol import (
@@ -178,7 +178,7 @@ def single_members(of_controller: Handler, of_group: Handler) -> Handler:
 
     def refuse(shown: bytes) -> bytes:
         is_for_others = isinstance(ANSWERS.decode(shown), WrongCluster | WrongServer)
-        return shown if is_for_others else ANSWERS.encode(Refused("BadRequest", SINGLE))
+        return shown if is_for_others else ANSWERS.encode(ErrorOutcome("BadRequest", SINGLE))
 
     return handle
 

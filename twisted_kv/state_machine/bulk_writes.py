@@ -13,7 +13,7 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import MIB
-from twisted_kv.state_machine.commands import Operation, Refused
+from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.operations import DELETE, PUT, validate_write
@@ -38,17 +38,17 @@ BULK_WRITES: Final[Codec[BulkWrite]] = Codec(BulkWrite, BULK_BYTES_MAX)
 """The value of an operation with the verb WRITE_BULK."""
 
 
-def check_bulk_write(operation: Operation, value_bytes_max: int, shards: int) -> BulkWrite | Refused:
+def check_bulk_write(operation: Operation, value_bytes_max: int, shards: int) -> BulkWrite | ErrorOutcome:
     """Return the decoded changes of an operation, or why it must not be logged. ``shards`` is 0 if it is unknown."""
     try:
         bulk = BULK_WRITES.decode(operation.value)
     except Malformed as error:
-        return Refused("BadRequest", f"not a write of many keys: {error}")
+        return ErrorOutcome("BadRequest", f"not a write of many keys: {error}")
     if bulk.ttls_ms and len(bulk.ttls_ms) != len(bulk.values):
-        return Refused("BadRequest", "a write of many keys has a time to live for each key, or for none")
+        return ErrorOutcome("BadRequest", "a write of many keys has a time to live for each key, or for none")
     for key, value in bulk.values.items():
         if refused := validate_write(DELETE if value is None else PUT, key, value, value_bytes_max):
             return refused
     if shards and len({*shards_of([operation.key, *bulk.values], shards)}) > 1:
-        return Refused("BadRequest", "the keys of a write of many keys must be in one shard")
+        return ErrorOutcome("BadRequest", "the keys of a write of many keys must be in one shard")
     return bulk

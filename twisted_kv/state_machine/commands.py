@@ -30,9 +30,9 @@ from twisted_kv.state_machine.operations import LEVELS
 from twisted_kv.state_machine.outcomes import LOCKED as LOCKED
 from twisted_kv.state_machine.outcomes import UNDECIDED as UNDECIDED
 from twisted_kv.state_machine.outcomes import Done as Done
+from twisted_kv.state_machine.outcomes import ErrorOutcome as ErrorOutcome
 from twisted_kv.state_machine.outcomes import Expired as Expired
 from twisted_kv.state_machine.outcomes import Outcome as Outcome
-from twisted_kv.state_machine.outcomes import Refused as Refused
 from twisted_kv.state_machine.outcomes import Undecided as Undecided
 from twisted_kv.state_machine.outcomes import WrongGroup as WrongGroup
 from twisted_kv.state_machine.revisions import RaiseRevisions
@@ -252,7 +252,7 @@ GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """Read keys. Result: a tuple with Done(value or None), WrongGroup or Refused for each key.
+    """Read keys. Result: a tuple with Done(value or None), WrongGroup or ErrorOutcome for each key.
 
     ``entries``: return the Entry of each key (state_machine/keys/records) in place of its value.
     ``permissions``: read no keys, and return Done(the served shards) and Done(the prefixes that the caller may write).
@@ -442,7 +442,7 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
 
 
 class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
-    """Execute a transaction that only reads, without an entry in the log. Result: Done(encoded result) or Refused.
+    """Execute a transaction that only reads, without an entry in the log. Result: Done(encoded result) or ErrorOutcome.
 
     Attributes:
         key: any key of the shard.
@@ -458,7 +458,7 @@ class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag="ra"):
-    """Read keys of one shard in order, as they were at a revision. Result: PageAt, WrongGroup or Refused.
+    """Read keys of one shard in order, as they were at a revision. Result: PageAt, WrongGroup or ErrorOutcome.
 
     Attributes:
         start, end: a KeyRange, all of which the caller must have the right to read. ``start`` selects the shard.

@@ -13,7 +13,7 @@ import msgspec
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, SHARDS_MAX
-from twisted_kv.state_machine.outcomes import Done, Refused
+from twisted_kv.state_machine.outcomes import Done, ErrorOutcome
 
 BATCH_STEPS_MAX: Final = 10_000
 TURN_KEYS_MAX: Final = 50_000
@@ -91,7 +91,7 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
     tokens: Tokens
     branch: Branch
     result: bytes = b""
-    refusal: Refused | None = None
+    refusal: ErrorOutcome | None = None
     finishes_later: bool = False
 
 
@@ -99,7 +99,7 @@ class BranchResults(msgspec.Struct, frozen=True, array_like=True):
     """The results of the steps of a branch, up to the first one that was refused."""
 
     results: tuple[Any, ...] = ()
-    refusal: Refused | None = None
+    refusal: ErrorOutcome | None = None
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True):
@@ -165,14 +165,14 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     age: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
-def contended(key: str, rivals: int) -> Refused:
+def contended(key: str, rivals: int) -> ErrorOutcome:
     """Return the outcome of a LockPart that has to wait for a key, which this many transactions want."""
-    return Refused(CONTENDED, f"{rivals} {key}")
+    return ErrorOutcome(CONTENDED, f"{rivals} {key}")
 
 
 def contention_in(outcome: object) -> tuple[str, int] | None:
     """Return the arguments of ``contended``; None for any other outcome."""
-    if not isinstance(outcome, Refused) or outcome.error != CONTENDED:
+    if not isinstance(outcome, ErrorOutcome) or outcome.error != CONTENDED:
         return None
     rivals, _, key = outcome.text.partition(" ")
     return key, int(rivals)

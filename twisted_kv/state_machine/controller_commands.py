@@ -56,7 +56,7 @@ class Move(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 class Exchange(msgspec.Struct, frozen=True, array_like=True, tag="W"):
     """Give each of two shards to the group of the other one. Needs the feature level HOSTS_LEVEL.
 
-    Refused unless configuration ``num``, from which the shards were chosen, is still the newest.
+    ErrorOutcome unless configuration ``num``, from which the shards were chosen, is still the newest.
     """
 
     first: int
@@ -134,7 +134,7 @@ class OpenAdminSession(msgspec.Struct, frozen=True, array_like=True, tag="E"):
 
 
 class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
-    """Make a change, at most once for each (session, sequence). Result: Configured, Refused or Expired.
+    """Make a change, at most once for each (session, sequence). Result: Configured, ErrorOutcome or Expired.
 
     Attributes:
         session, sequence, floor: as in Operation.
@@ -146,8 +146,8 @@ class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
             the gid is deleted.
         claimant: identity of the group that gets the claim of ``disclaimed``, because it was recovered from that one.
         known_epoch: the last epoch of ``disclaimed`` (state_machine/members) that the directory of ``claimant`` knew.
-            Refused if the controllers know a later one. None: not compared.
-        known_index: likewise, the last entry of its log. Refused if ``disclaimed`` has reported a later one.
+            ErrorOutcome if the controllers know a later one. None: not compared.
+        known_index: likewise, the last entry of its log. ErrorOutcome if ``disclaimed`` has reported a later one.
     """
 
     session: int
@@ -185,13 +185,13 @@ class CommitMove(msgspec.Struct, frozen=True, array_like=True):
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """Claim for a replica group that it is the one that joined as ``gid`` in configuration ``joined``.
 
-    The first claim wins. Result: Done(identity of the group with the claim); Refused if no such group joined.
+    The first claim wins. Result: Done(identity of the group with the claim); ErrorOutcome if no such group joined.
 
     Attributes:
         voters: of the group, if they have changed; stored if it has the claim.
         committed: (term, index) of an entry that the group has committed; stored if it has the claim.
         asks_after: a configuration that the group had applied when it had the feature level MOVES_LEVEL.
-        move: to be committed; the result is Refused if it was cancelled. Both fields are ignored below that level.
+        move: to be committed; the result is ErrorOutcome if it was cancelled. Both fields are ignored below that level.
         revision: the highest revision in the group's shards, or 0 if it is not reported.
         finished: the shard and number of copies whose sources have deleted theirs. This field and ``revision`` are
             ignored below LOSSES_LEVEL.
@@ -226,7 +226,7 @@ class Arrive(msgspec.Struct, frozen=True, array_like=True, tag="I"):
 class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     """Let one voter of two end their epoch alone (replica/membership/pair). The first request for an epoch wins.
 
-    Result: Done(the last such decision about this epoch or a later one: a Membership as JSON), or Refused.
+    Result: Done(the last such decision about this epoch or a later one: a Membership as JSON), or ErrorOutcome.
 
     Attributes:
         following: the record of the next epoch; ``ended_by`` names the directory that asks.
@@ -245,7 +245,7 @@ class ChangeHosts(msgspec.Struct, frozen=True, array_like=True, tag="H"):
     """Change the table of hosts, and with it perhaps the configuration. Needs the feature level HOSTS_LEVEL.
 
     Result: Done(whether the table and the configuration were still those from which the change was computed; if not,
-    nothing is changed), or Refused if the change of the configuration is.
+    nothing is changed), or ErrorOutcome if the change of the configuration is.
 
     Attributes:
         num: of that configuration.
@@ -266,7 +266,7 @@ ControllerCommand = (
 
 
 class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
-    """Read a configuration. Result: ConfigurationAnswer, or Refused for a negative number other than -1.
+    """Read a configuration. Result: ConfigurationAnswer, or ErrorOutcome for a negative number other than -1.
 
     Attributes:
         num: its number; -1 or a number that does not exist yet: the newest one.

@@ -64,7 +64,7 @@ class Drop(msgspec.Struct, frozen=True, array_like=True, tag="d"):
     """Delete a copy that its destination has stored: LEAVING becomes ABSENT.
 
     Result: Done(True), also if the copy was deleted before; Done(False) if it is not frozen yet: try again later;
-    Refused if the copy goes to another group than ``taker``.
+    ErrorOutcome if the copy goes to another group than ``taker``.
 
     ``gid`` and ``taker`` as in PullRows; in the log, ``gid`` has no meaning.
     """
@@ -86,7 +86,7 @@ class Dropped(msgspec.Struct, frozen=True, array_like=True, tag="p"):
 class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     """Read the next rows of a moving shard, for the destination group.
 
-    Result: PullAnswer, or Refused if the configuration gave the shard to another group than ``taker``.
+    Result: PullAnswer, or ErrorOutcome if the configuration gave the shard to another group than ``taker``.
 
     Attributes:
         shard, num: the copy in the source group.

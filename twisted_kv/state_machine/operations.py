@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.edits import apply_edit
 from twisted_kv.state_machine.feature_level import BULK_LEVEL, EDITS_LEVEL, JOBS_LEVEL, SPANNING_LEVEL
-from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
+from twisted_kv.state_machine.outcomes import Done, ErrorOutcome, Outcome
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import Work, finish
 
@@ -37,7 +37,8 @@ def put(old: Value | None, argument: Value | None, value_bytes_max: int) -> Resu
 def append(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
     """Add to the end of the value; without a key the same as put.
 
-    Refused with WrongType if one is text and the other bytes, and with ValueTooLarge if the result exceeds the limit.
+    ErrorOutcome with WrongType if one is text and the other bytes, and with ValueTooLarge if the result exceeds the
+    limit.
 
     >>> append("a", "b", 10)
     ('ab', Done(value=None))
@@ -45,11 +46,11 @@ def append(old: Value | None, argument: Value | None, value_bytes_max: int) -> R
     if old is None:
         return argument, _DONE
     if type(old) is not type(argument):
-        return old, Refused("WrongType", f"cannot append {_type_name(argument)} to {_type_name(old)}")
+        return old, ErrorOutcome("WrongType", f"cannot append {_type_name(argument)} to {_type_name(old)}")
     joined: Value = old + argument  # type: ignore[operator]  # two texts, or two bytes
     size = size_of(joined)
     if size > value_bytes_max:
-        return old, Refused("ValueTooLarge", f"the value would have {size} bytes, the limit is {value_bytes_max}")
+        return old, ErrorOutcome("ValueTooLarge", f"the value would have {size} bytes, the limit is {value_bytes_max}")
     return joined, _DONE
 
 
@@ -76,27 +77,27 @@ def _put_hash_in_slices(old: Value | None, argument: Value | None) -> Work[Resul
 def increment(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
     """Add a whole number to the value, which is decimal text; without a key it counts as 0. The outcome has the sum.
 
-    Refused with WrongType if the value is not such a number, and with BadRequest if the sum has more than 64 bits.
+    ErrorOutcome with WrongType if the value is not such a number, and with BadRequest if the sum has more than 64 bits.
 
     >>> increment("7", "-10", 10)
     ('-3', Done(value='-3'))
     """
     number = 0 if old is None else to_number(old)
     if number is None:
-        return old, Refused("WrongType", "the value is not a whole number of at most 64 bits in decimal text")
+        return old, ErrorOutcome("WrongType", "the value is not a whole number of at most 64 bits in decimal text")
     added = to_number(argument)
     assert added is not None, "check_write accepts only numbers"
     total = number + added
     if not -_NUMBER_MAX - 1 <= total <= _NUMBER_MAX:
-        return old, Refused("BadRequest", f"{number} and {added} are more than 64 bits together")
+        return old, ErrorOutcome("BadRequest", f"{number} and {added} are more than 64 bits together")
     return str(total), Done(str(total))
 
 
 def edit(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
-    """Apply an edit (state_machine/edits) to bytes. Refused with Conflict if it was made for another value."""
+    """Apply an edit (state_machine/edits) to bytes. Fails with Conflict if it was made for another value."""
     new = apply_edit(old, argument) if type(old) is bytes and type(argument) is bytes else None
     if new is None:
-        return old, Refused("Conflict", "this is no edit of the present value")
+        return old, ErrorOutcome("Conflict", "this is no edit of the present value")
     refused = _check_value("value", new, value_bytes_max)
     return (new, _DONE) if refused is None else (old, refused)
 
@@ -220,7 +221,7 @@ def total_size(values: Collection[Any]) -> int:
     return size_of(text)
 
 
-def check_operation(operation: Any, value_bytes_max: int) -> Refused | None:
+def check_operation(operation: Any, value_bytes_max: int) -> ErrorOutcome | None:
     """Return why an operation must not be logged, or None if it may.
 
     Args:
@@ -229,56 +230,58 @@ def check_operation(operation: Any, value_bytes_max: int) -> Refused | None:
     return validate_write(operation.verb, operation.key, operation.value, value_bytes_max) or check_numbers(operation)
 
 
-def validate_write(verb: str, key: object, value: object, value_bytes_max: int) -> Refused | None:
+def validate_write(verb: str, key: object, value: object, value_bytes_max: int) -> ErrorOutcome | None:
     """Return why verb, key or value of a write are invalid, or None."""
     rules = RULES.get(verb)
     if rules is None:
-        return Refused("BadRequest", f"the verb is none of {', '.join(OPERATIONS)}")
+        return ErrorOutcome("BadRequest", f"the verb is none of {', '.join(OPERATIONS)}")
     return check_key(key) or _check_value(rules.argument, value, value_bytes_max)
 
 
-def check_key(key: object) -> Refused | None:
+def check_key(key: object) -> ErrorOutcome | None:
     """Return why a key is invalid (WrongType or KeyTooLong), or None. Keys have 1 to KEY_BYTES_MAX bytes of UTF-8."""
     if type(key) is str and 0 < len(key) <= KEY_BYTES_MAX and key.isascii():
         return None
     if not isinstance(key, str):
-        return Refused("WrongType", f"a key is text, not {_type_name(key)}")
+        return ErrorOutcome("WrongType", f"a key is text, not {_type_name(key)}")
     try:
         size = size_of(key)
     except UnicodeEncodeError:
-        return Refused("WrongType", "the key contains a lone surrogate, which UTF-8 cannot encode")
+        return ErrorOutcome("WrongType", "the key contains a lone surrogate, which UTF-8 cannot encode")
     if not size:
-        return Refused("KeyTooLong", f"the key is empty; 1 to {KEY_BYTES_MAX} bytes are allowed")
+        return ErrorOutcome("KeyTooLong", f"the key is empty; 1 to {KEY_BYTES_MAX} bytes are allowed")
     if size > KEY_BYTES_MAX:
-        return Refused("KeyTooLong", f"the key has {size} bytes; 1 to {KEY_BYTES_MAX} are allowed")
+        return ErrorOutcome("KeyTooLong", f"the key has {size} bytes; 1 to {KEY_BYTES_MAX} are allowed")
     return None
 
 
-def _check_value(argument: str, value: object, value_bytes_max: int) -> Refused | None:
+def _check_value(argument: str, value: object, value_bytes_max: int) -> ErrorOutcome | None:
     if argument == "value" and type(value) is str and len(value) <= value_bytes_max and value.isascii():
         return None
     if argument == "nothing":
-        return None if value is None else Refused("WrongType", "this operation takes no value")
+        return None if value is None else ErrorOutcome("WrongType", "this operation takes no value")
     if not isinstance(value, (str, bytes)):  # Python would build a union at each call.
-        return Refused("WrongType", f"a value is text or bytes, not {_type_name(value)}")
+        return ErrorOutcome("WrongType", f"a value is text or bytes, not {_type_name(value)}")
     if argument == "number" and to_number(value) is None:
-        return Refused("WrongType", "the argument is a whole number of at most 64 bits")
+        return ErrorOutcome("WrongType", "the argument is a whole number of at most 64 bits")
     try:
         size = size_of(value)
     except UnicodeEncodeError:
-        return Refused("WrongType", "the value contains a lone surrogate, which UTF-8 cannot encode; send it as bytes")
+        return ErrorOutcome(
+            "WrongType", "the value contains a lone surrogate, which UTF-8 cannot encode; send it as bytes"
+        )
     if size > value_bytes_max:
-        return Refused("ValueTooLarge", f"the value has {size} bytes, the limit is {value_bytes_max}")
+        return ErrorOutcome("ValueTooLarge", f"the value has {size} bytes, the limit is {value_bytes_max}")
     return None
 
 
-def check_numbers(operation: Any) -> Refused | None:
+def check_numbers(operation: Any) -> ErrorOutcome | None:
     """Return why session, sequence or floor of an operation are invalid, or None."""
     session, sequence, floor = operation.session, operation.sequence, operation.floor
     if not type(session) is type(sequence) is type(floor) is int:
-        return Refused("BadRequest", "session, sequence and floor are integers")
+        return ErrorOutcome("BadRequest", "session, sequence and floor are integers")
     if not (0 <= session <= _NUMBER_MAX and 1 <= floor <= sequence <= _NUMBER_MAX):
-        return Refused("BadRequest", "a sequence is at least 1 and not below its floor")
+        return ErrorOutcome("BadRequest", "a sequence is at least 1 and not below its floor")
     return None
 
 

@@ -18,7 +18,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="ok"):
     value: Any = None
 
 
-class Refused(msgspec.Struct, frozen=True, array_like=True, tag="no"):
+class ErrorOutcome(msgspec.Struct, frozen=True, array_like=True, tag="no"):
     """The request was not and will not be executed. ``error`` is the name of a class in twisted_kv.errors."""
 
     error: str
@@ -52,7 +52,7 @@ class Undecided(msgspec.Struct, frozen=True, array_like=True, tag="ud"):
     """A transaction over several groups has begun, and may take effect. Its result will be stored in its session."""
 
 
-Outcome = Done | Refused | WrongGroup | Expired | Undecided
+Outcome = Done | ErrorOutcome | WrongGroup | Expired | Undecided
 
 LOCKED: Final = WrongGroup(1, 0, is_locked=True)
 """It names the first configuration, since 0 would mean that the group has none."""

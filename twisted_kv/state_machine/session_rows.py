@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from twisted_kv.codec import Codec
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 
-Result = tuple[int, Done | Refused]
+Result = tuple[int, Done | ErrorOutcome]
 """The digest of the request, and its outcome."""
 
 

@@ -26,7 +26,7 @@ from zlib_ng.zlib_ng import crc32
 
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import SESSION_RESULT_BYTES_MAX, SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
-from twisted_kv.state_machine.commands import Done, Expired, Operation, Outcome, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, Operation, Outcome
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import LEVELS
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
@@ -144,7 +144,7 @@ class Sessions:
         session = self._sessions.get(number)
         return session is None or session.owner == caller.encode()
 
-    def recall(self, number: int, sequence: int, floor: int, digest: int) -> Done | Refused | Expired | None:
+    def recall(self, number: int, sequence: int, floor: int, digest: int) -> Done | ErrorOutcome | Expired | None:
         """Return the stored outcome of a write, or None if it must be executed now.
 
         Counts as a use of the session, and moves its floor.
@@ -156,7 +156,7 @@ class Sessions:
             digest: a hash of the request, at most 64 bits. The same sequence with another digest is an error.
 
         Returns:
-            None: execute the write, then call ``record``. Expired: whether it was executed is unknown. Refused
+            None: execute the write, then call ``record``. Expired: whether it was executed is unknown. ErrorOutcome
             "Overloaded": it was not executed. This refusal is not stored, so a later copy of the same write in the log
             may still be executed.
         """
@@ -170,11 +170,11 @@ class Sessions:
         if sequence in results:
             first, outcome = _decoded(results[sequence])
             if first != digest:
-                return Refused("BadRequest", f"sequence {sequence} of session {number} was another request")
+                return ErrorOutcome("BadRequest", f"sequence {sequence} of session {number} was another request")
             return outcome
         # The lowest one is accepted, else the floor could not move.
         if self._is_full(session) and sequence > session.floor:
-            return Refused("Overloaded", f"session {number} has {len(results)} answers waiting")
+            return ErrorOutcome("Overloaded", f"session {number} has {len(results)} answers waiting")
         return None
 
     def accept_put(self, operation: Operation, caller: str) -> bool:
@@ -209,19 +209,19 @@ class Sessions:
         Must not be called for a WrongGroup: it would move with the shard, and the retry at the new group would not be
         executed.
         """
-        assert type(outcome) is Done or type(outcome) is Refused, outcome
+        assert type(outcome) is Done or type(outcome) is ErrorOutcome, outcome
         session = self._sessions[number]
         assert sequence >= session.floor and sequence not in session.results
         self._mark(number)
         self._store_result(number, session, sequence, (digest, outcome), _size(outcome))
 
-    def record_if_awaited(self, number: int, sequence: int, digest: int, outcome: Done | Refused) -> None:
+    def record_if_awaited(self, number: int, sequence: int, digest: int, outcome: Done | ErrorOutcome) -> None:
         """Store the outcome of a write that was begun earlier, unless its session is gone or its floor has passed."""
         session = self._sessions.get(number)
         if session is not None and sequence >= session.floor and sequence not in session.results:
             self.record(number, sequence, digest, outcome)
 
-    def stored_outcome(self, number: int, sequence: int, caller: str) -> Done | Refused | None:
+    def stored_outcome(self, number: int, sequence: int, caller: str) -> Done | ErrorOutcome | None:
         """Return the stored outcome of a write of this caller, or None. This does not count as a use."""
         session = self._sessions.get(number)
         if session is None or session.owner != caller.encode() or sequence not in session.results:
@@ -382,7 +382,7 @@ class Sessions:
         if _size(outcome) > RESULT_INLINE_BYTES:
             self._mark_result(number, sequence)
 
-    def _add_bytes(self, session: _Session, outcome: Done | Refused, sign: int) -> None:
+    def _add_bytes(self, session: _Session, outcome: Done | ErrorOutcome, sign: int) -> None:
         size = sign * _size(outcome)
         if size:
             self.result_memory += sign * memory_size(outcome.value if isinstance(outcome, Done) else outcome.text)
@@ -415,7 +415,7 @@ def _encode(row: bytes | Result) -> bytes:
     return row if isinstance(row, bytes) else RESULTS.encode(row)
 
 
-def _size(outcome: Done | Refused) -> int:
+def _size(outcome: Done | ErrorOutcome) -> int:
     """Return the size of the part of a result whose size the client can choose; 0 for None and bool."""
     value = outcome.value if isinstance(outcome, Done) else outcome.text
     if isinstance(value, str):

@@ -5,7 +5,7 @@ root object, whose remote methods are called *verbs*. A verb takes and returns a
 because PB's own serialization is slow. Large ones travel in parts (transport/chunks).
 
 Every verb has one message as argument and one as result. Expected refusals are results (``NotLeading``, ``Unsettled``,
-``Busy``, ``Rejected``); an exception means a bug.
+``Busy``, ``ErrorAnswer``); an exception means a bug.
 
 Requests name their cluster, and between members their group or directory, so one that reaches a wrong server has no
 effect. A server that has authenticated a client overwrites the field ``caller``, so nobody can act as another user.
@@ -89,11 +89,11 @@ from twisted_kv.memory.group_room import KEY_BYTES, GroupRoom
 from twisted_kv.state_machine.commands import (
     ChangesPage,
     Done,
+    ErrorOutcome,
     Expired,
     Outcome,
     PageAt,
     RangePage,
-    Refused,
     Scanned,
     WrongGroup,
 )
@@ -118,8 +118,8 @@ PEER_DIGESTS = "peer_digests"  # DigestsRequest → Digests | Turned
 PEER_VERDICT = "peer_verdict"  # Verdict → Done | Turned
 PEER_INDEX = "peer_index"  # IndexRequest → Done(index) | Turned
 PEER_RELAY = "peer_relay"  # Relay with its sender → as for its verb; only with TLS
-SHARD_PULL = "shard_pull"  # PullRows → PullAnswer | Refused | Turned
-SHARD_DROP = "shard_drop"  # Drop → Done | Refused | Turned
+SHARD_PULL = "shard_pull"  # PullRows → PullAnswer | ErrorOutcome | Turned
+SHARD_DROP = "shard_drop"  # Drop → Done | ErrorOutcome | Turned
 SHARD_LOCK = "shard_lock"  # CommitSteps → Outcomes | Turned
 SHARD_FINISH = "shard_finish"  # CommitSteps → Outcomes | Turned
 SHARD_ASK = "shard_ask"  # CommitSteps → Outcomes | Turned
@@ -132,23 +132,23 @@ KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps | ReadAt → Scanned | Range
 KV_WATCH = "kv_watch"  # Watch → ChangesPage | Turned
 KV_CONTROLLERS = "kv_controllers"  # Who → PresentControllers | Turned
 CTL_ENROLL = "ctl_enroll"  # Enroll → Outcomes (one) | Turned
-CTL_CHANGE = "ctl_change"  # Administer → Configured | Refused | Expired | Turned
-CTL_QUERY = "ctl_query"  # QueryConfiguration → ConfigurationAnswer | Refused | Turned
-CTL_NEXT = "ctl_next"  # QueryConfiguration → ConfigurationAnswer | Refused | Turned
-CTL_CLAIM = "ctl_claim"  # Claim → Done | Refused | Turned
-CTL_END_EPOCH = "ctl_end_epoch"  # EndEpoch → Done | Refused | Turned
+CTL_CHANGE = "ctl_change"  # Administer → Configured | ErrorOutcome | Expired | Turned
+CTL_QUERY = "ctl_query"  # QueryConfiguration → ConfigurationAnswer | ErrorOutcome | Turned
+CTL_NEXT = "ctl_next"  # QueryConfiguration → ConfigurationAnswer | ErrorOutcome | Turned
+CTL_CLAIM = "ctl_claim"  # Claim → Done | ErrorOutcome | Turned
+CTL_END_EPOCH = "ctl_end_epoch"  # EndEpoch → Done | ErrorOutcome | Turned
 CTL_USERS = "ctl_users"  # QueryUsers → Users | Turned
 CTL_AUDIT = "ctl_audit"  # QueryAudit → Audited | Turned
 ADM_PAUSE = "adm_pause"  # PauseRequest → Done | Turned
-ADM_HOSTS = "adm_hosts"  # HostsRequest → Done | Refused | Turned
-HOST_REPORT = "host_report"  # SupervisorReport → Done(ReportAnswer as JSON) | Refused | Turned
-HOST_ENROLL = "host_enroll"  # EnrollRequest → Done(ReportAnswer as JSON) | Refused | Turned; needs no login
+ADM_HOSTS = "adm_hosts"  # HostsRequest → Done | ErrorOutcome | Turned
+HOST_REPORT = "host_report"  # SupervisorReport → Done(ReportAnswer as JSON) | ErrorOutcome | Turned
+HOST_ENROLL = "host_enroll"  # EnrollRequest → Done(ReportAnswer as JSON) | ErrorOutcome | Turned; needs no login
 ADM_CUT = "adm_cut"  # CutRequest → Cut | Turned
 ADM_ROWS = "adm_rows"  # RowsRequest → CutRows | Turned
 ADM_REVISIONS = "adm_revisions"  # RaiseRevisions → Done | Turned
 ADM_DIGESTS = "adm_digests"  # DigestsRequest → Digests | Turned
 ADM_EVENTS = "adm_events"  # EventsRequest → Events
-ADM_MEMBERS = "adm_members"  # ChangeMember → Done | Refused | Turned
+ADM_MEMBERS = "adm_members"  # ChangeMember → Done | ErrorOutcome | Turned
 ADM_LOAD = "adm_load"  # CutRequest → GroupLoad | Turned
 WHO = "who"  # Who → Iam: the identity of a server, without a quorum
 WHO_WAITS = "who_waits"  # Waits, one way: a group that is in no configuration, to controllers
@@ -201,7 +201,7 @@ class Busy(msgspec.Struct, frozen=True, array_like=True, tag="bz"):
     leads: bool = False
 
 
-class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="rj"):
+class ErrorAnswer(msgspec.Struct, frozen=True, array_like=True, tag="rj"):
     """Not executed: the request is not valid. ``error`` is the name of a class in twisted_kv.errors."""
 
     node: int
@@ -671,7 +671,7 @@ Answer = (
     NotLeading
     | Unsettled
     | Busy
-    | Rejected
+    | ErrorAnswer
     | WrongCluster
     | WrongServer
     | Outcomes
@@ -680,7 +680,7 @@ Answer = (
     | Configured
     | ConfigurationAnswer
     | Done
-    | Refused
+    | ErrorOutcome
     | Expired
     | PullAnswer
     | OldPullAnswer

@@ -25,9 +25,18 @@ from twisted_kv.hosts.overview import judge
 from twisted_kv.placement.layout import Action
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Histogram, Stats
-from twisted_kv.state_machine.commands import Expired, Refused, WrongGroup
+from twisted_kv.state_machine.commands import ErrorOutcome, Expired, WrongGroup
 from twisted_kv.storage.schema import DATA, LOG
-from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Busy, NotLeading, Rejected, Unsettled
+from twisted_kv.transport.protocol import (
+    PEER_HELLO,
+    PEER_ROWS,
+    PEER_STEP,
+    WHO,
+    Busy,
+    ErrorAnswer,
+    NotLeading,
+    Unsettled,
+)
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_view import IRefusalCounters, MemberView, ServerView
@@ -36,8 +45,8 @@ OUTCOMES: Final[Mapping[type, str]] = {
     NotLeading: "not_leading",
     Unsettled: "unsettled",
     Busy: "busy",
-    Rejected: "rejected",
-    Refused: "refused",
+    ErrorAnswer: "rejected",
+    ErrorOutcome: "refused",
     Expired: "expired",
     WrongGroup: "wrong_group",
 }

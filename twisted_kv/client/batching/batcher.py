@@ -34,7 +34,7 @@ from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.transport.protocol import KV_WAIT, Outcomes, Rejected
+from twisted_kv.transport.protocol import KV_WAIT, ErrorAnswer, Outcomes
 
 BATCH_CALLS_MAX: Final = 128
 """Several smaller batches keep client, leader and followers busy at the same time."""
@@ -105,7 +105,7 @@ class Request(msgspec.Struct, frozen=True):
     body: bytes
     seconds_max: float
     on_results: Callable[[Sequence[Outcome]], None]
-    on_rejected: Callable[[Rejected], None]
+    on_rejected: Callable[[ErrorAnswer], None]
     on_retry: Callable[[Any], None]
     call_count: int = 0
 
@@ -260,7 +260,7 @@ class Batcher(ABC):
             elif answer.servers_num:
                 self._router.on_servers_unchanged()
             request.on_results(answer.outcomes)
-        elif kind is Rejected:
+        elif kind is ErrorAnswer:
             request.on_rejected(answer)
         else:
             request.on_retry(answer)
@@ -343,7 +343,7 @@ class Batcher(ABC):
             # Calls without a result in the answer were executed, too: a retry with the same ids returns it.
             self._retry(calls[len(outcomes) :], "the answer was too long", maybe_executed=True)
 
-        def on_rejected(answer: Rejected) -> None:
+        def on_rejected(answer: ErrorAnswer) -> None:
             self._on_rejected(calls, answer)
 
         def on_retry(answer: Any) -> None:
@@ -394,7 +394,7 @@ class Batcher(ABC):
             call.retry_after = retry_after
             self._router.route(call)
 
-    def _on_rejected(self, calls: Sequence[Call], answer: Rejected) -> None:
+    def _on_rejected(self, calls: Sequence[Call], answer: ErrorAnswer) -> None:
         """Find the call that made the server reject the batch, by halving the batches until it is alone.
 
         There is no time for that if long calls have waited too long (replica/handlers/long_work).

@@ -46,14 +46,14 @@ from twisted_kv.errors import KVError, Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import UNSERVED_SHARD
 from twisted_kv.scheduling.tasks import Timer
-from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange, Refused, WrongGroup
+from twisted_kv.state_machine.commands import SCANS, ErrorOutcome, RangePage, ReadRange, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_key, validate_write
 from twisted_kv.state_machine.shard_routes import Address, address_of, next_addresses, sources_to_ask
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.transport.protocol import KV_SCAN, Rejected
+from twisted_kv.transport.protocol import KV_SCAN, ErrorAnswer
 
 STANDBY_SECONDS: Final = 5.0
 """A Clerk in use connects to one more follower of each of its groups at about this interval."""
@@ -271,7 +271,7 @@ class KeyRouter:
         """Wait for a random time, or until ``close``."""
         return ensureDeferred(self._controllers.sleep(seconds * self.random.random()))
 
-    def _check(self, verb: str, key: Any, value: Any) -> Refused | None:
+    def _check(self, verb: str, key: Any, value: Any) -> ErrorOutcome | None:
         if verb in TRANSACTION_VERBS or verb in (CHANGE_LEASE, CHANGE_JOB, WRITE_BULK):  # checked when it was encoded
             return None
         return check_key(key) if verb in READ_VERBS else validate_write(verb, key, value, self.value_bytes_max)
@@ -281,7 +281,7 @@ class KeyRouter:
         answer = await self._query(deadline)
         if isinstance(answer, ConfigurationAnswer):
             return answer.configuration
-        if isinstance(answer, Rejected):
+        if isinstance(answer, ErrorAnswer):
             raise by_name(answer.error, answer.text)
         if self.is_closed:
             raise closed_error()
@@ -470,7 +470,7 @@ class KeyRouter:
         """Query the controllers while calls wait, and retry those calls after each answer."""
         answer = None
         while not self.is_closed and (self._refresh_requested or any(not call.settled for call in self._waiting)):
-            if (isinstance(answer, Rejected) or not self._is_outdated) and not self._refresh_requested:
+            if (isinstance(answer, ErrorAnswer) or not self._is_outdated) and not self._refresh_requested:
                 await self._back_off(min([call.waits for call in self._waiting]) - 1, inf)
             self._search.queried_at, newest_seen = self.clock.seconds(), self._newest_num_seen
             answer = await self._query(self.clock.seconds() + CALL_TIMEOUT_SECONDS)
@@ -493,7 +493,7 @@ class KeyRouter:
                 call.succeed(self._configuration)
             elif self._configuration is not None:
                 self.route(call)
-            elif isinstance(answer, Rejected):
+            elif isinstance(answer, ErrorAnswer):
                 call.fail(by_name(answer.error, answer.text))
             else:
                 self._waiting.append(call)
@@ -505,7 +505,7 @@ class KeyRouter:
             answer = await self._ask_for_newest(deadline)
             if isinstance(answer, ConfigurationAnswer):
                 self._apply_configuration(answer)
-            if isinstance(answer, ConfigurationAnswer | Rejected):
+            if isinstance(answer, ConfigurationAnswer | ErrorAnswer):
                 return answer
             self._follow_cluster()
             if self._vote_failure:

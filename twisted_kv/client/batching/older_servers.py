@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, LEVEL_1_STEPS_MAX, NEW_VERBS
-from twisted_kv.transport.protocol import Rejected
+from twisted_kv.transport.protocol import ErrorAnswer
 
 _UNKNOWN_TO_OLD_SERVERS: Final = (
     "Invalid enum value",
@@ -16,6 +16,6 @@ _UNKNOWN_TO_OLD_SERVERS: Final = (
 """How earlier releases reject a new verb, a new condition, and a transaction above their limits."""
 
 
-def is_too_new(verb: str, answer: Rejected) -> bool:
+def is_too_new(verb: str, answer: ErrorAnswer) -> bool:
     """Return whether a call was rejected because some server of the group has a version that does not know it."""
     return answer.error == "Unavailable" or (verb in NEW_VERBS and answer.text.startswith(_UNKNOWN_TO_OLD_SERVERS))

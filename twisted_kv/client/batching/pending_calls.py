@@ -27,7 +27,7 @@ from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, TakeJob
 from twisted_kv.state_machine.operations import CHANGE_JOB
-from twisted_kv.state_machine.outcomes import Refused
+from twisted_kv.state_machine.outcomes import ErrorOutcome
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS, TRANSACTIONS
@@ -99,7 +99,7 @@ def check_scan(scan: Any) -> BadRequest | None:
     return None
 
 
-def refusal_error(outcome: Refused, key: str, transaction: Any = None) -> KVError:
+def refusal_error(outcome: ErrorOutcome, key: str, transaction: Any = None) -> KVError:
     """Return the error for the refusal of a call on a key, or of an encoded transaction.
 
     A NotAuthorized gets the keys, which the user of a lock or a queue has never seen. The server's text has none: it is
@@ -224,7 +224,7 @@ class Call:
         self._settle()
         self.deferred.errback(error)
 
-    def refuse(self, outcome: Refused) -> None:
+    def refuse(self, outcome: ErrorOutcome) -> None:
         """Settle the call with the refusal of a server."""
         self.fail(refusal_error(outcome, self.key, self.value if self.verb in TRANSACTION_VERBS else None))
 

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, Request, count_answers
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, Call
 from twisted_kv.errors import Reason, Unavailable
-from twisted_kv.state_machine.commands import READS, Done, Outcome, Read, Refused, WrongGroup
+from twisted_kv.state_machine.commands import READS, Done, ErrorOutcome, Outcome, Read, WrongGroup
 from twisted_kv.transport.protocol import KV_READ
 
 
@@ -43,7 +43,7 @@ class ReadBatcher(Batcher):
                 locked.append(call)
             elif isinstance(outcome, WrongGroup):
                 self._router.on_wrong_group(call, self._leader, outcome)
-            elif isinstance(outcome, Refused):
+            elif isinstance(outcome, ErrorOutcome):
                 call.refuse(outcome)
         count_answers(calls, executed)
         if locked:

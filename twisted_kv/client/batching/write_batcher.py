@@ -22,11 +22,11 @@ from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
     Operation,
     Outcome,
-    Refused,
     Undecided,
     Write,
     WrongGroup,
@@ -39,7 +39,7 @@ from twisted_kv.state_machine.commit_commands import (
 )
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.quoting import quote
-from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, Rejected
+from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, ErrorAnswer
 
 SESSION_FULL_RETRY_SECONDS: Final = 0.1
 SERIAL_CALLS_MAX: Final = 16
@@ -175,7 +175,7 @@ class WriteBatcher(Batcher):
         def on_results(outcomes: Sequence[Outcome]) -> None:
             self._on_opened(sessions, outcomes)
 
-        def on_rejected(answer: Rejected) -> None:
+        def on_rejected(answer: ErrorAnswer) -> None:
             for call in unsettled(self._take_waiting(sessions)):
                 call.fail(by_name(answer.error, answer.text))
 
@@ -201,7 +201,7 @@ class WriteBatcher(Batcher):
             for call in unsettled(self._take_waiting([session])):
                 if isinstance(outcome, WrongGroup):
                     self._router.on_wrong_group(call, self._leader, outcome)
-                elif isinstance(outcome, Refused):
+                elif isinstance(outcome, ErrorOutcome):
                     call.fail(by_name(outcome.error, outcome.text))
 
     def _take_waiting(self, sessions: Sequence[Session]) -> list[Call]:

@@ -20,7 +20,7 @@ from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable, ValueTooLarge, by_name
 from twisted_kv.scheduling.backoff import CONFLICT
-from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Refused
+from twisted_kv.state_machine.commands import ErrorOutcome, PageAt, RangePage, ReadAt
 from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX
 from twisted_kv.state_machine.key_ranges import merge_ranges, rest_after
 from twisted_kv.state_machine.key_shards import has_whole_tag
@@ -128,7 +128,7 @@ class Attempt:
         if applied < len(steps):
             for step in encode_transaction((), steps[applied:], (), VALUE_BYTES_CEILING)[1].then:
                 value, outcome = OPERATIONS[step.verb].execute(value, step.argument, VALUE_BYTES_CEILING)
-                if isinstance(outcome, Refused):
+                if isinstance(outcome, ErrorOutcome):
                     raise by_name(outcome.error, f"{quote(key)}: {outcome.text}")
             self._values[key] = (len(steps), value)
         return value

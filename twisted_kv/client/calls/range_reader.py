@@ -28,13 +28,13 @@ from twisted_kv.state_machine.commands import (
     SCAN_BYTES_MAX,
     SCANS,
     Done,
+    ErrorOutcome,
     OtherRange,
     PageAt,
     RangePage,
     ReadAt,
     ReadRange,
     ReadSteps,
-    Refused,
     RestoreReport,
     Scan,
     Scanned,
@@ -203,7 +203,7 @@ class RangeReader:
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[T] | None:
             answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
             answer = await self._after_locks(leader, query, answer, deadline)
-            if isinstance(answer, Refused):
+            if isinstance(answer, ErrorOutcome):
                 if isinstance(query, ReadSteps):
                     raise refusal_error(answer, query.key, query.transaction)
                 raise by_name(answer.error, answer.text)

@@ -15,7 +15,7 @@ from twisted_kv.client.routing.failed_attempts import RETRYABLE
 from twisted_kv.errors import Unavailable, by_name
 from twisted_kv.state_machine.commands import WATCHES, ChangesPage, KeyRange, ReadChanges, ShardPosition
 from twisted_kv.state_machine.readable_ranges import ANY
-from twisted_kv.transport.protocol import KV_WATCH, Rejected
+from twisted_kv.transport.protocol import KV_WATCH, ErrorAnswer
 
 UNAVAILABLE_SECONDS: Final = 10.0
 POLL_SECONDS_MIN: Final = 1.0
@@ -56,7 +56,7 @@ async def next_changes(
             answer = await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
             if clock.seconds() - asked_at > POLL_SECONDS_MIN:
                 deadline, retries = clock.seconds() + UNAVAILABLE_SECONDS, 0
-        if isinstance(answer, Rejected) and not isinstance(error := by_name(answer.error, answer.text), Unavailable):
+        if isinstance(answer, ErrorAnswer) and not isinstance(error := by_name(answer.error, answer.text), Unavailable):
             raise error
         if isinstance(answer, ChangesPage) and (answer.positions or answer.lost):
             return answer

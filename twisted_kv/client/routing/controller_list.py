@@ -26,8 +26,8 @@ from twisted_kv.transport.protocol import (
     CTL_QUERY,
     KV_CONTROLLERS,
     WHO_REQUEST,
+    ErrorAnswer,
     PresentControllers,
-    Rejected,
     Who,
     cluster_of,
 )
@@ -189,7 +189,7 @@ class ControllerList:
             answer = await self.ask_for_newest(deadline - self._clock.seconds())
             if isinstance(answer, ConfigurationAnswer):
                 self._apply(answer)
-            if isinstance(answer, ConfigurationAnswer | Rejected) or not self.controllers.can_retry(deadline):
+            if isinstance(answer, ConfigurationAnswer | ErrorAnswer) or not self.controllers.can_retry(deadline):
                 return
 
     def _look_for_controllers(self) -> None:

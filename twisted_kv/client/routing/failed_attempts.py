@@ -12,7 +12,7 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONNECTION_REFUSED, CONTROLLERS_VARIABLE
 from twisted_kv.errors import Closed, KVError, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
-from twisted_kv.transport.protocol import ANSWERS, Busy, NotLeading, Rejected, Unsettled
+from twisted_kv.transport.protocol import ANSWERS, Busy, ErrorAnswer, NotLeading, Unsettled
 
 
 class NotReached(msgspec.Struct, frozen=True):
@@ -37,7 +37,7 @@ def decode_answer(result: bytes | Failure, endpoint: str) -> Any:
     """Return the answer of a call. Anything unexpected counts as NoAnswer: the request may have been executed."""
     if isinstance(result, Failure):
         if result.check(CallNotAuthorized):
-            return Rejected(NOBODY, "NotAuthorized", str(result.value))
+            return ErrorAnswer(NOBODY, "NotAuthorized", str(result.value))
         if result.check(NotSent):
             return NotReached(str(result.value) or f"{endpoint} could not be reached")
         if result.check(LostAnswer):
@@ -69,7 +69,7 @@ def failure_text(answer: Any) -> str:
         case Busy(node, _, leads):
             waits = "it is starting, waits for its peers, or waits for twisted-kv readdress after a recovery"
             return f"node {node} was busy" if leads else f"node {node} was not ready: {waits}"
-        case Rejected(node, _, text):
+        case ErrorAnswer(node, _, text):
             return f"node {node} rejected it: {text}"
     return f"an unexpected {type(answer).__name__}"
 

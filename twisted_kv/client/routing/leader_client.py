@@ -58,9 +58,9 @@ from twisted_kv.transport.protocol import (
     WHO,
     WHO_REQUEST,
     Busy,
+    ErrorAnswer,
     NotLeading,
     Outcomes,
-    Rejected,
     Relay,
     Who,
     WrongCluster,
@@ -253,7 +253,7 @@ class LeaderClient:
             seconds_left = deadline - self._clock.seconds()
             answer = await self.attempt(verb, body, seconds_left, overtime_seconds)
             kind = type(answer)
-            if kind is Rejected:
+            if kind is ErrorAnswer:
                 raise (
                     outcome_unknown(failure_text(answer))
                     if maybe_executed and is_write
@@ -390,7 +390,7 @@ class LeaderClient:
                 monitor.on_failed(route, answer, min(attempt.answer_due, self._answer_due()))
             if type(route.server.misfit) is NotReached and attempt.verb.startswith("ctl_"):
                 return self._check_controllers(answer)
-        elif kind is not Rejected:
+        elif kind is not ErrorAnswer:
             if kind is Outcomes:
                 self.feature_level = answer.feature_level
             self._busy_answers = 0
@@ -413,7 +413,7 @@ class LeaderClient:
             server.node = answer.node
         return answer
 
-    def _wrong_server(self, answer: Any, server: KnownServer) -> NotReached | Rejected | None:
+    def _wrong_server(self, answer: Any, server: KnownServer) -> NotReached | ErrorAnswer | None:
         if named := cluster_of(answer):
             # Controllers of the first release do not compare the cluster of a request.
             own = answer.asked if isinstance(answer, WrongCluster) else self._cluster()
@@ -425,7 +425,7 @@ class LeaderClient:
             found, asked = [f"a server of group {gid}" if gid else "a controller" for gid in (answer.gid, answer.asked)]
             text = f"{server.endpoint} is {found}, not {asked}"
             are_all_wrong = all(each is server or type(each.misfit) is WrongServer for each in self.monitor.servers)
-            return Rejected(NOBODY, "BadRequest", text) if are_all_wrong else NotReached(text)
+            return ErrorAnswer(NOBODY, "BadRequest", text) if are_all_wrong else NotReached(text)
         if self.gid and refers_to(answer, self.gid):
             return NotReached(f"{server.endpoint} is no server of group {self.gid}")
         return None
@@ -435,7 +435,7 @@ class LeaderClient:
         if any(each.misfit is None for each in self.monitor.servers):
             return answer
         finding = self._until_closed(ensureDeferred(find_groups(self._network, self.endpoints, CHECK_SECONDS)))
-        return finding.addCallback(lambda found: Rejected(NOBODY, "BadRequest", found) if found else answer)
+        return finding.addCallback(lambda found: ErrorAnswer(NOBODY, "BadRequest", found) if found else answer)
 
     def _on_busy(self, answer: Busy) -> None:
         """Back off from a busy leader. Several attempts that are rejected together count as one."""

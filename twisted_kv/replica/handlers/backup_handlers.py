@@ -33,8 +33,8 @@ from twisted_kv.transport.protocol import (
     Busy,
     Cut,
     CutRows,
+    ErrorAnswer,
     NotLeading,
-    Rejected,
     RowsRequest,
 )
 
@@ -101,14 +101,14 @@ class BackupHandlers(Handlers):
         except Overloaded as error:
             return Busy(self._node, error.retry_after)
         except StartRefused as error:
-            return Rejected(self._node, "Unavailable", str(error))
+            return ErrorAnswer(self._node, "Unavailable", str(error))
         return Cut(self._node, opened.snapshot, *opened.position)
 
     async def _rows(self, request: RowsRequest) -> Any:
         try:
             page = await self._snapshots.page(request, request.after)
         except StartRefused as error:  # the file is damaged: another member may have an intact one
-            return Rejected(self._node, "Unavailable", str(error))
+            return ErrorAnswer(self._node, "Unavailable", str(error))
         records = {row.name: row.value for row in page.chunk if row.space == KEY_SPACE}
         created = {key: numbers_of(records[key])[1] for key in keys_that_offer_jobs(records)}
         rows = tuple(map(_without_revision, page.chunk))

@@ -1,6 +1,6 @@
 """Base of all request handlers: runs writes through the log and reads through a quorum, then encodes the answers.
 
-A request that cannot be executed gets an answer that says why (Rejected, NotLeading, Busy …), never an exception.
+A request that cannot be executed gets an answer that says why (ErrorAnswer, NotLeading, Busy …), never an exception.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from twisted_kv.state_machine.slices import Work
 from twisted_kv.transport.protocol import (
     ANSWERS,
     Busy,
+    ErrorAnswer,
     NotLeading,
     Outcomes,
-    Rejected,
     Unsettled,
     WrongCluster,
     WrongServer,
@@ -275,7 +275,7 @@ class Handlers:
         return failure
 
     def _reject(self, text: str, error: str = "BadRequest") -> Deferred[Any]:
-        return self._answer(Rejected(self._node, error, text))
+        return self._answer(ErrorAnswer(self._node, error, text))
 
     def _refer_to_leader(self) -> Deferred[Any] | None:
         """Return the answer of a member that does not lead; None if it does.

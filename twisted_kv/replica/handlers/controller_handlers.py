@@ -29,7 +29,7 @@ from twisted_kv.replica.handlers.base import (
     unchanged,
 )
 from twisted_kv.replica.handlers.group_reports import GroupReports
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster
 from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, apply_change, lost_configurations_text
 from twisted_kv.state_machine.controller_commands import (
@@ -78,8 +78,8 @@ from twisted_kv.transport.protocol import (
     CTL_QUERY,
     CTL_USERS,
     Busy,
+    ErrorAnswer,
     NotLeading,
-    Rejected,
     Unsettled,
     WrongCluster,
     cluster_of,
@@ -205,17 +205,17 @@ class ControllerHandlers(Handlers):
         refused = None if replica is None or not replica.is_leader else await self._find_harm(replica, command)
         return refused or await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
 
-    async def _find_harm(self, replica: IRequestReplica, command: AdminCommand) -> Rejected | Busy | None:
+    async def _find_harm(self, replica: IRequestReplica, command: AdminCommand) -> ErrorAnswer | Busy | None:
         """Return the refusal of a change that would harm a group."""
         not_yet, reports = Busy(self._node, WAIT_SECONDS, leads=True), self._reports
         reports.lead(replica.standing.term)
         if command.claimant:
             runs = reports.is_running(command.disclaimed)
-            return not_yet if runs is None else Rejected(self._node, "BadRequest", MAJORITY_RUNS) if runs else None
+            return not_yet if runs is None else ErrorAnswer(self._node, "BadRequest", MAJORITY_RUNS) if runs else None
         if isinstance(command.change, Abandon):
             abandoned = replica.query(QueryConfiguration(max(0, command.change.joined), command.change.gid))
             runs = bool(abandoned.claimed_by) and reports.is_running(abandoned.claimed_by)
-            return not_yet if runs is None else Rejected(self._node, "BadRequest", NOT_LOST) if runs else None
+            return not_yet if runs is None else ErrorAnswer(self._node, "BadRequest", NOT_LOST) if runs else None
         newest = QueryConfiguration(-1)
         known: Configuration = replica.query(newest).configuration
         if not isinstance(command.change, Join | Leave | Move | Exchange) or not known.num:
@@ -229,13 +229,15 @@ class ControllerHandlers(Handlers):
         present = await self._read(newest, unchanged)
         if not isinstance(present, ConfigurationAnswer) or applied <= present.configuration.num:
             return None
-        return Rejected(self._node, "BadRequest", lost_configurations_text(gid, applied))
+        return ErrorAnswer(self._node, "BadRequest", lost_configurations_text(gid, applied))
 
-    def _refuse_overflow(self, newest: Configuration, change: ConfigurationChange) -> Rejected | None:
+    def _refuse_overflow(self, newest: Configuration, change: ConfigurationChange) -> ErrorAnswer | None:
         """Return the refusal of a change after which the shards of a group would not fit into its memory."""
         after = apply_change(newest, change)
-        found = "" if isinstance(after, Refused) else find_overflow(newest.shards, after.shards, self._reports.rooms())
-        return Rejected(self._node, "BadRequest", f"{found}: {OVERFLOW_ADVICE}") if found else None
+        found = (
+            "" if isinstance(after, ErrorOutcome) else find_overflow(newest.shards, after.shards, self._reports.rooms())
+        )
+        return ErrorAnswer(self._node, "BadRequest", f"{found}: {OVERFLOW_ADVICE}") if found else None
 
     def claim(self, command: Claim) -> Deferred[Any]:
         """Handle CTL_CLAIM."""
@@ -287,7 +289,7 @@ class ControllerHandlers(Handlers):
         """Answer with a configuration and the table of users; only servers may ask for both."""
         return self._read(query, lambda answer: self._answer_group(query, answer))
 
-    def _answer_group(self, query: QueryConfiguration, answer: ConfigurationAnswer | Refused) -> Any:
+    def _answer_group(self, query: QueryConfiguration, answer: ConfigurationAnswer | ErrorOutcome) -> Any:
         replica = self._replica()
         if replica is not None and isinstance(answer, ConfigurationAnswer):
             if answer.lacks_arrival:
@@ -297,7 +299,7 @@ class ControllerHandlers(Handlers):
             self._reports.add(query, answer)
         return self._with_controllers(answer)
 
-    def _with_controllers(self, answer: ConfigurationAnswer | Refused) -> Any:
+    def _with_controllers(self, answer: ConfigurationAnswer | ErrorOutcome) -> Any:
         """Return an answer with the present controllers, if these have ever changed."""
         replica = self._replica()
         if not isinstance(answer, ConfigurationAnswer):

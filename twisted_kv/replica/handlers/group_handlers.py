@@ -37,6 +37,7 @@ from twisted_kv.state_machine.commands import (
     READS,
     SCANS,
     Done,
+    ErrorOutcome,
     KeepHistory,
     Open,
     RangePage,
@@ -44,7 +45,6 @@ from twisted_kv.state_machine.commands import (
     ReadAt,
     ReadRange,
     ReadSteps,
-    Refused,
     Scan,
 )
 from twisted_kv.state_machine.configuration import NO_GROUP, ShardOwner, shard_of
@@ -78,10 +78,10 @@ from twisted_kv.transport.protocol import (
     SHARD_PULL,
     WHO_REQUEST,
     Busy,
+    ErrorAnswer,
     NotLeading,
     Outcomes,
     PresentControllers,
-    Rejected,
 )
 
 _CHUNK_WORK = SLICE_WORK // 2
@@ -254,8 +254,8 @@ class GroupHandlers(GroupWrites):
             (value_bytes_max, shards), key = self._limits(), None if query.is_spanning else query.key
             checking = check_steps(key, query.transaction, value_bytes_max, shards, only_reads=True)
             checked = await run_in_slices(checking, self._clock)
-            if isinstance(checked, Refused):
-                return Rejected(self._node, checked.error, checked.text)
+            if isinstance(checked, ErrorOutcome):
+                return ErrorAnswer(self._node, checked.error, checked.text)
             extent = extent_of(checked, key)
             await self.prepare([extent])
             if has_permit and shards:

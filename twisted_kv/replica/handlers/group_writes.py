@@ -39,9 +39,9 @@ from twisted_kv.state_machine.commands import (
     LOCKED,
     Begin,
     Done,
+    ErrorOutcome,
     Operation,
     Outcome,
-    Refused,
     Write,
     WrongGroup,
     decode_write,
@@ -62,8 +62,8 @@ from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
+    ErrorAnswer,
     Outcomes,
-    Rejected,
 )
 
 CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
@@ -222,7 +222,7 @@ class GroupWrites(Handlers):
         return shard_of(operation.key, self._limits()[1] or 1), operation.session, operation.sequence
 
     def _check_steps(self, write: CheckedWrite, proceed: Proceed) -> Deferred[Any]:
-        def after_check(refused: Refused | None) -> Deferred[Any]:
+        def after_check(refused: ErrorOutcome | None) -> Deferred[Any]:
             return proceed(write) if refused is None else self.refuse(refused)
 
         if len(write.body) <= CHECKED_AT_ONCE_BYTES:
@@ -289,7 +289,7 @@ class GroupWrites(Handlers):
             if not await self.long_work.begin(write.caller, id_, keys, patience, self._is_cross_group(operation)):
                 return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
         except Overloaded as error:
-            return Rejected(self._node, "Overloaded", error.text)
+            return ErrorAnswer(self._node, "Overloaded", error.text)
         end_permit = partial(self.long_work.end, id_)
         try:
             permitted = write._replace(end_permit=end_permit, is_large_value=keys == LARGE_VALUE)
@@ -304,7 +304,7 @@ class GroupWrites(Handlers):
         self.long_work.note_arrival(write.caller, id_, keys, since)
         return await self._write_long(write, keys, proceed, patience)
 
-    def _check_composite(self, write: CheckedWrite) -> Work[Refused | None]:
+    def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
         """Check the steps of transactions, and fill in the extents and deletions."""
         (value_bytes_max, shards), level = self._limits(), self._machine.level
         for place, operation in enumerate(write.command.operations):
@@ -318,7 +318,7 @@ class GroupWrites(Handlers):
                         write.deletions[place] = DeletedKeys(count, "", "", lease=change.lease)
             elif operation.verb == WRITE_BULK:
                 bulk = check_bulk_write(operation, value_bytes_max, shards)
-                if isinstance(bulk, Refused):
+                if isinstance(bulk, ErrorOutcome):
                     return bulk
                 write.extents[place] = Extent(len(bulk.values), [])
                 if None in bulk.values.values():
@@ -327,14 +327,14 @@ class GroupWrites(Handlers):
             elif operation.verb in TRANSACTION_VERBS:
                 key = operation.key if operation.verb == TRANSACT else None
                 checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)
-                if isinstance(checked, Refused):
+                if isinstance(checked, ErrorOutcome):
                     return checked
                 write.extents[place] = extent_of(checked, key)
                 if may_delete_many(checked, write.extents[place]):
                     write.deletions[place] = checked
         return None
 
-    def refuse(self, refused: Refused) -> Deferred[Any]:
+    def refuse(self, refused: ErrorOutcome) -> Deferred[Any]:
         """Answer a request that has failed its check."""
         if refused.text == Reason.OLD_SERVERS.value:
             return self._reject_level()
@@ -428,7 +428,7 @@ class GroupWrites(Handlers):
         outcomes: list[Outcome] = [LOCKED] * len(write.command.operations)
         for place, outcome in zip(passing, executed, strict=True):
             outcomes[place] = outcome
-            if calls and self._turns is not None and isinstance(outcome, Done | Refused):
+            if calls and self._turns is not None and isinstance(outcome, Done | ErrorOutcome):
                 self._turns.end(calls[place].turn)
         return self._outcomes(tuple(outcomes))
 

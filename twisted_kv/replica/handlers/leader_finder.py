@@ -29,8 +29,8 @@ from twisted_kv.transport.protocol import (
     WHO,
     WHO_REQUEST,
     Busy,
+    ErrorAnswer,
     ReachableLeader,
-    Rejected,
     Who,
 )
 
@@ -74,7 +74,7 @@ class LeaderFinder:
         try:
             probe = FIND_LEADERS.decode(body)
         except Malformed as error:
-            return succeed(ANSWERS.encode(Rejected(self._parts.node, "BadRequest", str(error))))
+            return succeed(ANSWERS.encode(ErrorAnswer(self._parts.node, "BadRequest", str(error))))
         answer: Deferred[bytes] = Deferred()
         seconds, is_known = probe.seconds or 0.0, NOBODY != probe.known == self.leader()
         if seconds > 0 and is_known and len(self._until_change.waiting) < POLLS_MAX:

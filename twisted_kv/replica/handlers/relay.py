@@ -25,8 +25,8 @@ from twisted_kv.transport.protocol import (
     RELAYED_VERBS,
     RELAYS,
     Busy,
+    ErrorAnswer,
     NotLeading,
-    Rejected,
     Relay,
     Unsettled,
 )
@@ -64,10 +64,10 @@ class RelayHandlers:
         try:
             request = RELAYS.decode(body)
         except Malformed as error:
-            return ANSWERS.encode(Rejected(node, "BadRequest", str(error)))
+            return ANSWERS.encode(ErrorAnswer(node, "BadRequest", str(error)))
         refusal: Any
         if request.verb not in RELAYED_VERBS or not request.seconds >= 0:
-            refusal = Rejected(node, "BadRequest", "this request cannot be passed on")
+            refusal = ErrorAnswer(node, "BadRequest", "this request cannot be passed on")
         elif leader in (NOBODY, node):
             refusal = NotLeading(node, leader)
         elif self._calls >= (WATCHES_MAX if request.verb == KV_WATCH else CALLS_MAX) or (
@@ -78,7 +78,7 @@ class RelayHandlers:
             try:
                 return await self._call(self._parts.peers[leader], request, body)
             except CallNotAuthorized as error:
-                refusal = Rejected(node, "NotAuthorized", str(error))
+                refusal = ErrorAnswer(node, "NotAuthorized", str(error))
             except NotSent:
                 refusal = NotLeading(node, self._leader())
             except LostAnswer:

@@ -29,9 +29,9 @@ from twisted_kv.state_machine.commands import (
     SCANS,
     UNDECIDED,
     Done,
+    ErrorOutcome,
     Outcome,
     ReadSteps,
-    Refused,
     Scan,
     decode_write,
 )
@@ -258,7 +258,7 @@ class TransactionHandlers(Handlers):
                 return ensureDeferred(self._long_parts.finish(steps, work))
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
-    def _check_parts(self, steps: Sequence[LockPart], is_own: bool) -> Work[Refused | list[CheckedPart]]:
+    def _check_parts(self, steps: Sequence[LockPart], is_own: bool) -> Work[ErrorOutcome | list[CheckedPart]]:
         """Return the decoded parts, or why one is invalid.
 
         The coordinator shard has checked the whole transaction. But this group may be older than the one that was the
@@ -270,7 +270,7 @@ class TransactionHandlers(Handlers):
             if (unfinished := self._long_parts.take_unfinished(step)) is not None:
                 checked.append(unfinished)
                 continue
-            part: Transaction | Refused
+            part: Transaction | ErrorOutcome
             if is_own and level >= PIECES_LEVEL:
                 part = TRANSACTIONS.decode(step.part)
                 yield len(step.part)
@@ -278,7 +278,7 @@ class TransactionHandlers(Handlers):
                 part = yield from check_steps(
                     None, step.part, configuration.value_bytes_max, len(configuration.shards), level=level
                 )
-            if isinstance(part, Refused):
+            if isinstance(part, ErrorOutcome):
                 return part
             parts = part.when + part.then + part.otherwise
             yield len(parts) * PASS_WORK
@@ -298,7 +298,7 @@ class TransactionHandlers(Handlers):
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
         steps: Sequence[Any] = command.steps
         checked = await run_in_slices(self._check_parts(steps, is_own), self._clock)
-        if isinstance(checked, Refused):
+        if isinstance(checked, ErrorOutcome):
             return await self._keys.refuse(checked)
         if command.is_probe:
             return self._outcomes(tuple([self._probe(part.call) for part in checked]))

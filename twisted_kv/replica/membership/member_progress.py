@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import CoreStatus, NodeID
 from twisted_kv.replica.recent_commits import RecentCommits
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.members import Members, ServerProgress
 
 
@@ -48,18 +48,18 @@ class MemberProgress:
         """Whether each voter is silent or has answered: at first a new leader takes all of them for active."""
         return all(self._matched.get(node, self._needed) >= self._needed for node in self._members.incarnations)
 
-    def refuse_promotion(self, following: Members) -> Refused | None:
+    def refuse_promotion(self, following: Members) -> ErrorOutcome | None:
         """Refuse another voter if the others could not lead after the loss of the leader."""
         return self._refuse(self._leader, following, self._start)
 
-    def refuse_removal(self, node: NodeID, following: Members) -> Refused | None:
+    def refuse_removal(self, node: NodeID, following: Members) -> ErrorOutcome | None:
         """Refuse a change after which fewer than a majority of the voters answer and have caught up."""
         return None if following.epoch == self._members.epoch else self._refuse(node, following, self._needed)
 
-    def _refuse(self, node: NodeID, following: Members, index: int) -> Refused | None:
+    def _refuse(self, node: NodeID, following: Members, index: int) -> ErrorOutcome | None:
         voters = frozenset(following.incarnations)
         complete = {each for each, matched in self._matched.items() if matched >= index} | {self._leader}
         if is_quorum(complete, voters):
             return None
         reasons = "; ".join(f"node {each}: {self.of(each).text}" for each in sorted(voters - complete))
-        return Refused("Unavailable", f"the group could not serve without node {node}: {reasons}")
+        return ErrorOutcome("Unavailable", f"the group could not serve without node {node}: {reasons}")

@@ -24,7 +24,7 @@ from twisted_kv.replica.membership.handshakes import CALL_SECONDS, Handshakes, g
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.scheduling.waiting import gather
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Refused, SetMembers
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, ErrorOutcome, SetMembers
 from twisted_kv.state_machine.members import GroupMember, Members, ServerProgress, encode_report, report_of
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
@@ -39,7 +39,7 @@ from twisted_kv.transport.protocol import (
 
 ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A voter that has not answered a new leader for so long is inactive, or copies the data."""
-CHANGED_MEANWHILE: Final = Refused("Unavailable", "the members were changed by somebody else meanwhile: try again")
+CHANGED_MEANWHILE: Final = ErrorOutcome("Unavailable", "the members were changed by somebody else meanwhile: try again")
 OUTDATED_ADDRESS: Final = (
     "node {0} does not know its present address, so a new server could not answer it: start it with --peer "
     "{0}=ADDRESS in place of --join, then give this command again"
@@ -111,14 +111,14 @@ class MemberRequests(Handlers):
                 following = self._with_replicas(members, request.replicas)
             elif request.action in ("check", "promote"):
                 following = await self._with_voter(replica, members, request.node)
-                if request.action == "check" and not isinstance(following, Refused):
+                if request.action == "check" and not isinstance(following, ErrorOutcome):
                     following = members
             else:
                 was_removed = members.find(request.node) is None and request.node <= members.last_node
                 following = members if was_removed else members.without(request.node)
         except ValueError as error:
-            return Refused("BadRequest", str(error))
-        if isinstance(following, Refused):
+            return ErrorOutcome("BadRequest", str(error))
+        if isinstance(following, ErrorOutcome):
             return following
         if len(following.voters) < len(members.voters) and (
             refusal := await self._check_removal(replica, request.node, following)
@@ -171,7 +171,7 @@ class MemberRequests(Handlers):
 
     # ── changes ────────────────────────────────────────────────────────────────────────────────────
 
-    async def _with_learner(self, members: Members, request: ChangeMember) -> Members | Refused:
+    async def _with_learner(self, members: Members, request: ChangeMember) -> Members | ErrorOutcome:
         present = members.find(request.node)
         if present is None:
             members.check_number(request.node)
@@ -181,14 +181,16 @@ class MemberRequests(Handlers):
         if isinstance(hello, str):
             return await self._refuse_silent(request.endpoint)
         if hello.node != request.node:
-            return Refused(
+            return ErrorOutcome(
                 "BadRequest",
                 f"{request.endpoint} is node {hello.node}, not {request.node}: give the number of its option --node",
             )
         if hello.phase != "waiting":
-            return Refused("BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory")
+            return ErrorOutcome(
+                "BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory"
+            )
         if await self._has_outdated_address(members):
-            return Refused("BadRequest", OUTDATED_ADDRESS.format(self._node))
+            return ErrorOutcome("BadRequest", OUTDATED_ADDRESS.format(self._node))
         is_spare = hello.is_spare or request.is_spare
         learner = GroupMember(request.node, hello.incarnation, request.endpoint, is_spare=is_spare)
         return (
@@ -213,39 +215,43 @@ class MemberRequests(Handlers):
             raise ValueError("a group needs at least one replica")
         return members.with_replicas(replicas)
 
-    async def _refuse_silent(self, endpoint: str) -> Refused:
+    async def _refuse_silent(self, endpoint: str) -> ErrorOutcome:
         """Return why a server does not answer a handshake. With certificates, only its own group may send one."""
         try:
             answer = await self._parts.network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), CALL_SECONDS)
             server = IAM.decode(answer)
         except CallNotAuthorized as error:
-            return Refused("BadRequest", f"{endpoint} refuses this server: {error}")
+            return ErrorOutcome("BadRequest", f"{endpoint} refuses this server: {error}")
         except (NotSent, LostAnswer, Malformed) as error:
-            return Refused(
+            return ErrorOutcome(
                 "Unavailable", f"{endpoint} does not answer: {error}. The new server must run there, with --join"
             )
         problem = await self._handshakes.answer_of(endpoint)
         if not isinstance(problem, str):
-            return Refused("Unavailable", f"{endpoint} has only just begun to listen: try again")
+            return ErrorOutcome("Unavailable", f"{endpoint} has only just begun to listen: try again")
         if (server.gid, server.node) == (self._parts.gid, self._node):
-            return Refused("BadRequest", f"{endpoint} is the server that leads this group")
+            return ErrorOutcome("BadRequest", f"{endpoint} is the server that leads this group")
         if server.gid != self._parts.gid:
             problem = f"{endpoint} is node {server.node} of {group_name(server.gid)}"
-        return Refused("BadRequest", f"{problem}: it cannot join {group_name(self._parts.gid)}")
+        return ErrorOutcome("BadRequest", f"{problem}: it cannot join {group_name(self._parts.gid)}")
 
-    async def _with_voter(self, replica: Replica, members: Members, node: NodeID) -> Members | Refused:
+    async def _with_voter(self, replica: Replica, members: Members, node: NodeID) -> Members | ErrorOutcome:
         if node in members.incarnations:
             return members
         following = members.with_voter(node)
         if not self._seen(replica).of(node).has_caught_up:
             progress = await self._progress(replica, members, node)
             if progress.answers and (progress.behind is not None or progress.fetched_bytes):
-                return Refused("Unavailable", f"node {node}: {progress.text}")
+                return ErrorOutcome("Unavailable", f"node {node}: {progress.text}")
             leader = members.endpoints[self._node]
-            return Refused("Unavailable", f"node {node} does not answer: it must run, and reach the leader at {leader}")
+            return ErrorOutcome(
+                "Unavailable", f"node {node} does not answer: it must run, and reach the leader at {leader}"
+            )
         return self._seen(replica).refuse_promotion(following) or following
 
-    async def _check_removal(self, replica: Replica, node: NodeID, following: Members) -> Refused | NotLeading | None:
+    async def _check_removal(
+        self, replica: Replica, node: NodeID, following: Members
+    ) -> ErrorOutcome | NotLeading | None:
         """Return why this leader does not take the vote of a server, once it is known which voters answer."""
         clock = self._parts.clock
         deadline = clock.seconds() + ANSWERS_SECONDS_MAX

@@ -26,7 +26,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.scheduling.tasks import RunningTasks
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.controller_commands import END_EPOCHS, EndEpoch
 from twisted_kv.state_machine.members import PAIR, parse_membership
 from twisted_kv.transport.protocol import CTL_END_EPOCH
@@ -103,16 +103,16 @@ class Pair:
     async def _ask(self, is_query: bool) -> Any:
         end = self._epochs.own_end()
         if end is None:
-            return Refused("Unavailable", "it has not caught up since it votes, or it is being removed")
+            return ErrorOutcome("Unavailable", "it has not caught up since it votes, or it is being removed")
         assert self._parts.ask_controllers is not None
         request = END_EPOCHS.encode(EndEpoch(self._parts.gid, end.following, end.last, is_query, self._record.cluster))
         try:
             return await self._parts.ask_controllers(CTL_END_EPOCH, request, ASK_SECONDS)
         except KVError:
-            return Refused("Unavailable", "the controllers do not answer")
+            return ErrorOutcome("Unavailable", "the controllers do not answer")
 
     async def _use(self, answer: Any) -> bool:
-        if isinstance(answer, Refused) and answer.text != self._problem:
+        if isinstance(answer, ErrorOutcome) and answer.text != self._problem:
             self._problem = answer.text
             _log.warn(
                 "The other server is silent, and this one cannot go on alone: {error}",

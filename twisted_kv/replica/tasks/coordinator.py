@@ -31,7 +31,7 @@ from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
-from twisted_kv.state_machine.commands import Done, Outcome, Refused, Undecided, WrongGroup
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, Undecided, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     KEY_IS_LOCKED,
@@ -440,7 +440,7 @@ class Coordinator:
                 reason = KEY_IS_LOCKED + quote(voting.locked_key)
             text = f"group {abs(gid)} did not lock the keys of the transaction in time: {reason}"
         named = voting.tokens
-        await self._decide(Decide(voting.id, named, "abort", refusal=Refused(ABORTED, text)))
+        await self._decide(Decide(voting.id, named, "abort", refusal=ErrorOutcome(ABORTED, text)))
         if not self._is_open(voting.id):
             self._release(voting)
             await self._unlock_unused(voting.id, [each for each in voting.tokens if each not in named])
@@ -499,7 +499,7 @@ class Coordinator:
             size = voting.vote_bytes + len(voting.row.transaction)
             weight = max(size, ENTRY_BYTES_MAX * voting.reserved_keys // piece_keys())
             outcome = await self._sender.send(self._gid, step, weight=weight)
-            if type(outcome) is Refused:
+            if type(outcome) is ErrorOutcome:
                 await deferLater(self._clock, RETRY_SECONDS)
             if type(outcome) is not WrongGroup:
                 return
@@ -541,4 +541,4 @@ def _reason(outcome: Outcome) -> str:
         return WAITS_FOR_LOCK
     if type(outcome) is WrongGroup:
         return WAITS_FOR_LOCK if outcome.is_locked else "a shard is moving"
-    return outcome.text if type(outcome) is Refused else _SILENT
+    return outcome.text if type(outcome) is ErrorOutcome else _SILENT

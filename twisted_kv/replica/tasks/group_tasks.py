@@ -40,8 +40,8 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Configure,
     Done,
+    ErrorOutcome,
     Read,
-    Refused,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
@@ -204,7 +204,7 @@ class GroupTasks(Tasks):
         floor = answer.revision_floor if self._machine.level >= LOSSES_LEVEL else 0
         configure = Configure(answer.cluster, answer.configuration, mine, is_outdated, floor)
         reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
-        self._is_contradicted = isinstance(reply, Refused)
+        self._is_contradicted = isinstance(reply, ErrorOutcome)
         if not isinstance(reply, Done):
             self._log_refusal(task.num, reply)
             raise NotReady

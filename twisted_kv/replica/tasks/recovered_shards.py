@@ -21,7 +21,7 @@ from twisted_kv.replica.tasks.lost_sources import LostGroups
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.replica.tasks.stale_copies import StaleCopies
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, Refused
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner, newest_member
 from twisted_kv.state_machine.controller_commands import CommitMove
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, MOVES_LEVEL
@@ -166,7 +166,7 @@ class RecoveredShards:
         except KVError:
             return False
         if not isinstance(answer, PullAnswer):
-            return isinstance(answer, Refused)  # it has to hand the shard over to another group
+            return isinstance(answer, ErrorOutcome)  # it has to hand the shard over to another group
         if answer.state == "gone":
             return await self.is_from(taker, answer)
         return answer.state != "wait" or answer.last

@@ -19,7 +19,7 @@ from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.twisted_internals import FastDeferred
-from twisted_kv.state_machine.commands import Done, Outcome, Refused, WrongGroup
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     COMMIT_STEPS,
     AskHome,
@@ -32,7 +32,7 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shard_routes import Address, address_of, next_addresses, sources_to_ask
-from twisted_kv.transport.protocol import Outcomes, Rejected
+from twisted_kv.transport.protocol import ErrorAnswer, Outcomes
 
 REQUEST_SECONDS: Final = LOCK_POLL_SECONDS + 1.0
 REQUEST_STEPS_MAX: Final = 256
@@ -109,7 +109,7 @@ class StepSender:
         is_probe: bool = False,
         weight: int = 0,
     ) -> Deferred[Outcome]:
-        """Send a step once. Fires with its outcome, or with a Refused that says why there is none.
+        """Send a step once. Fires with its outcome, or with a ErrorOutcome that says why there is none.
 
         Args:
             seconds: how long a LockPart may wait in the queue of the leader. It then has a request of its own.
@@ -165,9 +165,9 @@ class StepSender:
             self.silent.add(gid)
             self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
             self._refresh()
-        text = answer.text if isinstance(answer, Rejected | KVError) else "it has not answered"
+        text = answer.text if isinstance(answer, ErrorAnswer | KVError) else "it has not answered"
         for place, (_, waiting, _) in enumerate(batch):
-            outcome = outcomes[place] if place < len(outcomes) else Refused("Unavailable", text)
+            outcome = outcomes[place] if place < len(outcomes) else ErrorOutcome("Unavailable", text)
             if type(outcome) is WrongGroup and not outcome.is_locked:
                 self._follow(gid, outcome)
             if not waiting.called:

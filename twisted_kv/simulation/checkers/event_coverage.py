@@ -18,8 +18,8 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Configure,
     Done,
+    ErrorOutcome,
     Expired,
-    Refused,
     SetFull,
     SetMembers,
     Write,
@@ -298,7 +298,7 @@ class _GroupCoverage:
             self._coverage.reach("transaction moved with its home")
 
     def _on_user_write(self, command: bytes, outcomes: Any) -> None:
-        refused = [isinstance(outcome, Refused) and outcome.error == "NotAuthorized" for outcome in outcomes]
+        refused = [isinstance(outcome, ErrorOutcome) and outcome.error == "NotAuthorized" for outcome in outcomes]
         if any(refused):
             if self._coverage.was_permitted(command):
                 self._coverage.reach("permission lost before the write")

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from twisted_kv.simulation.checkers.linearizability import fnv1a
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
-from twisted_kv.state_machine.commands import Done, Operation, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 from twisted_kv.state_machine.users import Users
 
@@ -110,7 +110,7 @@ def _parts_of_transaction(transaction: Transaction) -> Iterator[Part]:
 
 def is_refused_as_full(outcome: object) -> bool:
     """Whether an outcome is the refusal of a full group."""
-    return isinstance(outcome, Refused) and outcome.error == "Unavailable" and " is full" in outcome.text
+    return isinstance(outcome, ErrorOutcome) and outcome.error == "Unavailable" and " is full" in outcome.text
 
 
 def room_needed(key: str, value: Any, has_reserve: bool) -> int:
@@ -125,7 +125,7 @@ def room_needed(key: str, value: Any, has_reserve: bool) -> int:
     return 0 if value is None or is_spared else 256 + len(key.encode()) + len(_to_bytes(value))
 
 
-def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any, Done | Refused]:
+def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any, Done | ErrorOutcome]:
     """Return the value after an operation, and its outcome."""
     match verb:
         case "p":
@@ -133,10 +133,10 @@ def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any,
         case "a" if old is None:
             return value, Done()
         case "a" if type(old) is not type(value):
-            return old, Refused("WrongType", "")
+            return old, ErrorOutcome("WrongType", "")
         case "a":
             new = old + value
-            return (new, Done()) if len(_to_bytes(new)) <= value_bytes_max else (old, Refused("ValueTooLarge", ""))
+            return (new, Done()) if len(_to_bytes(new)) <= value_bytes_max else (old, ErrorOutcome("ValueTooLarge", ""))
         case "d":
             return None, Done(old is not None)
         case "h":
@@ -148,23 +148,23 @@ def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any,
     raise AssertionError(f"the rules of the simulator do not contain the operation {verb!r}")
 
 
-def _add(old: Any, added: int) -> tuple[Any, Done | Refused]:
+def _add(old: Any, added: int) -> tuple[Any, Done | ErrorOutcome]:
     if old is not None and (not isinstance(old, str) or not re.fullmatch("-?[0-9]{1,20}", old) or len(old) > 20):
-        return old, Refused("WrongType", "")
+        return old, ErrorOutcome("WrongType", "")
     number = int(old or 0)
     if not _LOWEST <= number <= _HIGHEST:
-        return old, Refused("WrongType", "")
+        return old, ErrorOutcome("WrongType", "")
     total = number + added
-    return (str(total), Done(str(total))) if _LOWEST <= total <= _HIGHEST else (old, Refused("BadRequest", ""))
+    return (str(total), Done(str(total))) if _LOWEST <= total <= _HIGHEST else (old, ErrorOutcome("BadRequest", ""))
 
 
-def _edit(old: Any, edit: Any, value_bytes_max: int) -> tuple[Any, Done | Refused]:
+def _edit(old: Any, edit: Any, value_bytes_max: int) -> tuple[Any, Done | ErrorOutcome]:
     if isinstance(old, bytes) and isinstance(edit, bytes) and edit[:16] == hashlib.sha256(old).digest()[:16]:
         with suppress(zlib.error):
             new = (stream := zlib.decompressobj(-15, old)).decompress(edit[16:])
             if stream.eof and len(new) - len(old) <= len(edit) and max(len(old), len(new)) <= 32_768:
-                return (new, Done()) if len(new) <= value_bytes_max else (old, Refused("ValueTooLarge", ""))
-    return old, Refused("Conflict", "")
+                return (new, Done()) if len(new) <= value_bytes_max else (old, ErrorOutcome("ValueTooLarge", ""))
+    return old, ErrorOutcome("Conflict", "")
 
 
 def _to_bytes(value: Any) -> bytes:

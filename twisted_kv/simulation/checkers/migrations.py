@@ -32,10 +32,10 @@ from twisted_kv.state_machine.commands import (
     CloseSessions,
     Configure,
     Done,
+    ErrorOutcome,
     EvictSessions,
     KeepHistory,
     Open,
-    Refused,
     SetMembers,
     Write,
 )
@@ -240,7 +240,7 @@ class MigrationChecker:
         self, value: Configure, reply: Any, before: Configuration, current: Configuration, name: str
     ) -> None:
         received = value.configuration
-        if received.num == before.num > 0 and received != before and not isinstance(reply, Refused):
+        if received.num == before.num > 0 and received != before and not isinstance(reply, ErrorOutcome):
             self._report(
                 MIGRATION_ORDER, f"{name} gets another configuration {before.num} than it has, and answers {reply}"
             )

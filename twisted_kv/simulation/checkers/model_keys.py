@@ -18,7 +18,7 @@ from twisted_kv.redis_values.stored_keys import from_stored
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
-from twisted_kv.state_machine.commands import LOCKED, Done, Refused, SetFull, WrongGroup
+from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, SetFull, WrongGroup
 from twisted_kv.state_machine.keys import expiry
 from twisted_kv.state_machine.keys.jobs import (
     JOB_CHANGES,
@@ -40,7 +40,7 @@ from twisted_kv.state_machine.transactions import (
     TransactionResult,
 )
 
-FULL: Final = Refused("Unavailable", "")
+FULL: Final = ErrorOutcome("Unavailable", "")
 _ANY_BYTES: Final = 1 << 30
 _ORDERS: Final = {"=": (0,), "!=": (-1, 1), "<": (-1,), ">": (1,)}
 
@@ -86,7 +86,7 @@ _ABSENT: Final = ModelKey(None, 0, 0, 0)
 class _OperationRefused(Exception):
     def __init__(self, error: str) -> None:
         super().__init__(error)
-        self.outcome = Refused(error, "")
+        self.outcome = ErrorOutcome(error, "")
 
 
 class ModelKeys:
@@ -236,7 +236,7 @@ class ModelKeys:
 
     def execute(
         self, verb: str, key: str, value: Any, value_bytes_max: int, caller: str = "", full: SetFull | None = None
-    ) -> Done | Refused:
+    ) -> Done | ErrorOutcome:
         """Execute an operation, and return its outcome. ``full``: given if the group refuses growth."""
         if verb == "b":
             return self._execute_singly(BULK_WRITES.decode(value), value_bytes_max, full)
@@ -263,7 +263,7 @@ class ModelKeys:
         self.conclude(before)
         return outcome
 
-    def _execute_singly(self, bulk: BulkWrite, value_bytes_max: int, full: SetFull | None) -> Done | Refused:
+    def _execute_singly(self, bulk: BulkWrite, value_bytes_max: int, full: SetFull | None) -> Done | ErrorOutcome:
         """A write of many keys is a sequence of single writes. A full group accepts only deletions in this form."""
         self.changed, existed = set(), len([key for key in self.present if bulk.values.get(key, "") is None])
         if full and {*bulk.values.values()} - {None}:
@@ -302,7 +302,7 @@ class ModelKeys:
     @staticmethod
     def execute_steps(
         transaction: Transaction, keys_of: Callable[[str], ModelKeys], value_bytes_max: int, caller: str
-    ) -> Done | Refused:
+    ) -> Done | ErrorOutcome:
         """Execute a transaction over several shards, in each of which a command has begun."""
         succeeded = all(keys_of(condition.key)._holds(condition) for condition in transaction.when)
         steps = transaction.then if succeeded else transaction.otherwise
@@ -335,7 +335,7 @@ class ModelKeys:
         """Execute one change; return its result. ``keeps_end``: of a put: the key ends when it would have ended."""
         old = self.present.get(key, _ABSENT)
         value, outcome = execute(old.value, verb, argument, value_bytes_max)
-        if isinstance(outcome, Refused):
+        if isinstance(outcome, ErrorOutcome):
             raise _OperationRefused(outcome.error)
         if value is None and old is _ABSENT:
             return outcome.value

@@ -11,7 +11,7 @@ from typing import Any
 
 from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full
 from twisted_kv.simulation.checkers.model_keys import FULL, ModelKeys, ModelLock
-from twisted_kv.state_machine.commands import Done, Refused, SetFull
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, SetFull
 from twisted_kv.state_machine.commit_commands import ABORTED, Conclude, Decide, ReadDecisions
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Transaction
 
@@ -36,7 +36,7 @@ def execute_together(
     caller: str,
     is_kept: bool = True,
     full: SetFull | None = None,
-) -> Done | Refused:
+) -> Done | ErrorOutcome:
     """Execute a transaction in all its shards, and return its outcome. ``is_kept``: whether its changes stay."""
     before = {keys: keys.begin() for keys in shards_used(transaction, keys_of)}
     outcome = ModelKeys.execute_steps(transaction, keys_of, value_bytes_max, caller)
@@ -71,7 +71,7 @@ def wrong_decision(
     if len(held) < len(shards) or held != sorted(token for _, token in step.tokens):
         return f"its {len(shards)} shards have the locks {held}"
     expected = execute_together(transaction, keys_of, value_bytes_max, caller, is_kept=False)
-    if isinstance(expected, Refused):
+    if isinstance(expected, ErrorOutcome):
         is_right = step.branch == "abort" and step.refusal is not None and step.refusal.error == expected.error
     else:
         result = _comparable(expected.value)
@@ -87,7 +87,7 @@ def conclude(
     value_bytes_max: int,
     caller: str,
     machine: Any,
-) -> tuple[Done | Refused, str | None]:
+) -> tuple[Done | ErrorOutcome, str | None]:
     """Execute the last part of a transaction. Return the result for its session, and what the machine got wrong."""
     tokens = sorted(token for vote in step.votes for token in vote.tokens)
     others = [keys for keys in shards_used(transaction, keys_of) if keys not in last]
@@ -95,7 +95,9 @@ def conclude(
     expected = execute_together(transaction, keys_of, value_bytes_max, caller, is_kept=False)
     if len(held) < len(others) or held != sorted(token for _, token in tokens):
         return expected, f"its {len(others)} other shards have the locks {held}"
-    branch = "abort" if isinstance(expected, Refused) else "then" if _comparable(expected.value)[0] else "otherwise"
+    branch = (
+        "abort" if isinstance(expected, ErrorOutcome) else "then" if _comparable(expected.value)[0] else "otherwise"
+    )
     if branch != "abort":
         steps = Transaction((), tuple([each for part in last.values() for each in getattr(part, branch)]))
         is_full = any(is_refused_as_full(getattr(vote, branch).refusal) for vote in step.votes)
@@ -107,8 +109,8 @@ def conclude(
     [stored] = machine.spanning.read_decisions(ReadDecisions((step.id,), caller))
     if isinstance(stored, Done):
         is_right = isinstance(expected, Done) and _comparable(stored.value) == _comparable(expected.value)
-    elif isinstance(stored, Refused):
-        is_right = isinstance(expected, Refused) and (stored.error == expected.error or is_refused_as_full(stored))
+    elif isinstance(stored, ErrorOutcome):
+        is_right = isinstance(expected, ErrorOutcome) and (stored.error == expected.error or is_refused_as_full(stored))
     else:  # its client no longer waits for the result
         return expected, None
     return stored, None if is_right else f"it stores {stored}; expected: {expected}"

@@ -25,7 +25,7 @@ from twisted_kv.simulation.checkers.independent_rules import (
     may_execute,
     shard_of_key,
 )
-from twisted_kv.state_machine.commands import AdoptUsers, Configure, Done, Operation, Refused, Undecided, Write
+from twisted_kv.state_machine.commands import AdoptUsers, Configure, Done, ErrorOutcome, Operation, Undecided, Write
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Change,
@@ -140,7 +140,7 @@ class PermissionChecker:
 
     def _on_first_applied(self, group: _GroupTables, position: LogPosition, value: Any, reply: Any, name: str) -> None:
         match value:
-            case AdoptUsers(users=users) if not isinstance(reply, Refused):
+            case AdoptUsers(users=users) if not isinstance(reply, ErrorOutcome):
                 if not self._is_made(users):
                     self._report(
                         USER_TABLES, f"{name} gets a table of users, version {users.version}, that no change has made"
@@ -228,7 +228,7 @@ class _GroupTables:
 
 def is_forbidden(reply: Any) -> bool:
     """Whether the answer is a refusal for lack of permission."""
-    return isinstance(reply, Refused) and reply.error == FORBIDDEN
+    return isinstance(reply, ErrorOutcome) and reply.error == FORBIDDEN
 
 
 def _ids(operation: Operation, shards: int) -> tuple[int, int, int]:

@@ -37,6 +37,7 @@ from twisted_kv.state_machine.commands import (
     Begin,
     CloseSessions,
     Done,
+    ErrorOutcome,
     EvictSessions,
     Expired,
     KeepHistory,
@@ -47,7 +48,6 @@ from twisted_kv.state_machine.commands import (
     ReadChanges,
     ReadRange,
     ReadSteps,
-    Refused,
     Scan,
     Scanned,
     SetFull,
@@ -62,9 +62,9 @@ from twisted_kv.state_machine.users import Users
 Request = tuple[str, str, Any]
 """Verb, key and value: the request that belongs to a sequence number."""
 
-_FORBIDDEN: Final = Refused("NotAuthorized", "")
-_OVERLOADED: Final = Refused("Overloaded", "")
-_REUSED_NUMBER: Final = Refused("BadRequest", "")
+_FORBIDDEN: Final = ErrorOutcome("NotAuthorized", "")
+_OVERLOADED: Final = ErrorOutcome("Overloaded", "")
+_REUSED_NUMBER: Final = ErrorOutcome("BadRequest", "")
 
 
 class ReferenceModel:
@@ -594,6 +594,6 @@ class _ModelSession:
 
 def _is_equal(expected: Outcome, outcome: Outcome) -> bool:
     """Whether two outcomes are equal. Of refusals only the names of the errors are compared."""
-    if isinstance(expected, Refused) and isinstance(outcome, Refused):
+    if isinstance(expected, ErrorOutcome) and isinstance(outcome, ErrorOutcome):
         return expected.error == outcome.error
     return expected == outcome

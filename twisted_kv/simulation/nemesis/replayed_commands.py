@@ -31,9 +31,9 @@ from twisted_kv.state_machine.commands import (
     CloseSessions,
     Configure,
     Done,
+    ErrorOutcome,
     Expired,
     Open,
-    Refused,
     Write,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
@@ -140,7 +140,7 @@ class ReplayedCommands:
         if command in self._replayed:
             self._world.reach("replayed command applied")
         elif command in self._altered:
-            if isinstance(reply, Refused):
+            if isinstance(reply, ErrorOutcome):
                 self._world.reach("altered command refused")
             elif command in self._of_other_callers and all(isinstance(outcome, Expired) for outcome in reply):
                 self._world.reach("session of another caller refused")
@@ -237,7 +237,7 @@ def _has_final_outcome(value: Any, reply: Any) -> bool:
 def _is_final(outcome: Any) -> bool:
     """Whether this outcome is stored for retries. WrongGroup and temporary refusals are not."""
     return isinstance(outcome, Done | Expired) or (
-        isinstance(outcome, Refused) and outcome.error not in ("Overloaded", "Unavailable")
+        isinstance(outcome, ErrorOutcome) and outcome.error not in ("Overloaded", "Unavailable")
     )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.configuration import (
     SHARED_ADDRESS_ADVICE,
     Configuration,
@@ -37,7 +37,7 @@ NOT_LOST_ADVICE: Final = (
 
 def apply_change(
     newest: Configuration, change: ConfigurationChange, shared_address_advice: str = SHARED_ADDRESS_ADVICE
-) -> Configuration | Refused:
+) -> Configuration | ErrorOutcome:
     """Return the configuration that follows ``newest``, or ``newest`` itself if nothing has to change.
 
     ``shared_address_advice`` differs only for old commands (state_machine/group/older_commands); without one, an
@@ -58,23 +58,23 @@ def apply_change(
             return readdress(newest, gid, endpoints)
 
 
-def _join(newest: Configuration, asked: Sequence[tuple[int, tuple[str, ...]]]) -> Configuration | Refused:
+def _join(newest: Configuration, asked: Sequence[tuple[int, tuple[str, ...]]]) -> Configuration | ErrorOutcome:
     members = {member.gid: member for member in newest.members}
     if len(dict(asked)) < len(asked):
-        return Refused("BadRequest", "a group stands twice in one join")
+        return ErrorOutcome("BadRequest", "a group stands twice in one join")
     for gid, endpoints in asked:
         refused = _check_endpoints(gid, endpoints)
         if refused:
             return refused
         if gid < 1:
-            return Refused("BadRequest", f"{gid} cannot be a group: gids begin at 1")
+            return ErrorOutcome("BadRequest", f"{gid} cannot be a group: gids begin at 1")
         if gid in members and members[gid].endpoints != endpoints:
-            return Refused("GroupExists", f"group {gid} is there with other servers; see readdress")
+            return ErrorOutcome("GroupExists", f"group {gid} is there with other servers; see readdress")
     joined = [GroupEntry(gid, newest.num + 1, endpoints) for gid, endpoints in asked if gid not in members]
     return _with_groups(newest, [*members.values(), *joined]) if joined else newest
 
 
-def _check_unique(newest: Configuration, change: ConfigurationChange, advice: str) -> Refused | None:
+def _check_unique(newest: Configuration, change: ConfigurationChange, advice: str) -> ErrorOutcome | None:
     """Refuse an address that is listed for another group: a server there answers only one of them."""
     asked = change.groups if isinstance(change, Join) else ()
     if isinstance(change, Readdress):
@@ -84,7 +84,7 @@ def _check_unique(newest: Configuration, change: ConfigurationChange, advice: st
         for other, others in listed:
             if other != gid and not {*endpoints}.isdisjoint(others):
                 shared = next(endpoint for endpoint in endpoints if endpoint in others)
-                return Refused("BadRequest", f"{shared} is listed for group {other}: {advice}")
+                return ErrorOutcome("BadRequest", f"{shared} is listed for group {other}: {advice}")
     return None
 
 
@@ -93,22 +93,22 @@ def _leave(newest: Configuration, gids: Sequence[int]) -> Configuration:
     return _with_groups(newest, staying) if len(staying) < len(newest.members) else newest
 
 
-def _move(newest: Configuration, shard: int, gid: int) -> Configuration | Refused:
+def _move(newest: Configuration, shard: int, gid: int) -> Configuration | ErrorOutcome:
     if not 0 <= shard < len(newest.shards):
-        return Refused("NoSuchShard", f"shard {shard} is not one of 0 … {len(newest.shards) - 1}")
+        return ErrorOutcome("NoSuchShard", f"shard {shard} is not one of 0 … {len(newest.shards) - 1}")
     if newest.member(gid) is None:
-        return Refused("NoSuchGroup", f"group {gid} is not in configuration {newest.num}")
+        return ErrorOutcome("NoSuchGroup", f"group {gid} is not in configuration {newest.num}")
     if newest.shards[shard] == gid:
         return newest
     return next_configuration(newest, newest.members, (*newest.shards[:shard], gid, *newest.shards[shard + 1 :]))
 
 
-def _exchange(newest: Configuration, change: Exchange) -> Configuration | Refused:
+def _exchange(newest: Configuration, change: Exchange) -> Configuration | ErrorOutcome:
     first, second, shards = change.first, change.second, [*newest.shards]
     if change.num != newest.num:
-        return Refused("BadRequest", f"configuration {newest.num} was created meanwhile: choose the shards again")
+        return ErrorOutcome("BadRequest", f"configuration {newest.num} was created meanwhile: choose the shards again")
     if not (0 <= first < len(shards) and 0 <= second < len(shards)):
-        return Refused("NoSuchShard", f"shards {first} and {second} are not both among 0 … {len(shards) - 1}")
+        return ErrorOutcome("NoSuchShard", f"shards {first} and {second} are not both among 0 … {len(shards) - 1}")
     shards[first], shards[second] = shards[second], shards[first]
     return newest if shards[first] == shards[second] else next_configuration(newest, newest.members, shards)
 
@@ -146,7 +146,7 @@ def readdress(
     gid: int,
     endpoints: tuple[str, ...],
     is_claimed: Callable[[GroupEntry], bool] = lambda member: True,
-) -> Configuration | Refused:
+) -> Configuration | ErrorOutcome:
     """Return the next configuration, in which a group has other endpoints.
 
     It can have left: others may still need its data, and find it only there.
@@ -156,7 +156,7 @@ def readdress(
     """
     known = [member for member in newest.members + newest.former[::-1] if member.gid == gid]
     if not known:
-        return Refused("NoSuchGroup", f"group {gid} is not in configuration {newest.num}")
+        return ErrorOutcome("NoSuchGroup", f"group {gid} is not in configuration {newest.num}")
     refused = _check_endpoints(gid, endpoints)
     if refused:
         return refused
@@ -171,11 +171,11 @@ def _with_groups(newest: Configuration, members: Iterable[GroupEntry]) -> Config
     return next_configuration(newest, listed, owners)
 
 
-def _check_endpoints(gid: int, endpoints: tuple[str, ...]) -> Refused | None:
+def _check_endpoints(gid: int, endpoints: tuple[str, ...]) -> ErrorOutcome | None:
     if not endpoints:
-        return Refused("BadRequest", f"group {gid} has no servers")
+        return ErrorOutcome("BadRequest", f"group {gid} has no servers")
     if not all(endpoints):
-        return Refused("BadRequest", f"group {gid} has an empty endpoint")
+        return ErrorOutcome("BadRequest", f"group {gid} has an empty endpoint")
     return None
 
 

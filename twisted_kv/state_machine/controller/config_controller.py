@@ -19,7 +19,7 @@ from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.errors import Reason
 from twisted_kv.state_machine import audit, claims, hosts
 from twisted_kv.state_machine.claims import LOST, Claims
-from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, RaiseLevel, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
 from twisted_kv.state_machine.controller import loss_records, moves
 from twisted_kv.state_machine.controller.config_changes import apply_change, readdress
@@ -103,7 +103,7 @@ class ControllerMachine:
         self._changed: dict[tuple[int, int, str, str], Value | None] = {}
         self.clear()
 
-    def apply(self, index: int, command: bytes) -> Configured | Done | Refused | Expired | SetMembers:
+    def apply(self, index: int, command: bytes) -> Configured | Done | ErrorOutcome | Expired | SetMembers:
         value, is_old = CONTROLLER_COMMANDS.decode(unmarked(command)), command.startswith(OLD_MARK)
         if is_old and self._levels.has_begun:
             return Done(False)
@@ -149,9 +149,9 @@ class ControllerMachine:
     def query_in_slices(self, query: Any) -> Work[Any]:
         return returning(self.query(query))
 
-    def _query_configuration(self, query: QueryConfiguration) -> ConfigurationAnswer | Refused:
+    def _query_configuration(self, query: QueryConfiguration) -> ConfigurationAnswer | ErrorOutcome:
         if query.num < -1:
-            return Refused("BadRequest", f"there is no configuration {query.num}; -1 asks for the newest")
+            return ErrorOutcome("BadRequest", f"there is no configuration {query.num}; -1 asks for the newest")
         newest = self._newest.num
         configuration = self._history[newest if query.num == -1 else min(query.num, newest)]
         member = configuration.member(query.gid)
@@ -281,7 +281,7 @@ class ControllerMachine:
         if self.level >= LOSSES_LEVEL:
             self._losses.add_loss(self._newest)
 
-    def _create_cluster(self, command: CreateCluster) -> Done | Refused:
+    def _create_cluster(self, command: CreateCluster) -> Done | ErrorOutcome:
         if self._cluster:
             return Done(self._cluster)
         if not (
@@ -289,7 +289,7 @@ class ControllerMachine:
             and 1 <= command.shards <= SHARDS_MAX
             and 1 <= command.value_bytes_max <= VALUE_BYTES_CEILING
         ):
-            return Refused(
+            return ErrorOutcome(
                 "BadRequest", f"no cluster can have {command.shards} shards, {command.value_bytes_max} bytes"
             )
         self._cluster = command.cluster
@@ -298,9 +298,9 @@ class ControllerMachine:
         self._store_newest()
         return Done(self._cluster)
 
-    def _apply_admin_command(self, command: AdminCommand) -> Configured | Refused | Expired:
+    def _apply_admin_command(self, command: AdminCommand) -> Configured | ErrorOutcome | Expired:
         if not self._cluster:
-            return Refused("Unavailable", "the cluster has not been created yet")
+            return ErrorOutcome("Unavailable", "the cluster has not been created yet")
         session, sequence = command.session, command.sequence
         digest = zlib.crc32(_CHANGES.encode(command.change))
         outcome = self._sessions.recall(session, sequence, command.floor, digest)
@@ -312,27 +312,27 @@ class ControllerMachine:
         # A result is kept as a number only: the history has the rest, and never changes.
         return Configured(self._history[outcome.value]) if isinstance(outcome, Done) else outcome
 
-    def _change_hosts(self, command: ChangeHosts) -> Done | Refused:
+    def _change_hosts(self, command: ChangeHosts) -> Done | ErrorOutcome:
         if (command.hosts.header.version, command.num) != (self.hosts.header.version, self._newest.num):
             return Done(False)
         outcome = Done(True) if command.change is None else self._make_change(AdminCommand(0, 0, 0, command.change))
-        if isinstance(outcome, Refused):
+        if isinstance(outcome, ErrorOutcome):
             return outcome
         self.hosts.apply(command.hosts, command.event)
         if command.caller is not None and command.event is not None:
             self._add_audit_record(command.event.at, command.caller, command.event.text, outcome)
         return Done(True)
 
-    def _make_change(self, command: AdminCommand) -> Done | Refused:
+    def _make_change(self, command: AdminCommand) -> Done | ErrorOutcome:
         """Make a change. Returns Done(number of the newest configuration)."""
         change = command.change
         if not self._users.has_all_rights(command.caller):
-            return Refused("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
+            return ErrorOutcome("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
         if isinstance(change, UserChange):
             return self._change_users(change, command) or Done(self._newest.num)
         if isinstance(change, RecordRestore):
             if CLUSTER_ID_PATTERN.fullmatch(change.origin) is None:
-                return Refused("BadRequest", "the id of a cluster has 1 to 64 printable ASCII characters")
+                return ErrorOutcome("BadRequest", "the id of a cluster has 1 to 64 printable ASCII characters")
             self._origins.add(change.origin)
             self._store(ORIGIN_SPACE, change.origin, "")
             return Done(self._newest.num)
@@ -342,13 +342,13 @@ class ControllerMachine:
         if isinstance(change, Abandon):
             return self._abandon(change)
         if command.disclaimed == LOST:
-            return Refused("BadRequest", "the group was abandoned, and its data must not be served again")
+            return ErrorOutcome("BadRequest", "the group was abandoned, and its data must not be served again")
         loss = command.claimant and self._claims.find_loss(command.disclaimed, command.known_epoch, command.known_index)
         if loss:
-            return Refused("BadRequest", loss)
+            return ErrorOutcome("BadRequest", loss)
         before = self._newest
         following = self._following(command, change)
-        if isinstance(following, Refused):
+        if isinstance(following, ErrorOutcome):
             return following
         if following is not self._newest:
             self._append(following)
@@ -365,7 +365,7 @@ class ControllerMachine:
             self._claim_joined(change)
         return Done(self._newest.num)
 
-    def _abandon(self, change: Abandon) -> Done | Refused:
+    def _abandon(self, change: Abandon) -> Done | ErrorOutcome:
         gid, joined, newest = change.gid, change.joined, self._newest
         if refused := self._check_joined(gid, joined):
             return refused
@@ -380,7 +380,7 @@ class ControllerMachine:
         self._record_loss()
         return Done(self._newest.num)
 
-    def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | Refused:
+    def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | ErrorOutcome:
         if not (isinstance(change, Readdress) and command.claimant):
             return apply_change(self._newest, change, controller_rules(self._levels).shared_address_advice)
         # The gid may belong to new servers since the recovered group has left.
@@ -398,16 +398,16 @@ class ControllerMachine:
             if member is not None and identities.get(gid):
                 self._claims.claim(gid, member.joined, identities[gid])
 
-    def _change_users(self, change: UserChange, command: AdminCommand) -> Refused | None:
+    def _change_users(self, change: UserChange, command: AdminCommand) -> ErrorOutcome | None:
         users = apply_user_change(self._users, change, command.at)
-        if isinstance(users, Refused):
+        if isinstance(users, ErrorOutcome):
             return users
         if isinstance(change, RotateSecret) and (gid := self._find_older_group()):
-            return Refused("BadRequest", f"group {gid} would reject the old password: {Reason.OLD_SERVERS.value}")
+            return ErrorOutcome("BadRequest", f"group {gid} would reject the old password: {Reason.OLD_SERVERS.value}")
         is_limited = not isinstance(change, RemoveUser) and controller_rules(self._levels).limits_users
         # Rights can be taken away also if the table was too large before.
         if is_limited and len(users.to_json().encode()) > max(TABLE_BYTES_MAX, len(self._users.to_json().encode())):
-            return Refused("BadRequest", f"the table of users has at most {TABLE_BYTES_MAX >> 20} MiB")
+            return ErrorOutcome("BadRequest", f"the table of users has at most {TABLE_BYTES_MAX >> 20} MiB")
         if users != self._users:
             self._set_users(users.with_pepper(command.pepper))
         return None
@@ -421,7 +421,7 @@ class ControllerMachine:
         self._users = users
         self._store(USERS_SPACE, "table", users.to_json())
 
-    def _add_audit_record(self, at: float, caller: str, text: str, outcome: Done | Refused) -> None:
+    def _add_audit_record(self, at: float, caller: str, text: str, outcome: Done | ErrorOutcome) -> None:
         newest = self._newest_record
         result = "done" if isinstance(outcome, Done) else f"{outcome.error}: {outcome.text}"
         previous = audit.record_hash(self._records[newest]) if newest else audit.NO_PREVIOUS
@@ -451,10 +451,10 @@ class ControllerMachine:
         self._store_newest()
         self._on_event(ConfigurationCreated(configuration.num, tuple(configuration.groups)))
 
-    def _claim(self, claim: Claim) -> Done | Refused:
+    def _claim(self, claim: Claim) -> Done | ErrorOutcome:
         gid, joined = claim.gid, claim.joined
         if not claim.identity:
-            return Refused("BadRequest", "a claim needs an identity")
+            return ErrorOutcome("BadRequest", "a claim needs an identity")
         if refused := self._check_joined(gid, joined):
             return refused
         identity = self._claims.claim(gid, joined, claim.identity)
@@ -471,13 +471,15 @@ class ControllerMachine:
             if claim.move is not None and not (
                 self._claims.has_claim(gid, claim.identity) and self._moves.commit(self._history, claim.move)
             ):
-                return Refused("BadRequest", f"shard {claim.move.shard} does not move to group {claim.move.taker.gid}")
+                return ErrorOutcome(
+                    "BadRequest", f"shard {claim.move.shard} does not move to group {claim.move.taker.gid}"
+                )
         return Done(identity)
 
-    def _check_joined(self, gid: int, joined: int) -> Refused | None:
+    def _check_joined(self, gid: int, joined: int) -> ErrorOutcome | None:
         member = self._history[joined].member(gid) if 0 < joined <= self._newest.num else None
         if member is None or member.joined != joined:
-            return Refused("NoSuchGroup", f"group {gid} did not join in configuration {joined}")
+            return ErrorOutcome("NoSuchGroup", f"group {gid} did not join in configuration {joined}")
         return None
 
     def _store_newest(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import RemoveUser, RotateSecret, SetUser, UserChange
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import (
@@ -17,20 +17,20 @@ from twisted_kv.state_machine.users import (
 )
 
 
-def apply_user_change(users: Users, change: UserChange, at: float = 0.0) -> Users | Refused:
+def apply_user_change(users: Users, change: UserChange, at: float = 0.0) -> Users | ErrorOutcome:
     """Return the next user table, or an equal one if nothing has to change. ``at``: as in AdminCommand."""
     if isinstance(change, RemoveUser):
         return users.without_user(change.name)
     return _set_user(users, change) if isinstance(change, SetUser) else _rotate_secret(users, change, at)
 
 
-def _set_user(users: Users, change: SetUser) -> Users | Refused:
+def _set_user(users: Users, change: SetUser) -> Users | ErrorOutcome:
     user, known = change.user, users.by_name.get(change.user.name)
     trouble = user_error(user)
     if trouble is None and known is None and len(users.users) >= USERS_MAX:
         trouble = f"there are {USERS_MAX} users already"
     if trouble is not None:
-        return Refused("BadRequest", trouble)
+        return ErrorOutcome("BadRequest", trouble)
     if change.keep_secret and known is not None:
         user = replace(user, verifier=known.verifier)
     previous = users.previous_of(user.name)
@@ -38,14 +38,14 @@ def _set_user(users: Users, change: SetUser) -> Users | Refused:
     return users if (user, kept) == (known, previous) else users.with_user(user, kept)
 
 
-def _rotate_secret(users: Users, change: RotateSecret, at: float) -> Users | Refused:
+def _rotate_secret(users: Users, change: RotateSecret, at: float) -> Users | ErrorOutcome:
     name, new, user = change.name, change.verifier, users.by_name.get(change.name)
     if user is None or user.verifier is None:
-        return Refused("BadRequest", f"there is no user {quote(name)} with a password: create it with user set")
+        return ErrorOutcome("BadRequest", f"there is no user {quote(name)} with a password: create it with user set")
     if (new.salt, new.cost) != (user.verifier.salt, user.verifier.cost):
-        return Refused("BadRequest", f"the password of {name} was replaced meanwhile: try again")
+        return ErrorOutcome("BadRequest", f"the password of {name} was replaced meanwhile: try again")
     if not 0 <= change.grace_seconds <= GRACE_SECONDS_MAX:
-        return Refused("BadRequest", f"a grace period is 0 to {GRACE_SECONDS_MAX} seconds")
+        return ErrorOutcome("BadRequest", f"a grace period is 0 to {GRACE_SECONDS_MAX} seconds")
     # Without a grace period, the revocation must not depend on the clocks of the servers.
     until = at + change.grace_seconds if change.grace_seconds else 0.0
     previous = [replace(each, until=min(each.until, until)) for each in users.previous_of(name)]
@@ -54,6 +54,6 @@ def _rotate_secret(users: Users, change: RotateSecret, at: float) -> Users | Ref
         expired = [each for each in previous if each.until <= at]
         if not expired:
             text = f"{name} has {PREVIOUS_SECRETS_MAX} previous passwords that are still valid: wait, or use --grace 0"
-            return Refused("BadRequest", text)
+            return ErrorOutcome("BadRequest", text)
         previous.remove(expired[0])
     return users.with_user(replace(user, verifier=new), previous)

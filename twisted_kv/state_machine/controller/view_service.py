@@ -9,11 +9,11 @@ from __future__ import annotations
 import msgspec
 
 from twisted_kv.state_machine.claims import Claims
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.controller_commands import EndEpoch
 
 
-def end_epoch(request: EndEpoch, claims: Claims, recoveries: int) -> Done | Refused:
+def end_epoch(request: EndEpoch, claims: Claims, recoveries: int) -> Done | ErrorOutcome:
     """Return the result of a request, and store it if it is a new decision.
 
     Args:
@@ -21,11 +21,11 @@ def end_epoch(request: EndEpoch, claims: Claims, recoveries: int) -> Done | Refu
     """
     identity, next_epoch = request.following.members.identity, request.following.members.epoch
     if not claims.has_claim(request.gid, identity):
-        return Refused("NoSuchGroup", f"these servers have not joined as group {request.gid}")
+        return ErrorOutcome("NoSuchGroup", f"these servers have not joined as group {request.gid}")
     decision = claims.decision(identity)
     if decision is None or decision.members.epoch < next_epoch:
         if reason := _refusal(request, claims, recoveries):
-            return Refused("Unavailable", reason)
+            return ErrorOutcome("Unavailable", reason)
         if request.is_query:
             return Done("")
         claims.decide(decision := request.following)

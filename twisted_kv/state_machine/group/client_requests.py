@@ -21,6 +21,7 @@ from twisted_kv.state_machine.commands import (
     ChangesPage,
     CloseSessions,
     Done,
+    ErrorOutcome,
     EvictSessions,
     Open,
     Operation,
@@ -32,7 +33,6 @@ from twisted_kv.state_machine.commands import (
     ReadChanges,
     ReadRange,
     ReadSteps,
-    Refused,
     Scan,
     Scanned,
     ShardChange,
@@ -144,7 +144,7 @@ class ClientRequests:
                 self.transactions += 1
             elif operation.verb == CHANGE_LEASE:
                 self.lease_changes += 1
-            refused: Refused | None = None
+            refused: ErrorOutcome | None = None
             if caller:
                 refused = yield from self._check_rights(operation, caller)
             if operation.verb == TRANSACT_SPANNING:
@@ -207,7 +207,7 @@ class ClientRequests:
                 outcomes.append(self._wrong_group(shard))
             elif caller and not key.startswith(readable):
                 denied += 1
-                outcomes.append(Refused("NotAuthorized", missing_right_text(caller, "read this key")))
+                outcomes.append(ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key")))
             elif copy.contents.keys.locks.rows and key in copy.contents.keys.locks.written:
                 outcomes.append(LOCKED)
             else:
@@ -270,7 +270,7 @@ class ClientRequests:
         transaction, caller = TRANSACTIONS.decode(query.transaction), query.caller
         if not all(users.may_read(caller, key) for key in keys_told(transaction)):
             self._on_event(AccessDenied(caller, "read", 1))
-            return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
+            return ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key"))
         if query.is_spanning:
             return (yield from self.spanning.read(transaction, caller))
         locks = copy.contents.keys.locks
@@ -279,7 +279,7 @@ class ClientRequests:
         effect = yield from execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller)
         return effect.outcome
 
-    def read_at(self, query: ReadAt) -> Work[PageAt | WrongGroup | Refused]:
+    def read_at(self, query: ReadAt) -> Work[PageAt | WrongGroup | ErrorOutcome]:
         """Return keys of one shard in order, as they were at a revision."""
         shard = shard_of(query.start, len(self.group_state.applied.configuration.shards))
         copy, caller = self.shard_table.serving.get(shard), query.caller
@@ -287,7 +287,7 @@ class ClientRequests:
             return self._wrong_group(shard)
         if caller and not self.group_state.users.may_read(caller, common_prefix(query.start, query.end)):
             self._on_event(AccessDenied(caller, "read", 1))
-            return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
+            return ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key"))
         if not query.revision and copy.contents.keys.locks.blocks_read(Footprint((), [(query.start, query.end)])):
             return LOCKED
         page = yield from read_at(query, copy.contents.keys)
@@ -353,16 +353,16 @@ class ClientRequests:
             return self._wrong_group(shard)
         return Done(copy.contents.sessions.open(command.nonce, command.caller))
 
-    def _check_rights(self, operation: Operation, caller: str) -> Work[Refused | None]:
+    def _check_rights(self, operation: Operation, caller: str) -> Work[ErrorOutcome | None]:
         users = self.group_state.users
         for key in _doubtful(users.may_write, caller, keys_written, operation):
             if not users.may_write(caller, key):
-                return Refused("NotAuthorized", missing_right_text(caller, "write this key"))
+                return ErrorOutcome("NotAuthorized", missing_right_text(caller, "write this key"))
             yield KEY_WORK
         for key in _doubtful(users.may_read, caller, keys_read, operation):
             if not users.may_read(caller, key):
                 needs = _NEEDS_TO_READ.get(operation.verb, "read this key")
-                return Refused("NotAuthorized", missing_right_text(caller, needs))
+                return ErrorOutcome("NotAuthorized", missing_right_text(caller, needs))
             yield KEY_WORK
         return None
 

@@ -19,6 +19,7 @@ from twisted_kv.state_machine.commands import (
     CloseSessions,
     Configure,
     Done,
+    ErrorOutcome,
     EvictSessions,
     KeepHistory,
     Open,
@@ -31,7 +32,6 @@ from twisted_kv.state_machine.commands import (
     ReadChanges,
     ReadRange,
     ReadSteps,
-    Refused,
     Scan,
     Scanned,
     SetFull,
@@ -143,7 +143,7 @@ class GroupMachine:
         Returns:
             For Write, Open and CommitSteps a tuple of Outcomes. For CloseSessions Done(number of deleted sessions). For
             SetMembers the command itself, for the replica. For others Done(True) if the state is now as the command
-            requests, Done(False) if the command was ignored, or Refused if it contradicts the state.
+            requests, Done(False) if the command was ignored, or ErrorOutcome if it contradicts the state.
 
         Raises:
             Malformed: this is not a group command. Request handlers check this before, so it means a bug or damage.
@@ -476,7 +476,7 @@ class GroupMachine:
 
     # ── commands that change no shard's place ──────────────────────────────────────────────────────
 
-    def _adopt_users(self, command: AdoptUsers) -> Done | Refused:
+    def _adopt_users(self, command: AdoptUsers) -> Done | ErrorOutcome:
         if self.group_state.applied.cluster not in ("", command.cluster):
             return refuse_cluster(self.cluster, command.cluster)
         new, known = command.users, self.group_state.users
@@ -487,7 +487,7 @@ class GroupMachine:
         self._moves.forget_tasks()
         return APPLIED
 
-    def _adopt_controllers(self, command: AdoptControllers) -> Done | Refused:
+    def _adopt_controllers(self, command: AdoptControllers) -> Done | ErrorOutcome:
         if self.group_state.applied.cluster not in ("", command.cluster):
             return refuse_cluster(self.cluster, command.cluster)
         if command.num <= self.controllers.num:

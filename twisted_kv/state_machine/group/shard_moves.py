@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
-from twisted_kv.state_machine.commands import Configure, Done, Outcome, Refused
+from twisted_kv.state_machine.commands import Configure, Done, ErrorOutcome, Outcome
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import MOVES_LEVEL, lacks_transaction_rules
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
@@ -195,7 +195,7 @@ class ShardMoves:
         self._tasks = None
         self._report_phases(transitions)
 
-    def _check_history(self, command: Configure) -> Refused | None:
+    def _check_history(self, command: Configure) -> ErrorOutcome | None:
         """Refuse the configuration of another cluster, or of controllers that lost data and created it anew."""
         present, following = self.group_state.applied.configuration, command.configuration
         if self.group_state.applied.cluster not in ("", command.cluster):
@@ -264,7 +264,7 @@ class ShardMoves:
         is_later = state.taker.num < taker.num and self._has_applied(taker.num)
         return self._can_cancel and isinstance(state, Leaving) and is_later
 
-    def drop(self, command: Drop) -> Done | Refused:
+    def drop(self, command: Drop) -> Done | ErrorOutcome:
         """Delete the copy of a shard that has arrived at its destination."""
         copy = self.shard_table.find(command.shard, command.num)
         if copy is None:
@@ -298,7 +298,7 @@ class ShardMoves:
         self._tasks = None
         return APPLIED
 
-    def export_rows(self, query: PullRows) -> PullAnswer | Refused:
+    def export_rows(self, query: PullRows) -> PullAnswer | ErrorOutcome:
         """Return the next chunk of a shard for its destination."""
         copy = self.shard_table.find(query.shard, query.num)
         if copy is None:
@@ -366,9 +366,9 @@ class ShardMoves:
                 yield TakenCopy(copy.shard, copy.num, state.taker)
 
 
-def refuse_cluster(own: str, cluster: str) -> Refused:
+def refuse_cluster(own: str, cluster: str) -> ErrorOutcome:
     """Refuse a command of another cluster."""
-    return Refused("BadRequest", f"this group belongs to cluster {own}, not {cluster}")
+    return ErrorOutcome("BadRequest", f"this group belongs to cluster {own}, not {cluster}")
 
 
 def _is_destination(state: State, taker: int) -> bool:
@@ -376,13 +376,15 @@ def _is_destination(state: State, taker: int) -> bool:
     return taker == NO_GROUP or not isinstance(state, Handing | Leaving) or state.taker.gid == taker
 
 
-def _refuse_taker(asked: PullRows | Drop) -> Refused:
-    return Refused("NotAuthorized", f"shard {asked.shard} of configuration {asked.num} is not for group {asked.taker}")
+def _refuse_taker(asked: PullRows | Drop) -> ErrorOutcome:
+    return ErrorOutcome(
+        "NotAuthorized", f"shard {asked.shard} of configuration {asked.num} is not for group {asked.taker}"
+    )
 
 
 def _to_json(value: msgspec.Struct) -> str:
     return msgspec.json.encode(value).decode()
 
 
-def _refuse_contradiction(what: str) -> Refused:
-    return Refused("BadRequest", f"this configuration contradicts what this group has applied: {what}")
+def _refuse_contradiction(what: str) -> ErrorOutcome:
+    return ErrorOutcome("BadRequest", f"this configuration contradicts what this group has applied: {what}")

@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation, Outcome, Refused, WrongGroup
+from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, ErrorOutcome, Operation, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     REDIRECT,
@@ -68,7 +68,7 @@ _LARGE_BYTES: Final = 16 * KIB
 _HASHED_AT_ONCE = 2000
 
 _DONE: Final = Done()
-_TOO_LARGE_OPEN: Final = Refused("Overloaded", "too many large transactions of this group wait for other groups")
+_TOO_LARGE_OPEN: Final = ErrorOutcome("Overloaded", "too many large transactions of this group wait for other groups")
 
 
 class SpanningTransactions:
@@ -104,7 +104,7 @@ class SpanningTransactions:
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
     def execute(
-        self, operation: Operation, shard: int, refused: Refused | None, caller: str, is_long: bool
+        self, operation: Operation, shard: int, refused: ErrorOutcome | None, caller: str, is_long: bool
     ) -> Work[Outcome]:
         """Execute or begin a transaction whose coordinator shard is served here. A long one is always begun.
 
@@ -115,7 +115,7 @@ class SpanningTransactions:
         id_, rows = (shard, operation.session, operation.sequence), coordinator.keys.coordinated.rows
         settled = coordinator.recall(operation, digest, caller)
         # Overloaded would promise that the transaction has no effect.
-        if id_ in rows and (settled is None or (type(settled) is Refused and settled.error == "Overloaded")):
+        if id_ in rows and (settled is None or (type(settled) is ErrorOutcome and settled.error == "Overloaded")):
             return UNDECIDED
         if settled is not None:
             return settled
@@ -144,7 +144,7 @@ class SpanningTransactions:
         rows = coordinator.keys.coordinated.rows
         limit = OPEN_MAX if self._level >= CONCLUDE_LEVEL else min(OPEN_MAX, LEVEL_3_OPEN_MAX)
         if len(rows) >= limit and [*map(type, rows.values())].count(Begun) >= limit:
-            return Refused("Overloaded", f"{limit}{TOO_MANY_OPEN}")
+            return ErrorOutcome("Overloaded", f"{limit}{TOO_MANY_OPEN}")
         if len(begun.transaction) > _LARGE_BYTES and self._level >= LARGE_LEVEL and self._is_full_of_open():
             return _TOO_LARGE_OPEN
         coordinator.keys.coordinated.set(id_, begun)
@@ -245,7 +245,7 @@ class SpanningTransactions:
 
     def _refuse_growth(
         self, transaction: Transaction, effect: Effect, tables: Mapping[str, KeyTable]
-    ) -> Refused | None:
+    ) -> ErrorOutcome | None:
         full = self.group_state.full
         if full is None or not full.refuses_changes(transaction, effect.changed, lambda key: tables[key].record(key)):
             return None

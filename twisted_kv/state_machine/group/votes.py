@@ -10,7 +10,7 @@ import msgspec
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commit_commands import BranchResults, Decide, Tokens, TransactionId, Vote
 from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome, spanning_too_large
-from twisted_kv.state_machine.outcomes import Refused
+from twisted_kv.state_machine.outcomes import ErrorOutcome
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 from twisted_kv.state_machine.transactions import Step, Transaction
 
@@ -54,7 +54,7 @@ def decision(
     branches = {shard: vote.then if holds else vote.otherwise for shard, vote in votes.items()}
     joined = yield from join_results(transaction.then if holds else transaction.otherwise, shards, branches)
     outcome = joined.refusal or spanning_outcome(holds, joined.results, level)
-    if isinstance(outcome, Refused):
+    if isinstance(outcome, ErrorOutcome):
         return Decide(id_, tokens, "abort", refusal=outcome)
     return Decide(id_, tokens, "then" if holds else "otherwise", outcome.value)
 

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.errors import FULL_TEXT
-from twisted_kv.state_machine.commands import Refused, SetFull
+from twisted_kv.state_machine.commands import ErrorOutcome, SetFull
 from twisted_kv.state_machine.keys.records import value_size
 from twisted_kv.state_machine.operations import PUT, size_of
 from twisted_kv.state_machine.rows import Value
@@ -48,7 +48,7 @@ class FullGroup:
 
     def __init__(self, state: SetFull) -> None:
         self.state = state
-        self.refusal = Refused("Unavailable", FULL_TEXT.format(gid=state.gid, mib=state.limit_bytes >> 20))
+        self.refusal = ErrorOutcome("Unavailable", FULL_TEXT.format(gid=state.gid, mib=state.limit_bytes >> 20))
 
     def refuses_value(self, old: Value | None, new: Value | None) -> bool:
         """Return whether a key must not change from one value to another; None: there is no such key."""

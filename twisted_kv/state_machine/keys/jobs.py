@@ -33,7 +33,7 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING
-from twisted_kv.state_machine.commands import Operation, Refused
+from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.keys.leases import check_lease
 from twisted_kv.state_machine.operations import check_key, check_numbers
 
@@ -117,13 +117,13 @@ def queue_of(key: str) -> tuple[str, str]:
     return ("", key + "\0") if found is None else (found[0][len("queue/{") : -2], found[0][:-1] + "0")
 
 
-def check_job_change(operation: Operation) -> Refused | None:
+def check_job_change(operation: Operation) -> ErrorOutcome | None:
     """Return why the change of a job must not be logged, or None if it may."""
     try:
         change = JOB_CHANGES.decode(operation.value)
     except Malformed as error:
-        return Refused("BadRequest", f"not a change of a job: {error}")
+        return ErrorOutcome("BadRequest", f"not a change of a job: {error}")
     if not _QUEUE_PREFIX.fullmatch(operation.key):
-        return Refused("BadRequest", "the key of the change of a job is the prefix of its queue")
+        return ErrorOutcome("BadRequest", "the key of the change of a job is the prefix of its queue")
     refused = check_lease(change.lease, change.ttl_ms if isinstance(change, TakeJob) else None)
     return refused or check_key(operation.key) or check_numbers(operation)

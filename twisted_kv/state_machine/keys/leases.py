@@ -12,7 +12,7 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.errors import Reason
-from twisted_kv.state_machine.commands import Done, Operation, Outcome, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation, Outcome
 from twisted_kv.state_machine.keys.expiry import ExpiryTable
 from twisted_kv.state_machine.operations import CHANGE_LEASE as CHANGE_LEASE
 from twisted_kv.state_machine.operations import check_key, check_numbers
@@ -44,22 +44,22 @@ class End(NamedTuple):
     lease: int = 0
 
 
-def check_lease_change(operation: Operation) -> Refused | None:
+def check_lease_change(operation: Operation) -> ErrorOutcome | None:
     """Return why the change of a lease must not be logged, or None if it may."""
     try:
         change = LEASE_CHANGES.decode(operation.value)
     except Malformed as error:
-        return Refused("BadRequest", f"not a change of a lease: {error}")
+        return ErrorOutcome("BadRequest", f"not a change of a lease: {error}")
     refused = check_lease(change.lease, change.ttl_ms if change.action == "grant" else None)
     return refused or check_key(operation.key) or check_numbers(operation)
 
 
-def check_lease(lease: int, ttl_ms: int | None) -> Refused | None:
+def check_lease(lease: int, ttl_ms: int | None) -> ErrorOutcome | None:
     """Return why the number of a lease is invalid, or the time to live of a new one; None if both are valid."""
     if not 0 < lease <= LEASE_MAX:
-        return Refused("BadRequest", "the number of a lease has at most 63 bits and is not 0")
+        return ErrorOutcome("BadRequest", "the number of a lease has at most 63 bits and is not 0")
     if ttl_ms is not None and not 0 < ttl_ms <= TTL_MS_MAX:
-        return Refused("BadRequest", "a time to live is above 0 and at most 100 years")
+        return ErrorOutcome("BadRequest", "a time to live is above 0 and at most 100 years")
     return None
 
 
@@ -68,10 +68,10 @@ def change_lease(leases: ExpiryTable, change: LeaseChange, caller: str) -> Outco
     name = str(change.lease)
     existing = leases.get(name)
     if existing is not None and existing.owner != caller:
-        return Refused("NotAuthorized", Reason.ANOTHER_OWNER.value)
+        return ErrorOutcome("NotAuthorized", Reason.ANOTHER_OWNER.value)
     if change.action == "grant":
         if existing is not None:
-            return Refused("BadRequest", Reason.NUMBER_IN_USE.value)
+            return ErrorOutcome("BadRequest", Reason.NUMBER_IN_USE.value)
         leases.set(name, change.ttl_ms, owner=caller)
         return Done(change.ttl_ms)
     if existing is None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import KIB
 from twisted_kv.errors import Reason
-from twisted_kv.state_machine.commands import Operation, Refused
+from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
@@ -51,11 +51,11 @@ from twisted_kv.state_machine.transactions import (
 )
 
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
-_ONLY_READS: Final = Refused("BadRequest", "this call can only read")
+_ONLY_READS: Final = ErrorOutcome("BadRequest", "this call can only read")
 _SPANNING: Final = "a transaction with keys of several shards"
-_TOO_NEW: Final = Refused("Unavailable", Reason.OLD_SERVERS.value)
-_TOO_DEEP: Final = Refused("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
-_TOO_MANY: Final = Refused("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
+_TOO_NEW: Final = ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
+_TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
+_TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
 """The parts of a longer transaction are counted before it is decoded: it could have millions."""
 _CHECKED_AT_ONCE = 500
@@ -63,7 +63,7 @@ _CHECKED_AT_ONCE = 500
 _Parts = Sequence[Condition | Step]
 
 
-def check_request(operation: Operation, value_bytes_max: int, shards: int, level: int) -> Refused | None:
+def check_request(operation: Operation, value_bytes_max: int, shards: int, level: int) -> ErrorOutcome | None:
     """Return why an operation must not be logged by a group of this feature level, or None if it may.
 
     The value of a transaction is left to ``check_steps``, and that of a write of many keys to ``check_bulk_write``.
@@ -87,7 +87,7 @@ def check_steps(
     shards: int,
     only_reads: bool = False,
     level: int = FEATURE_LEVEL,
-) -> Work[Transaction | Refused]:
+) -> Work[Transaction | ErrorOutcome]:
     """Return a decoded transaction, or why it must not be executed.
 
     Args:
@@ -102,7 +102,7 @@ def check_steps(
                 return _TOO_MANY
         transaction = TRANSACTIONS.decode(encoded)
     except Malformed as error:
-        return Refused("BadRequest", f"not a transaction: {error}")
+        return ErrorOutcome("BadRequest", f"not a transaction: {error}")
     yield len(encoded)
     parts: list[Condition | Step] = []
     longest = _flatten(transaction, parts, 1)
@@ -118,21 +118,21 @@ def check_steps(
 
 def check_spanning_limits(
     transaction: Transaction, size: int, shards: int, level: int = FEATURE_LEVEL
-) -> Work[Refused | None]:
+) -> Work[ErrorOutcome | None]:
     """Return which limit for keys of several shards a transaction of this encoded size exceeds, or None.
 
     The limits also hold while one group has all the shards, so that a program still works when another group joins.
     """
     parts = transaction.when + transaction.then + transaction.otherwise
     if not parts:
-        return Refused("BadRequest", "a transaction needs at least one condition or step")
+        return ErrorOutcome("BadRequest", "a transaction needs at least one condition or step")
     if size > (limit := spanning_bytes_max(FEATURE_LEVEL)):
-        return Refused("ValueTooLarge", f"{_SPANNING} has at most {limit} bytes; this one has {size}")
+        return ErrorOutcome("ValueTooLarge", f"{_SPANNING} has at most {limit} bytes; this one has {size}")
     if size > spanning_bytes_max(level):
         return _TOO_NEW
     for part in parts:
         if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
-            return Refused("BadRequest", f"{_SPANNING} cannot contain another transaction, or read a lease")
+            return ErrorOutcome("BadRequest", f"{_SPANNING} cannot contain another transaction, or read a lease")
         if part.end is not None:
             if refused := _check_range(part, shards):
                 return refused
@@ -145,14 +145,14 @@ def check_spanning_limits(
     return None
 
 
-def _check_order(steps: tuple[Step, ...]) -> Work[Refused | None]:
+def _check_order(steps: tuple[Step, ...]) -> Work[ErrorOutcome | None]:
     """Refuse to return an entry that an earlier step has written: its revision is not known before the commit."""
     written, ranges = FootprintSet(), 0
     for number, step in enumerate(steps):
         footprint = footprint_of((step,))
         if (step.verb == READ_STEP or step.tells_old) and written.overlaps(footprint._replace(names=(step.key,))):
             advice = "read it before the write, or give all keys the same tag"
-            return Refused("BadRequest", f"{_SPANNING} cannot read {quote(step.key)} after writing it: {advice}")
+            return ErrorOutcome("BadRequest", f"{_SPANNING} cannot read {quote(step.key)} after writing it: {advice}")
         if step.verb != READ_STEP:
             written.add(footprint)
             ranges += step.end is not None
@@ -160,7 +160,7 @@ def _check_order(steps: tuple[Step, ...]) -> Work[Refused | None]:
     return None
 
 
-def check_parts(transaction: Transaction, value_bytes_max: int) -> Refused | None:
+def check_parts(transaction: Transaction, value_bytes_max: int) -> ErrorOutcome | None:
     """Return why a condition or a step is invalid, or None."""
     parts: list[Condition | Step] = []
     if _flatten(transaction, parts, 1) < 0:
@@ -184,7 +184,7 @@ def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int
     return longest
 
 
-def _first_refusal(parts: _Parts, check: Callable[[_Parts], Refused | None]) -> Work[Refused | None]:
+def _first_refusal(parts: _Parts, check: Callable[[_Parts], ErrorOutcome | None]) -> Work[ErrorOutcome | None]:
     for first in range(0, len(parts), _CHECKED_AT_ONCE):
         some = parts[first : first + _CHECKED_AT_ONCE]
         if refused := check(some):
@@ -195,7 +195,7 @@ def _first_refusal(parts: _Parts, check: Callable[[_Parts], Refused | None]) -> 
 
 def _check_some(
     key: str | None, value_bytes_max: int, shards: int, only_reads: bool, level: int, parts: _Parts
-) -> Refused | None:
+) -> ErrorOutcome | None:
     for part in parts:
         if only_reads and isinstance(part, Step) and part.verb not in READ_VERBS:
             return _ONLY_READS
@@ -212,50 +212,50 @@ def _level_of(part: Condition | Step) -> int:
     return LARGE_LEVEL if part.fact == "count" else 0
 
 
-def check_part(part: Condition | Step, value_bytes_max: int) -> Refused | None:
+def check_part(part: Condition | Step, value_bytes_max: int) -> ErrorOutcome | None:
     """Return why a condition or a step is invalid, or None. Steps within it are not checked."""
     refused = _check_condition(part) if isinstance(part, Condition) else _check_step(part, value_bytes_max)
     return refused or _check_end(part)
 
 
-def _check_condition(condition: Condition) -> Refused | None:
+def _check_condition(condition: Condition) -> ErrorOutcome | None:
     given = condition.text if condition.data is None and condition.fact != "bytes" else condition.data
     if condition.fact in ("value", "bytes") and given is None:
-        return check_key(condition.key) or Refused("BadRequest", "a condition on a value needs a value")
+        return check_key(condition.key) or ErrorOutcome("BadRequest", "a condition on a value needs a value")
     if condition.fact == "count" and condition.end is None:
-        return Refused("BadRequest", "only the keys of a range can be counted")
+        return ErrorOutcome("BadRequest", "only the keys of a range can be counted")
     return check_key(condition.key)
 
 
-def _check_step(step: Step, value_bytes_max: int) -> Refused | None:
+def _check_step(step: Step, value_bytes_max: int) -> ErrorOutcome | None:
     if not 0 <= step.ttl_ms <= TTL_MS_MAX or (step.ttl_ms and step.verb != PUT):
-        return Refused("BadRequest", "only a put can have a time to live, and of at most 100 years")
+        return ErrorOutcome("BadRequest", "only a put can have a time to live, and of at most 100 years")
     if not 0 <= step.lease <= LEASE_MAX or (step.lease and (step.ttl_ms or step.verb not in (PUT, READ_LEASE))):
-        return Refused("BadRequest", "only a put can have a lease, and then no time to live")
+        return ErrorOutcome("BadRequest", "only a put can have a lease, and then no time to live")
     if step.keeps_end and (step.verb != PUT or step.ttl_ms or step.lease):
-        return Refused("BadRequest", "only a put can keep the end of its key, and then has no other one")
+        return ErrorOutcome("BadRequest", "only a put can keep the end of its key, and then has no other one")
     if step.tells_old and step.verb not in (PUT, DELETE):
-        return Refused("BadRequest", "only a put or a deletion tells the old entry")
+        return ErrorOutcome("BadRequest", "only a put or a deletion tells the old entry")
     if step.keys_max is not None and (step.verb != READ_STEP or step.end is None or step.keys_max < 0):
-        return Refused("BadRequest", "only reading a range can be limited")
+        return ErrorOutcome("BadRequest", "only reading a range can be limited")
     if step.by_age is not None:
         is_range = step.verb == READ_STEP and step.end is not None and step.keys_max is None
         if not is_range or step.by_age.keys_max < 0:
-            return Refused("BadRequest", "only keys of a range that is read can be ordered by their age")
+            return ErrorOutcome("BadRequest", "only keys of a range that is read can be ordered by their age")
     if step.verb in READ_VERBS:
         return check_key(step.key)
     return validate_write(step.verb, step.key, step.data if step.text is None else step.text, value_bytes_max)
 
 
-def _check_end(part: Condition | Step) -> Refused | None:
+def _check_end(part: Condition | Step) -> ErrorOutcome | None:
     if part.end is None:
         return None
     if isinstance(part, Step) and part.verb not in (READ_STEP, DELETE):
-        return Refused("BadRequest", "only reading and deleting are possible for a range of keys")
+        return ErrorOutcome("BadRequest", "only reading and deleting are possible for a range of keys")
     return check_key(part.end)
 
 
-def _check_shard(key: str, parts: _Parts, shards: int) -> Refused | None:
+def _check_shard(key: str, parts: _Parts, shards: int) -> ErrorOutcome | None:
     if not shards:
         return None
     shard, *others = shards_of([key, *[part.key for part in parts]], shards)
@@ -263,13 +263,13 @@ def _check_shard(key: str, parts: _Parts, shards: int) -> Refused | None:
         if part.end is not None and is_in_any_shard(part):
             continue
         if other != shard:
-            return Refused("BadRequest", f"{key!r} and {part.key!r} are in different shards: {TAGS_ADVICE}")
+            return ErrorOutcome("BadRequest", f"{key!r} and {part.key!r} are in different shards: {TAGS_ADVICE}")
         if part.end is not None and (refused := _check_range(part, shards)):
             return refused
     return None
 
 
-def _check_range(part: Condition | Step, shards: int) -> Refused | None:
+def _check_range(part: Condition | Step, shards: int) -> ErrorOutcome | None:
     if shards <= 1 or has_whole_tag(common_prefix(part.key, part.end)):
         return None
-    return Refused("BadRequest", f"{part.key!r} to {part.end!r} are in different shards: {TAGS_ADVICE}")
+    return ErrorOutcome("BadRequest", f"{part.key!r} to {part.end!r} are in different shards: {TAGS_ADVICE}")

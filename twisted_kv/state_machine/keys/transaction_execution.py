@@ -13,7 +13,7 @@ import msgspec
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Reason
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.commit_commands import BranchResults
 from twisted_kv.state_machine.keys import key_table, older_listeners
 from twisted_kv.state_machine.keys.expiry import Expiry
@@ -55,7 +55,7 @@ class Effect(NamedTuple):
 
     changed: Mapping[str, Value | None]
     ends: Mapping[str, End]
-    outcome: Done | Refused
+    outcome: Done | ErrorOutcome
 
 
 class _Branch(NamedTuple):
@@ -94,7 +94,7 @@ class _Entries:
 class _StepRefused(Exception):
     def __init__(self, error: str, text: str) -> None:
         super().__init__(text)
-        self.refusal = Refused(error, text)
+        self.refusal = ErrorOutcome(error, text)
 
 
 def _results_too_large() -> _StepRefused:
@@ -161,16 +161,16 @@ def execute_last_part(
     return holds, BranchResults(tuple(results), refusal), Effect(execution.changed, execution.ends, Done())
 
 
-def spanning_outcome(succeeded: bool, results: Sequence[Any], level: int) -> Done | Refused:
+def spanning_outcome(succeeded: bool, results: Sequence[Any], level: int) -> Done | ErrorOutcome:
     """Return the outcome of a spanning transaction whose steps have these results."""
     encoded = TRANSACTION_RESULTS.encode(TransactionResult(succeeded, tuple(results), 0))
     return Done(encoded) if len(encoded) <= spanning_bytes_max(level) else spanning_too_large(level)
 
 
-def spanning_too_large(level: int) -> Refused:
+def spanning_too_large(level: int) -> ErrorOutcome:
     """Return the refusal of results that are too large."""
     text = f"the results have more than {spanning_bytes_max(level)} bytes, the limit for keys of several shards"
-    return Refused("ValueTooLarge", text)
+    return ErrorOutcome("ValueTooLarge", text)
 
 
 class _Execution:
@@ -226,7 +226,7 @@ class _Execution:
 
     def execute_in(
         self, tables: Mapping[str, KeyTable], steps: Sequence[Step]
-    ) -> Work[tuple[list[Any], Refused | None]]:
+    ) -> Work[tuple[list[Any], ErrorOutcome | None]]:
         """Execute each step in the table of its key; return the results up to the first refusal, and that."""
         results: list[Any] = []
         try:
@@ -314,7 +314,7 @@ class _Execution:
         if old is not None:
             yield 3 * len(old)
         if not isinstance(outcome, Done):
-            assert isinstance(outcome, Refused)
+            assert isinstance(outcome, ErrorOutcome)
             raise _StepRefused(outcome.error, f"{quote(step.key)}: {outcome.text}")
         is_checked = step.verb == PUT and self._level >= older_listeners.LEVEL
         if is_checked and record and step.data and older_listeners.erases_consumer_groups(step.key, record, step.data):

@@ -13,7 +13,7 @@ from typing import Final
 
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
-from twisted_kv.state_machine.commands import LOCKED, Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
+from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, Expired, KeyRange, Operation, Outcome, Scanned
 from twisted_kv.state_machine.commit_commands import Branch, TransactionId
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.keys import key_table
@@ -44,7 +44,7 @@ DISCARDED_AT_ONCE: Final = 100
 SESSIONS_MAX, RESULTS_MAX = SESSIONS_PER_SHARD_MAX, SESSION_RESULTS_MAX
 """These are no constants: some simulated runs use small tables."""
 
-TOO_MANY_RESULTS: Final = Refused(
+TOO_MANY_RESULTS: Final = ErrorOutcome(
     "Overloaded", "this session has too many stored results; retry when earlier calls are done"
 )
 
@@ -181,7 +181,7 @@ class Shard:
         self,
         operation: Operation,
         value_bytes_max: int,
-        refused: Refused | None = None,
+        refused: ErrorOutcome | None = None,
         caller: str = "",
         full: FullGroup | None = None,
         level: int = FEATURE_LEVEL,
