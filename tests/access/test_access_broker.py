@@ -371,7 +371,7 @@ def test_only_a_member_may_name_the_sender_of_a_request(server: AuthServer) -> N
 
 def test_the_leader_checks_a_passed_on_request_without_closing_the_connection_of_the_member(server: AuthServer) -> None:
     other = server.connect(Identity("prod", "group", "200/1"))
-    own, foreign = [DROPS.encode(Drop(0, 1, taker=taker)) for taker in (200, 300)]
+    own, foreign = [DROPS.encode(Drop(0, 1, destination=destination)) for destination in (200, 300)]
     assert pass_on(server, other, "shard_drop", own) == own
     for _ in range(REFUSALS_AT_ONCE + 1):
         with pytest.raises(NotAuthorized, match="claims to be group 300"):

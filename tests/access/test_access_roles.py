@@ -256,7 +256,7 @@ def test_migration_requests_name_the_group_that_sends_them() -> None:
     ):
         with pytest.raises(NotAuthorized, match="group 200/1 claims to be group 0"):
             permissions.handler(verb)(codec.encode(command))
-        permissions.handler(verb)(codec.encode(msgspec.structs.replace(command, taker=200)))
+        permissions.handler(verb)(codec.encode(msgspec.structs.replace(command, destination=200)))
     assert len(calls.received) == 2
     node = calls.permissions(CallerRole.GROUP, "1", Identity("l", "node", "1"))
     node.handler(protocol.SHARD_PULL)(PULLS.encode(PullRows(0, 1, BEGINNING, 9, True, 100, 1)))

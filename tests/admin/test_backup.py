@@ -356,5 +356,5 @@ def test_a_group_that_has_left_and_joined_again_can_be_paused_twice(cluster: Sim
     configuration = cluster.run(administrator.join({101: cluster.endpoints[101]}))
     cluster.settle()
     members = [*configuration.members, GroupEntry(101, 1, tuple(cluster.endpoints[101]))]
-    taker = GroupSnapshots(Network(cluster), cluster.clock, Random(1), "", SECONDS)
-    assert len(cluster.run(taker.take(members))) == 3
+    destination = GroupSnapshots(Network(cluster), cluster.clock, Random(1), "", SECONDS)
+    assert len(cluster.run(destination.take(members))) == 3

@@ -28,7 +28,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write
 from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, OpenAdminSession
 from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldCursor, OldInstall
-from twisted_kv.state_machine.move_commands import Install
+from twisted_kv.state_machine.move_commands import Drop, Install
 from twisted_kv.state_machine.rows import BEGINNING, Batch, Row
 from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
@@ -179,6 +179,7 @@ def test_a_chunk_of_a_moving_shard_has_no_values() -> None:
 
 def test_commands_of_a_move_keep_the_names_of_their_fields() -> None:
     assert decode_command(GROUP_COMMANDS.encode(Install(0, 2, 0, (), BEGINNING, True, False, 0)))["level"] is True
+    assert decode_command(GROUP_COMMANDS.encode(Drop(0, 2, 1, 7)))["taker"] == 7
 
 
 def test_a_node_has_two_replicas(tmp_path: Path) -> None:

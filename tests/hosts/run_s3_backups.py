@@ -103,9 +103,9 @@ def back_up_and_lose_all(hosts, storage):
     first = wait_until(lambda: backups(hosts).get("last"), "there is a backup")
     assert f"The last good backup, {TARGET}/backup-" in hosts.kv("status")
 
-    taker = next(number for number in (1, 2, 3) if first in hosts.log(number))
-    hosts.kill(taker)
-    hosts.admin = taker % 3 + 1
+    destination = next(number for number in (1, 2, 3) if first in hosts.log(number))
+    hosts.kill(destination)
+    hosts.admin = destination % 3 + 1
     hosts.kv("put", "late", "after the death of a host")
     next_backup(hosts)
     wait_until(lambda: first not in complete(storage) and len(complete(storage)) == 2, "two backups are kept")

@@ -197,9 +197,9 @@ def test_backups_go_on_when_the_host_that_took_them_has_died(tmp_path):
         folder.mkdir()
         hosts.kv(*setting)
         wait_until(lambda: backups().get("last"), "there is a backup")
-        [taker] = [number for number in (1, 2, 3) if " is complete" in hosts.log(number)][-1:]
-        hosts.kill(taker)
-        hosts.admin, earlier = taker % 3 + 1, {*folder.iterdir()}
+        [destination] = [number for number in (1, 2, 3) if " is complete" in hosts.log(number)][-1:]
+        hosts.kill(destination)
+        hosts.admin, earlier = destination % 3 + 1, {*folder.iterdir()}
         hosts.kv("put", "greeting", "hello again")
         earlier |= {*folder.iterdir()}
         wait_until(lambda: earlier.isdisjoint(folder.iterdir()), "a new backup has replaced the others")

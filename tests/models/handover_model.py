@@ -52,7 +52,7 @@ class Data(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """``offered`` is a Leaving copy whose move can be cancelled. ``other`` is the source or the taker."""
+    """``offered`` is a Leaving copy whose move can be cancelled. ``other`` is the source or the destination."""
 
     num: int
     phase: str
@@ -72,7 +72,9 @@ class State(NamedTuple):
     groups: tuple[Group, ...]
     committed: int = 0
     reports: tuple[int | None, ...] = ()  # for each group, the configuration after which it asks before a freeze
-    grants: frozenset = frozenset()  # (source's num, taker) of the freezes that were allowed, and may be logged late
+    grants: frozenset = (
+        frozenset()
+    )  # (source's num, destination) of the freezes that were allowed, and may be logged late
     dead: int = NOBODY
     is_abandoned: bool = False
     arrivals: frozenset = frozenset()  # (gid, newest configuration) when an old group first reached the controllers
@@ -192,26 +194,26 @@ class Model:
             holder, source = Owner(gid, num if rejoins else joined, num), holder
         return state._replace(history=(*state.history, Configuration(gid, holder, source)), committed=committed)
 
-    def rightful_source(self, state: State, taker: Owner) -> Owner | None:
-        source = state.history[taker.num].source
+    def rightful_source(self, state: State, destination: Owner) -> Owner | None:
+        source = state.history[destination.num].source
         while source is not None and self.is_lost(state, source):
             source = state.history[source.num].source
         return source
 
-    def may_commit(self, state: State, source_num: int, taker: Owner, is_named: bool) -> bool:
+    def may_commit(self, state: State, source_num: int, destination: Owner, is_named: bool) -> bool:
         owner = state.history[-1].holder
-        while owner is not None and owner.num > taker.num:
+        while owner is not None and owner.num > destination.num:
             owner = state.history[owner.num].source
-        if owner != taker and self.without != "no-commit-after-cancel":
+        if owner != destination and self.without != "no-commit-after-cancel":
             return False
-        if self.is_lost(state, taker) and self.without != "lost-group-gets-nothing":
+        if self.is_lost(state, destination) and self.without != "lost-group-gets-nothing":
             return False
-        earlier = [each.holder for each in state.history[source_num + 1 : taker.num]]
-        unseen = max(source_num, dict(state.arrivals).get(taker.gid, 0))
-        is_ambiguous = any(each.gid == taker.gid and each.num > unseen for each in earlier)
+        earlier = [each.holder for each in state.history[source_num + 1 : destination.num]]
+        unseen = max(source_num, dict(state.arrivals).get(destination.gid, 0))
+        is_ambiguous = any(each.gid == destination.gid and each.num > unseen for each in earlier)
         if is_ambiguous and not is_named and self.without != "ambiguous-old-destination":
             return False
-        source = self.rightful_source(state, taker)
+        source = self.rightful_source(state, destination)
         return source is not None and source.num == source_num
 
     # The groups.
@@ -277,10 +279,13 @@ class Model:
             else:
                 yield from self.freeze_blocking(state, gid)
         for copy in group.copies:
-            for source_num, taker in state.grants:
-                is_rescue = copy.phase in ("offered", "leaving") and copy.other.num < taker.num <= group.applied
-                if source_num == copy.num and (is_rescue or (copy.phase != "leaving" and copy.other == taker)):
-                    yield f"{gid} freezes for {taker}", with_copy(state, gid, copy, phase="leaving", other=taker)
+            for source_num, destination in state.grants:
+                is_rescue = copy.phase in ("offered", "leaving") and copy.other.num < destination.num <= group.applied
+                if source_num == copy.num and (is_rescue or (copy.phase != "leaving" and copy.other == destination)):
+                    yield (
+                        f"{gid} freezes for {destination}",
+                        with_copy(state, gid, copy, phase="leaving", other=destination),
+                    )
             if copy.phase == "pulling":
                 yield from self.request_freeze(state, gid, copy)
                 yield from self.finish(state, gid, copy)
@@ -315,20 +320,22 @@ class Model:
             if copy.num != source.num or copy.phase not in ("handing", "offered", "leaving"):
                 continue
             is_rescue = source != state.history[pulling.num].source and copy.other != own
-            taker = own if is_rescue or (is_named and group.is_new) else copy.other
-            if taker.gid != gid or not (is_rescue or (taker == copy.other and copy.phase != "leaving")):
+            destination = own if is_rescue or (is_named and group.is_new) else copy.other
+            if destination.gid != gid or not (is_rescue or (destination == copy.other and copy.phase != "leaving")):
                 continue
             if not is_rescue and (not group.is_new or self.without == "commit-before-freeze"):
-                yield f"{source.gid} freezes for {taker}", with_copy(state, source.gid, copy, phase="leaving")
-            elif group.is_new and self.may_commit(state, copy.num, taker, is_named):
-                grants, committed = state.grants | {(copy.num, taker)}, max(state.committed, taker.num)
-                yield f"the move to {taker} is committed", state._replace(grants=grants, committed=committed)
+                yield f"{source.gid} freezes for {destination}", with_copy(state, source.gid, copy, phase="leaving")
+            elif group.is_new and self.may_commit(state, copy.num, destination, is_named):
+                grants, committed = state.grants | {(copy.num, destination)}, max(state.committed, destination.num)
+                yield f"the move to {destination} is committed", state._replace(grants=grants, committed=committed)
 
-    def request_deletion(self, state: State, taker: Owner):
+    def request_deletion(self, state: State, destination: Owner):
         """Without ``has_losses``, only an abandoned group requests this: nothing else reads a received copy."""
         for gid, group in enumerate(state.groups):
             for copy in group.copies if gid != state.dead or not self.scenario.has_losses else ():
-                if (copy.phase, copy.other) == ("leaving", taker) and self.may_commit(state, copy.num, taker, True):
+                if (copy.phase, copy.other) == ("leaving", destination) and self.may_commit(
+                    state, copy.num, destination, True
+                ):
                     kept = tuple([each for each in group.copies if each != copy])
                     yield f"{gid} deletes its copy", with_group(state, gid, group._replace(copies=kept))
 
@@ -348,11 +355,11 @@ class Model:
             if is_rescue and is_gone and self.scenario.has_losses and not self.may_be_cancelled(state, gid):
                 yield f"{gid} starts empty", self.serve(state, gid, pulling, Copy(0, ""), is_rescue)
             for copy in state.groups[source.gid].copies:
-                is_taker = copy.other == own if is_new else copy.other is not None and copy.other.gid == gid
+                is_destination = copy.other == own if is_new else copy.other is not None and copy.other.gid == gid
                 is_checked = state.groups[source.gid].is_new and self.without != "old-pull-is-checked"
-                if is_taker and is_checked and not is_new:
-                    is_taker = self.may_commit(state, copy.num, copy.other, is_named=False)
-                if copy.num == source.num and copy.phase == "leaving" and is_taker:
+                if is_destination and is_checked and not is_new:
+                    is_destination = self.may_commit(state, copy.num, copy.other, is_named=False)
+                if copy.num == source.num and copy.phase == "leaving" and is_destination:
                     assert copy.version == state.newest or state.is_abandoned, "outdated data is served"
                     yield f"{gid} has received {pulling.num}", self.serve(state, gid, pulling, copy, is_rescue)
 

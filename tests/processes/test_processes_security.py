@@ -336,12 +336,12 @@ async def test_a_server_cannot_impersonate_another(harness):
         async with harness.network_with(
             harness.by_certificate("group-200-1", harness.make_certificate(Identity(LABEL, "group", "200/1")))
         ) as other:
-            for taker in (0, GID, 300):
-                pull = PULLS.encode(PullRows(0, 1, BEGINNING, 1000, True, GID, taker))
-                drop = DROPS.encode(Drop(0, 1, GID, taker))
+            for destination in (0, GID, 300):
+                pull = PULLS.encode(PullRows(0, 1, BEGINNING, 1000, True, GID, destination))
+                drop = DROPS.encode(Drop(0, 1, GID, destination))
                 for verb, body in ((protocol.SHARD_PULL, pull), (protocol.SHARD_DROP, drop)):
                     text = await refusal(other.call(member.endpoint, verb, body, TIMEOUT_SECONDS), CallNotAuthorized)
-                    assert f"group 200/1 claims to be group {taker}" in text
+                    assert f"group 200/1 claims to be group {destination}" in text
         # Its own name is accepted.
         await network.call(
             member.endpoint,

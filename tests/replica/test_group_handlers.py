@@ -141,7 +141,7 @@ def test_open_needs_a_nonce_of_16_bytes(group, replica):
     assert decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), bytes(16))))) == Outcomes(1, (Done(1),), 5)
 
 
-PULL = PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, taker=9))
+PULL = PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, destination=9))
 
 
 @pytest.mark.parametrize("newer_fields", [(), ("", 5)], ids=["first release", "level 5"])
@@ -160,13 +160,13 @@ def test_followers_serve_rows_of_a_frozen_shard(group, replica):
 
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_an_old_destination_gets_frozen_rows_only_if_its_move_cannot_be_a_cancelled_one(replica, is_committed):
-    taker, asked = ShardOwner(8, 1, 6), []
+    destination, asked = ShardOwner(8, 1, 6), []
 
     class Upgraded(Machine):
         level = MOVES_LEVEL
 
-        def taker_of(self, shard, num):
-            return taker
+        def destination_of(self, shard, num):
+            return destination
 
     def commit(move, identity):
         asked.append(move)
@@ -174,10 +174,12 @@ def test_an_old_destination_gets_frozen_rows_only_if_its_move_cannot_be_a_cancel
 
     group = GroupHandlers(context_of(lambda: replica, Clock()), Upgraded(), {}, commit=commit).handlers
     replica.held = rows = PullAnswer("rows", last=True)
-    assert decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False, holder=taker)))) == rows
+    assert (
+        decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False, holder=destination)))) == rows
+    )
     answer = decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False))))
     assert answer == (rows if is_committed else PullAnswer("wait"))
-    assert asked == [CommitMove(9, 4, taker, is_unconfirmed=True)]
+    assert asked == [CommitMove(9, 4, destination, is_unconfirmed=True)]
 
 
 def test_no_rows_are_served_while_a_snapshot_is_loaded(group, replica):
@@ -236,7 +238,7 @@ def test_the_last_request_of_the_new_owner_is_recorded(replica):
     replica.is_leader, replica.held = True, PullAnswer("ahead")
     group = GroupHandlers(context_of(lambda: replica, clock), Machine(), asked_at).handlers
     group["shard_pull"](PULL)
-    group["shard_pull"](PULLS.encode(PullRows(3, 5, BEGINNING, 1000, False, taker=7)))
+    group["shard_pull"](PULLS.encode(PullRows(3, 5, BEGINNING, 1000, False, destination=7)))
     assert asked_at == {8: 0.0, 9: 5.0}
 
 

@@ -268,7 +268,7 @@ def test_a_pull_request_names_the_other_group():
     env = Env([PULL], **{SHARD_PULL: LAST})
     env.reconciler.poke()
     request = PULLS.decode(env.client.requests[0][2])
-    assert (request.gid, request.taker) == (PULL.source.gid, 7)
+    assert (request.gid, request.destination) == (PULL.source.gid, 7)
 
 
 @pytest.mark.parametrize("state", ["wait", "gone"])

@@ -101,7 +101,7 @@ def test_a_shard_that_was_given_up_has_new_sessions():
 TAKEN = DropTaken((TakenCopy(3, 4, ShardOwner(9, 1, 5)),))
 
 
-def taker_in(num):
+def destination_in(num):
     """Return the answer of a controller whose newest configuration has this number, and lists group 9."""
     return ConfigurationAnswer("C", Configuration(num, members=(GroupEntry(9, 8, ("g",)),)), "nine")
 
@@ -120,7 +120,7 @@ def taker_in(num):
 )
 def test_a_copy_that_another_group_has_received_is_deleted(answer, is_deleted):
     """The lost servers have deleted it, so nobody asks for that again."""
-    env = Env([TAKEN], **{SHARD_PULL: answer, CTL_QUERY: taker_in(0)})
+    env = Env([TAKEN], **{SHARD_PULL: answer, CTL_QUERY: destination_in(0)})
     env.machine.may_be_lost = lambda num: True
     env.reconciler.poke()
     assert env.logged() == [Drop(3, 4, 7, 9, "")] * is_deleted
@@ -128,7 +128,7 @@ def test_a_copy_that_another_group_has_received_is_deleted(answer, is_deleted):
 
 def test_copies_are_kept_until_the_newest_configuration_is_applied():
     """The shard may come back, and turn out to be lost: then the older copy is all that is left."""
-    env = Env([TAKEN], **{SHARD_PULL: GONE, CTL_QUERY: taker_in(1)})
+    env = Env([TAKEN], **{SHARD_PULL: GONE, CTL_QUERY: destination_in(1)})
     env.machine.may_be_lost = lambda num: True
     env.reconciler.poke()
     assert env.logged() == []

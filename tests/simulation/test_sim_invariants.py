@@ -229,14 +229,14 @@ def test_two_states_at_one_place():
 def test_one_shard_in_two_groups():
     """The latest state of each group counts, so a slow replica causes no violation."""
     checker = InvariantChecker()
-    giver, taker = Machine(phases={1: "handing", 2: "serving"}), Machine(phases={1: "pulling"})
+    giver, destination = Machine(phases={1: "handing", 2: "serving"}), Machine(phases={1: "pulling"})
     lagging = Machine(phases={1: "serving"})
     checker.on_applied(100, (1, 0), giver, "a")
-    checker.on_applied(101, (1, 0), taker, "b")
+    checker.on_applied(101, (1, 0), destination, "b")
     giver.phases[1] = "leaving"
     checker.on_applied(100, (2, 0), giver, "a")
-    taker.phases[1] = "serving"
-    checker.on_applied(101, (2, 0), taker, "b")
+    destination.phases[1] = "serving"
+    checker.on_applied(101, (2, 0), destination, "b")
     checker.on_applied(100, (1, 0), lagging, "c")
     assert checker.violations == []
     giver.phases[1] = "serving"

@@ -54,8 +54,8 @@ class Controllers:
         sequence = next(self._sequences)
         return self.apply(AdminCommand(1, sequence, sequence, change, **claim)).configuration
 
-    def commit(self, source, taker, is_unconfirmed=False):
-        move = CommitMove(0, source.num, taker, is_unconfirmed)
+    def commit(self, source, destination, is_unconfirmed=False):
+        move = CommitMove(0, source.num, destination, is_unconfirmed)
         return isinstance(self.apply(Claim(source.gid, source.joined, f"group {source.gid}", move=move)), Done)
 
     @property
@@ -218,8 +218,8 @@ def test_a_source_is_frozen_only_for_its_present_destination():
     controllers.change(Move(0, 2))
     source = controllers.group(1)
     assert source.machine.query(PullRows(0, 1, BEGINNING, 100, True, 1, 2, holder=SECOND)).state == "wait"
-    assert source.apply(Freeze(0, 1, taker=SECOND)) == Done(False)
-    assert source.apply(Freeze(0, 1, taker=ShardOwner(2, 1, 4))) == Done(True)
+    assert source.apply(Freeze(0, 1, destination=SECOND)) == Done(False)
+    assert source.apply(Freeze(0, 1, destination=ShardOwner(2, 1, 4))) == Done(True)
 
 
 def test_only_a_committed_move_of_the_same_shard_blocks_a_configuration():

@@ -77,7 +77,7 @@ def test_pulls_and_drops_are_understood_by_older_and_newer_versions():
         assert codec.decode(SEALED.encode([*old, 101])) == msgspec.structs.replace(new, gid=101)
         later = [*old, 101, 102, "C", 3, 4, None, False, False, "what a later version says beside"]
         assert codec.decode(SEALED.encode(later)) == msgspec.structs.replace(
-            new, gid=101, taker=102, cluster="C", **more
+            new, gid=101, destination=102, cluster="C", **more
         )
 
 

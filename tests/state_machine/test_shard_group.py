@@ -329,17 +329,17 @@ def test_only_the_destination_can_read_freeze_and_drop_a_copy():
     _, groups = moving()
     for frozen in (False, True):
         for freeze in (False, True):
-            refused = groups[1].machine.query(PullRows(0, 1, BEGINNING, 10_000, freeze, 1, taker=3))
+            refused = groups[1].machine.query(PullRows(0, 1, BEGINNING, 10_000, freeze, 1, destination=3))
             assert refused == ErrorOutcome("NotAuthorized", "shard 0 of configuration 1 is not for group 3")
         assert groups[1].phases()[0, 1] == ("leaving" if frozen else "handing")
-        assert groups[1].apply(Drop(0, 1, 1, taker=3)) == refused
+        assert groups[1].apply(Drop(0, 1, 1, destination=3)) == refused
         groups[1].apply(Freeze(0, 1))
-    answer = groups[1].machine.query(PullRows(0, 1, BEGINNING, 10_000, True, 1, taker=2))
+    answer = groups[1].machine.query(PullRows(0, 1, BEGINNING, 10_000, True, 1, destination=2))
     assert answer.state == "rows"
     groups[2].apply(installing(answer, 0, 2))
-    assert groups[1].apply(Drop(0, 1, 1, taker=2)) == Done(True)
+    assert groups[1].apply(Drop(0, 1, 1, destination=2)) == Done(True)
     # A deleted copy is "gone" for every group.
-    assert groups[1].machine.query(PullRows(0, 1, BEGINNING, 1, False, 1, taker=3)) == PullAnswer("gone")
+    assert groups[1].machine.query(PullRows(0, 1, BEGINNING, 1, False, 1, destination=3)) == PullAnswer("gone")
 
 
 def test_a_late_drop_does_not_delete_a_newer_copy():

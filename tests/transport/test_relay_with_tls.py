@@ -45,7 +45,7 @@ async def test_the_leader_gets_a_request_with_the_rights_of_its_sender(tmp_path:
         large = Write((Operation("p", "k", "x" * 1_000_000, 1, 1, 1),), "admin:impostor")
         assert WRITES.decode(await relay(user, KV_WRITE, WRITES.encode(large))) == Write(large.operations, "user:bob")
         assert await relay(admin, ADM_CUT, b"cut") == b"cut"
-        own, foreign = [DROPS.encode(Drop(0, 1, taker=gid)) for gid in (2, 3)]
+        own, foreign = [DROPS.encode(Drop(0, 1, destination=gid)) for gid in (2, 3)]
         assert await relay(other_group, SHARD_DROP, own) == own
         assert ANSWERS.decode(await relay(other_group, SHARD_DROP, foreign)).error == "NotAuthorized"
     finally:

@@ -54,6 +54,8 @@ RENAMED: dict[str, str] = {
     "twisted_kv.machines.commands:PullRows.hand": "twisted_kv.state_machine.move_commands:PullRows.freeze",
     "twisted_kv.machines.commands:QUERIES": "twisted_kv.state_machine.controller_commands:CONFIGURATION_QUERIES",
     "twisted_kv.machines.commands:Refused": "twisted_kv.state_machine.outcomes:ErrorOutcome",
+    "twisted_kv.machines.commands:Drop.taker": "twisted_kv.state_machine.move_commands:Drop.destination",
+    "twisted_kv.machines.commands:PullRows.taker": "twisted_kv.state_machine.move_commands:PullRows.destination",
     "twisted_kv.machines.configuration:Holder": "twisted_kv.state_machine.configuration:ShardOwner",
     "twisted_kv.machines.configuration:Member": "twisted_kv.state_machine.configuration:GroupEntry",
     "twisted_kv.machines.copies": "twisted_kv.state_machine.shards.shard_table",

@@ -343,11 +343,11 @@ def _end_epoch_sender(body: bytes) -> tuple[str, str]:
 
 
 def _pull_sender(body: bytes) -> tuple[str, str]:
-    return "group", str(PULLS.decode(body).taker)
+    return "group", str(PULLS.decode(body).destination)
 
 
 def _drop_sender(body: bytes) -> tuple[str, str]:
-    return "group", str(DROPS.decode(body).taker)
+    return "group", str(DROPS.decode(body).destination)
 
 
 def _query_sender(body: bytes) -> tuple[str, str]:

@@ -192,8 +192,8 @@ class Backup:
 
     async def _read_groups(self, wanted: Collection[int], configuration: Configuration, again: bool) -> list[str]:
         """Read each group that may have data, and keep all wanted shards or none. Return why they are not complete."""
-        taker = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
-        cuts = await taker.take(groups_with_data(configuration, include_sources=again))
+        snapshotter = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
+        cuts = await snapshotter.take(groups_with_data(configuration, include_sources=again))
         snapshots: list[_GroupSnapshot] = []
         self._keys_read = self._shards_read = 0
 
@@ -203,7 +203,7 @@ class Backup:
             try:
                 await self._read_group(snapshot, endpoint, cut, wanted)
             except GroupUnreadable as failed:
-                taker.failures[member] = str(failed)
+                snapshotter.failures[member] = str(failed)
                 snapshot.copies.clear()
             snapshots.append(snapshot)
 
@@ -216,10 +216,10 @@ class Backup:
         needed = groups_with_data(configuration, include_sources=False)
         return [
             f"no complete copy of shards {format_ranges(missing)} was found",
-            *[f"group {each.gid}: {reason}" for each, reason in taker.failures.items() if each in needed],
+            *[f"group {each.gid}: {reason}" for each, reason in snapshotter.failures.items() if each in needed],
             *[
                 f"group {each.gid} (has left: see status if it is needed): {reason}"
-                for each, reason in taker.failures.items()
+                for each, reason in snapshotter.failures.items()
                 if each not in needed
             ],
         ]
@@ -355,9 +355,9 @@ async def read_users(network: INetwork, clock: Any, member: GroupEntry, version:
     """
     if not version:
         return Users()  # version 0 has no users, and groups store only tables of later versions
-    deadline, taker = clock.seconds() + seconds, GroupSnapshots(network, clock, Random(), "", seconds)
+    deadline, snapshotter = clock.seconds() + seconds, GroupSnapshots(network, clock, Random(), "", seconds)
     while clock.seconds() < deadline:
-        for endpoint, cut in (await taker.take([member])).values():
+        for endpoint, cut in (await snapshotter.take([member])).values():
             with suppress(GroupUnreadable):
                 after = RowKey(MACHINE_SHARD, 0, _USERS, "")
                 for users in _tables_of_users(await _read_rows(network, seconds, endpoint, member.gid, cut, after)):

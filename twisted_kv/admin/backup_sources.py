@@ -75,5 +75,5 @@ def select_copies(copies: Iterable[FoundCopy], shards: Collection[int]) -> dict[
     return {
         shard: copy
         for shard, copy in newest.items()
-        if shard in shards and (not isinstance(copy.state, Leaving) or (shard, copy.state.taker.num) in pulling)
+        if shard in shards and (not isinstance(copy.state, Leaving) or (shard, copy.state.destination.num) in pulling)
     }

@@ -80,7 +80,7 @@ _VERB_NAMES: Final = {verb: name.replace("_", "") for verb, name in OPERATION_NA
     WRITE_BULK: "bulk",
     EDIT: "edit",
 }
-_FIELD_NAMES: Final = {"caught_up": "level"}
+_FIELD_NAMES: Final = {"caught_up": "level", "destination": "taker"}
 """Fields of commands that have a different name in the JSON output."""
 Report = dict[str, Any]
 

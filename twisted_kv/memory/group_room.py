@@ -43,9 +43,9 @@ def find_overflow(before: Sequence[int], after: Sequence[int], rooms: Mapping[in
     # A shard that is still moving is in two groups, and the receiver has only a part of it.
     sizes = dict(sorted([need for room in rooms.values() for need in room.needs.items()]))
     totals_before, totals = Counter[int](), Counter[int]()
-    for shard, (giver, taker) in enumerate(zip(before, after, strict=True)):
-        totals_before[giver] += sizes.get(shard, 0)
-        totals[taker] += sizes.get(shard, 0)
+    for shard, (source, destination) in enumerate(zip(before, after, strict=True)):
+        totals_before[source] += sizes.get(shard, 0)
+        totals[destination] += sizes.get(shard, 0)
     for gid, (capacity, needs) in sorted(rooms.items()):
         # A group still has the shards that are moving away, so canceling these moves needs no memory.
         if capacity and totals[gid] > max(capacity, totals_before[gid], sum(needs.values())):

@@ -100,18 +100,18 @@ class _Groups:
         }
         self._movable = {gid: [each for each in shards if each not in pinned] for gid, shards in self.shards.items()}
 
-    def best_exchange(self, giver: int, measure: int) -> tuple[int, ...]:
+    def best_exchange(self, source: int, measure: int) -> tuple[int, ...]:
         """Return the two shards whose exchange helps most. Each other group offers its lightest shard."""
         # Without a minimum, a group with one hot shard would exchange all its nearly idle ones.
-        relief_min = (self.shares[giver][measure] - 1) / (2 * len(self.shards[giver]))
+        relief_min = (self.shares[source][measure] - 1) / (2 * len(self.shards[source]))
         best: tuple[int, ...] = ()
         best_gain = 0.0
-        for taker, offered in self._movable.items():
-            if taker == giver or not offered:
+        for destination, offered in self._movable.items():
+            if destination == source or not offered:
                 continue
             light = min(offered, key=lambda shard: self._loads[shard][measure])
-            gaps = [own - other for own, other in zip(self.shares[giver], self.shares[taker], strict=True)]
-            for heavy in self._movable[giver]:
+            gaps = [own - other for own, other in zip(self.shares[source], self.shares[destination], strict=True)]
+            for heavy in self._movable[source]:
                 moved = [out - back for out, back in zip(self._loads[heavy], self._loads[light], strict=True)]
                 # Half of what the sum of the squared loads falls by.
                 gain = sum([amount * (gap - amount) for amount, gap in zip(moved, gaps, strict=True)])

@@ -17,12 +17,12 @@ class Relief(NamedTuple):
     """What to do for a group that is filling.
 
     Attributes:
-        shards: one to move to group ``taker``, or one of each group to exchange; none: no other group has room.
+        shards: one to move to group ``destination``, or one of each group to exchange; none: no other group has room.
     """
 
     text: str
     shards: tuple[int, ...] = ()
-    taker: int = 0
+    destination: int = 0
 
 
 def find_relief(rooms: Mapping[int, GroupRoom], pinned: Set[int]) -> Relief | None:
@@ -36,30 +36,32 @@ def find_relief(rooms: Mapping[int, GroupRoom], pinned: Set[int]) -> Relief | No
         for gid in fullest_first
         if rooms[gid].fill() >= FILLING_SHARE
     }
-    for giver, reason in reasons.items():
-        for taker in reversed(fullest_first):
-            match _shards_to_give(rooms[giver], rooms[taker], pinned):
+    for source, reason in reasons.items():
+        for destination in reversed(fullest_first):
+            match _shards_to_give(rooms[source], rooms[destination], pinned):
                 case (heavy, light):
-                    return Relief(f"exchange shards {heavy} and {light}, because {reason}", (heavy, light), taker)
+                    return Relief(f"exchange shards {heavy} and {light}, because {reason}", (heavy, light), destination)
                 case (heavy,):
-                    return Relief(f"move shard {heavy} to group {taker}, because {reason}", (heavy,), taker)
+                    return Relief(f"move shard {heavy} to group {destination}, because {reason}", (heavy,), destination)
     advice = "and no other group has room for one of its shards: add hosts or memory, or delete keys"
     return next((Relief(f"{reason}, {advice}") for reason in reasons.values()), None)
 
 
-def _shards_to_give(giver: GroupRoom, taker: GroupRoom, pinned: Set[int]) -> tuple[int, ...]:
-    """Return the largest shard of the giver that the taker has room for, and a much smaller one in return if any."""
-    if not taker.capacity_bytes:
+def _shards_to_give(source: GroupRoom, destination: GroupRoom, pinned: Set[int]) -> tuple[int, ...]:
+    """Return the source's largest shard that fits in the destination, and a much smaller one in return if any."""
+    if not destination.capacity_bytes:
         return ()
     # Without a minimum, a group with one large shard would give away all its nearly empty ones.
-    size_min = sum(giver.needs.values()) / len(giver.needs) / 2
+    size_min = sum(source.needs.values()) / len(source.needs) / 2
     fitting = [
         (size, shard)
-        for shard, size in giver.needs.items()
-        if shard not in pinned and size >= size_min and taker.fill(size) <= RECEIVING_SHARE
+        for shard, size in source.needs.items()
+        if shard not in pinned and size >= size_min and destination.fill(size) <= RECEIVING_SHARE
     ]
     if not fitting:
         return ()
     size, heavy = max(fitting)
-    back, light = min([(each, shard) for shard, each in taker.needs.items() if shard not in pinned], default=(size, 0))
-    return (heavy, light) if 2 * back <= size and giver.fill(back - size) < 1 else (heavy,)
+    back, light = min(
+        [(each, shard) for shard, each in destination.needs.items() if shard not in pinned], default=(size, 0)
+    )
+    return (heavy, light) if 2 * back <= size and source.fill(back - size) < 1 else (heavy,)

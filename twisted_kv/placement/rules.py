@@ -451,7 +451,7 @@ class _Improvement:
             return found and PlacementStep(Action.NOTE, found.text)
         if layout.header.settings.balance_seconds < 0:
             return PlacementStep(Action.NOTE, f"without --balance-after -1, the cluster would {found.text}")
-        return PlacementStep(Action.EXCHANGE, found.text, found.taker, numbers=found.shards)
+        return PlacementStep(Action.EXCHANGE, found.text, found.destination, numbers=found.shards)
 
     # ── even shares ────────────────────────────────────────────────────────────────────────────────
 

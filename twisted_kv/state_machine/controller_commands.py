@@ -171,14 +171,14 @@ class Configured(msgspec.Struct, frozen=True, array_like=True, tag="cf"):
 
 
 class CommitMove(msgspec.Struct, frozen=True, array_like=True):
-    """The move of copy (shard, source_num) to ``taker`` (state_machine/controller/moves).
+    """The move of copy (shard, source_num) to ``destination`` (state_machine/controller/moves).
 
     ``is_unconfirmed``: the destination is too old to say for which of its copies it asks.
     """
 
     shard: int
     source_num: int
-    taker: ShardOwner
+    destination: ShardOwner
     is_unconfirmed: bool = False
 
 

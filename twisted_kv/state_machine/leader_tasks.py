@@ -49,11 +49,11 @@ class Pull(msgspec.Struct, frozen=True):
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """Log Freeze for a copy that is HANDING if it blocks a configuration, and ``taker`` is silent for too long."""
+    """Log Freeze for a copy that is HANDING if it blocks a configuration and its destination is silent too long."""
 
     shard: int
     num: int
-    taker: ShardOwner
+    destination: ShardOwner
 
 
 class AskDrop(msgspec.Struct, frozen=True):
@@ -66,15 +66,15 @@ class AskDrop(msgspec.Struct, frozen=True):
 
 
 class TakenCopy(msgspec.Struct, frozen=True):
-    """The copy of a shard that was given to ``taker``."""
+    """The copy of a shard that was given to ``destination``."""
 
     shard: int
     num: int
-    taker: ShardOwner
+    destination: ShardOwner
 
 
 class DropTaken(msgspec.Struct, frozen=True):
-    """Log Drop for each of these copies that its taker has received.
+    """Log Drop for each of these copies that its destination has received.
 
     Only for a group that was recovered: its former servers may have deleted the copy already, and nobody will ask for
     that again.

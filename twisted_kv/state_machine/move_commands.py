@@ -51,28 +51,29 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_default
     transaction. A destination of a lower level cannot take those rows, and nothing could delete them from a frozen
     copy.
 
-    ``taker``: from the feature level MOVES_LEVEL on, the destination of the move that the controllers have committed.
+    ``destination``: from the feature level MOVES_LEVEL on, the destination of the move that the controllers have
+    committed.
     """
 
     shard: int
     num: int
     spares_transactions: bool = False
-    taker: ShardOwner | None = None
+    destination: ShardOwner | None = None
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag="d"):
     """Delete a copy that its destination has stored: LEAVING becomes ABSENT.
 
     Result: Done(True), also if the copy was deleted before; Done(False) if it is not frozen yet: try again later;
-    ErrorOutcome if the copy goes to another group than ``taker``.
+    ErrorOutcome if the copy goes to another group than ``destination``.
 
-    ``gid`` and ``taker`` as in PullRows; in the log, ``gid`` has no meaning.
+    ``gid`` and ``destination`` as in PullRows; in the log, ``gid`` has no meaning.
     """
 
     shard: int
     num: int
     gid: int = NO_GROUP
-    taker: int = NO_GROUP
+    destination: int = NO_GROUP
     cluster: str = ""
 
 
@@ -86,7 +87,7 @@ class Dropped(msgspec.Struct, frozen=True, array_like=True, tag="p"):
 class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     """Read the next rows of a moving shard, for the destination group.
 
-    Result: PullAnswer, or ErrorOutcome if the configuration gave the shard to another group than ``taker``.
+    Result: PullAnswer, or ErrorOutcome if the configuration gave the shard to another group than ``destination``.
 
     Attributes:
         shard, num: the copy in the source group.
@@ -95,7 +96,7 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
         freeze: freeze the copy, and return the last changes.
         gid: the source group. If the address belonged to another group by mistake, that group would answer "gone" for
             a copy that it never had. 0: not checked.
-        taker: the destination group; 0: not given, which servers with authentication refuse.
+        destination: the destination group; 0: not given, which servers with authentication refuse.
         level: the feature level of the destination. Its members would stop at rows of a higher one.
         holder: the copy in the destination group; None from an older server.
         is_rescue: the destination replaces an abandoned group, for which the copy is frozen.
@@ -108,7 +109,7 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     bytes_max: int
     freeze: bool
     gid: int = NO_GROUP
-    taker: int = NO_GROUP
+    destination: int = NO_GROUP
     cluster: str = ""
     format: int = PULL_FORMAT
     level: int = 0

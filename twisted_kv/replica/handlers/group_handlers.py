@@ -319,7 +319,7 @@ class GroupHandlers(GroupWrites):
         query = PULLS.decode(body)
         wrong = self._wrong_server(query.gid or self._gid) or self._wrong_cluster(query.cluster)
         if not wrong and RECEIVED_PULLS.decode(body).format < PULL_FORMAT:
-            return self._reject(self._older_groups.report(query.taker))
+            return self._reject(self._older_groups.report(query.destination))
         return wrong or ensureDeferred(self._pull(query))
 
     async def _pull(self, query: PullRows) -> Any:
@@ -332,21 +332,21 @@ class GroupHandlers(GroupWrites):
             )
             if replica is None or not isinstance(answer, PullAnswer):
                 return answer
-            if query.taker in self._asked_at:
-                self._asked_at[query.taker] = self._clock.seconds()
+            if query.destination in self._asked_at:
+                self._asked_at[query.destination] = self._clock.seconds()
             if answer.state == "gone":
                 return replace(answer, identity=replica.members.identity)
             if answer.state == "sorting":
                 await deferLater(self._clock, 0)
             elif answer.state == "handing" and not frozen:
-                frozen, level, taker = True, self._machine.level, None
+                frozen, level, destination = True, self._machine.level, None
                 if level >= MOVES_LEVEL:
-                    taker = query.holder or self._machine.taker_of(query.shard, query.num)
-                    is_meant = taker is not None and query.taker in (NO_GROUP, taker.gid)
-                    if not (is_meant and await self._is_committed(query, taker, query.holder is None)):
+                    destination = query.holder or self._machine.destination_of(query.shard, query.num)
+                    is_meant = destination is not None and query.destination in (NO_GROUP, destination.gid)
+                    if not (is_meant and await self._is_committed(query, destination, query.holder is None)):
                         return PullAnswer("wait")
                 spares_transactions = level > 0 and lacks_transaction_rules(query.level, level)
-                freeze = Freeze(query.shard, query.num, spares_transactions, taker)
+                freeze = Freeze(query.shard, query.num, spares_transactions, destination)
                 if (refusal := await self._submit(GROUP_COMMANDS.encode(freeze), lambda _: None)) is not None:
                     return refusal
             elif answer.state == "rows" and not frozen and await self._may_be_for_cancelled_move(query):
@@ -358,13 +358,17 @@ class GroupHandlers(GroupWrites):
         """An older destination does not name its copy, and its cursor is useless if that move was cancelled."""
         if query.holder is not None or not query.bytes_max or self._machine.level < MOVES_LEVEL:
             return False
-        return not await self._is_committed(query, self._machine.taker_of(query.shard, query.num), is_unconfirmed=True)
+        return not await self._is_committed(
+            query, self._machine.destination_of(query.shard, query.num), is_unconfirmed=True
+        )
 
-    async def _is_committed(self, copy: PullRows | Drop, taker: ShardOwner | None, is_unconfirmed: bool) -> bool:
+    async def _is_committed(self, copy: PullRows | Drop, destination: ShardOwner | None, is_unconfirmed: bool) -> bool:
         replica = self._replica()
-        if replica is None or taker is None or self._commit is None:
+        if replica is None or destination is None or self._commit is None:
             return False
-        return await self._commit(CommitMove(copy.shard, copy.num, taker, is_unconfirmed), replica.members.identity)
+        return await self._commit(
+            CommitMove(copy.shard, copy.num, destination, is_unconfirmed), replica.members.identity
+        )
 
     def _export(self, query: PullRows) -> Work[Any]:
         yield _CHUNK_WORK
@@ -385,8 +389,8 @@ class GroupHandlers(GroupWrites):
 
     async def _drop(self, command: Drop, body: bytes) -> Any:
         """Delete a frozen copy unless its destination was abandoned: then it is the only one."""
-        taker = self._machine.taker_of(command.shard, command.num)
+        destination = self._machine.destination_of(command.shard, command.num)
         is_frozen = self._machine.is_frozen(command.shard, command.num)
-        if is_frozen and not await self._is_committed(command, taker, is_unconfirmed=False):
+        if is_frozen and not await self._is_committed(command, destination, is_unconfirmed=False):
             return Done(False)
         return await self._submit(body, unchanged)

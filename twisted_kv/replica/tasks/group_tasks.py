@@ -324,7 +324,7 @@ class GroupTasks(Tasks):
 
         These are moves that cannot be cancelled, usually because one of the groups was too old for that.
         """
-        gid, now = task.taker.gid, self._clock.seconds
+        gid, now = task.destination.gid, self._clock.seconds
         self._asked_at[gid] = now()
         blocking: list[HandOver] = []
         try:
@@ -336,17 +336,17 @@ class GroupTasks(Tasks):
         finally:
             del self._asked_at[gid]
         for each in blocking:
-            taker = each.taker if self._machine.level >= MOVES_LEVEL else None
-            await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num, taker=taker)))
+            destination = each.destination if self._machine.level >= MOVES_LEVEL else None
+            await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num, destination=destination)))
 
     async def _find_overdue(self, gid: int, silent_seconds: float) -> list[HandOver]:
         """Return the blocking moves to a group that has been silent for too long, or was abandoned."""
         if silent_seconds < NEWEST_SECONDS:
             return []
         is_late = silent_seconds >= NEW_OWNER_TIMEOUT_SECONDS
-        overdue = {each for each in self._handed_to(gid) if is_late or await self._pulls.is_abandoned(each.taker)}
+        overdue = {each for each in self._handed_to(gid) if is_late or await self._pulls.is_abandoned(each.destination)}
         blocking = set(await self._find_blocking() if overdue else ())
         return [each for each in self._handed_to(gid) if each in overdue and (each.shard, each.num) in blocking]
 
     def _handed_to(self, gid: int) -> list[HandOver]:
-        return [each for each in self._machine.tasks() if isinstance(each, HandOver) and each.taker.gid == gid]
+        return [each for each in self._machine.tasks() if isinstance(each, HandOver) and each.destination.gid == gid]

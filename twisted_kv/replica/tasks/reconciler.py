@@ -136,7 +136,7 @@ class Reconciler:
 def task_key(task: Any) -> Any:
     """Return what identifies a task while it runs: one copies all chunks of a shard, and one waits for a new owner."""
     if isinstance(task, HandOver):
-        return HandOver, task.taker.gid
+        return HandOver, task.destination.gid
     return (task.shard, task.num) if isinstance(task, Pull) else task
 
 

@@ -102,8 +102,10 @@ class RecoveredShards:
         if not self._machine.may_be_lost(task.num) or now - since < LOST_SHARD_SECONDS:
             raise NotReady
         if copy not in self._given_up:
-            taker = self._machine.configuration.holders[task.shard]
-            if not (await self.is_from(task.source, gone) and await self._is_kept(task.shard, task.source.num, taker)):
+            destination = self._machine.configuration.holders[task.shard]
+            if not (
+                await self.is_from(task.source, gone) and await self._is_kept(task.shard, task.source.num, destination)
+            ):
                 raise NotReady
             self._given_up.add(copy)
             _log.error(
@@ -122,45 +124,45 @@ class RecoveredShards:
             raise NotReady
         return await self._stale_copies.rewrite(task, answer)
 
-    async def _is_kept(self, shard: int, source_num: int, taker: ShardOwner | None) -> bool:
+    async def _is_kept(self, shard: int, source_num: int, destination: ShardOwner | None) -> bool:
         """Return whether a move was not cancelled. A copy is also missing if its group has given it up."""
-        if taker is None or self._machine.level < MOVES_LEVEL:
+        if destination is None or self._machine.level < MOVES_LEVEL:
             return True
-        return await self._commit(CommitMove(shard, source_num, taker), self._replica.members.identity)
+        return await self._commit(CommitMove(shard, source_num, destination), self._replica.members.identity)
 
     async def delete_taken(self, task: DropTaken) -> None:
         """Delete the copies that other groups have received, by their own account.
 
         Usually the destination requests this. But lost servers may have got that request, or had yet to send it.
         """
-        if not any(self._machine.may_be_lost(copy.taker.num) for copy in task.copies):
+        if not any(self._machine.may_be_lost(copy.destination.num) for copy in task.copies):
             await deferLater(self._clock, TAKEN_SECONDS)
         newest = (await self._configuration(-1, self._gid)).configuration
         # A later configuration may bring a shard back that turns out to be lost. Then the older copy is used.
         if newest.num <= self._machine.applied.configuration.num:
             for copy in task.copies:
-                taker = await self._find_silent_taker(copy, newest)
-                if taker is None or not await self._has_taken(copy.shard, taker, newest):
+                destination = await self._find_silent_destination(copy, newest)
+                if destination is None or not await self._has_taken(copy.shard, destination, newest):
                     continue
-                if await self._is_kept(copy.shard, copy.num, taker):
+                if await self._is_kept(copy.shard, copy.num, destination):
                     if self._machine.level >= MOVES_LEVEL:  # the copy may only be offered
-                        freeze = Freeze(copy.shard, copy.num, taker=copy.taker)
+                        freeze = Freeze(copy.shard, copy.num, destination=copy.destination)
                         await self._replica.submit(GROUP_COMMANDS.encode(freeze))
-                    drop = Drop(copy.shard, copy.num, self._gid, copy.taker.gid, self._machine.cluster)
+                    drop = Drop(copy.shard, copy.num, self._gid, copy.destination.gid, self._machine.cluster)
                     await self._replica.submit(GROUP_COMMANDS.encode(drop))
         await deferLater(self._clock, TAKEN_SECONDS)
 
-    async def _find_silent_taker(self, copy: TakenCopy, newest: Configuration) -> ShardOwner | None:
+    async def _find_silent_destination(self, copy: TakenCopy, newest: Configuration) -> ShardOwner | None:
         """Return the group that gets the data of a copy, if it may never request the deletion."""
-        if self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(copy.taker):
-            return await self._lost_groups.find_successor(copy.shard, copy.taker, newest.holders[copy.shard])
-        return copy.taker if self._machine.may_be_lost(copy.taker.num) else None
+        if self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(copy.destination):
+            return await self._lost_groups.find_successor(copy.shard, copy.destination, newest.holders[copy.shard])
+        return copy.destination if self._machine.may_be_lost(copy.destination.num) else None
 
-    async def _has_taken(self, shard: int, taker: ShardOwner, newest: Configuration) -> bool:
-        member = newest_member(newest, taker.gid)
+    async def _has_taken(self, shard: int, destination: ShardOwner, newest: Configuration) -> bool:
+        member = newest_member(newest, destination.gid)
         if member is None:
             return False
-        request = PullRows(shard, taker.num, NO_ROWS, 0, False, taker.gid, self._gid, self._machine.cluster)
+        request = PullRows(shard, destination.num, NO_ROWS, 0, False, destination.gid, self._gid, self._machine.cluster)
         try:
             answer = await self._ask(member.endpoints, SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
         except KVError:
@@ -168,7 +170,7 @@ class RecoveredShards:
         if not isinstance(answer, PullAnswer):
             return isinstance(answer, ErrorOutcome)  # it has to hand the shard over to another group
         if answer.state == "gone":
-            return await self.is_from(taker, answer)
+            return await self.is_from(destination, answer)
         return answer.state != "wait" or answer.last
 
     async def is_from(self, owner: ShardOwner, gone: PullAnswer) -> bool:

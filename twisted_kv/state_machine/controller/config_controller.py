@@ -472,7 +472,7 @@ class ControllerMachine:
                 self._claims.has_claim(gid, claim.identity) and self._moves.commit(self._history, claim.move)
             ):
                 return ErrorOutcome(
-                    "BadRequest", f"shard {claim.move.shard} does not move to group {claim.move.taker.gid}"
+                    "BadRequest", f"shard {claim.move.shard} does not move to group {claim.move.destination.gid}"
                 )
         return Done(identity)
 

@@ -104,14 +104,14 @@ class Moves:
             return False
         owners = [*_owners(history, move.shard, down_to=move.source_num)]
         kept = [owner.num for owner in owners if self._identity(owner) != LOST]
-        if kept[-2:] != [move.taker.num, move.source_num] or move.taker not in owners:
+        if kept[-2:] != [move.destination.num, move.source_num] or move.destination not in owners:
             return False
-        earlier = [each.holders[move.shard] for each in history[move.source_num + 1 : move.taker.num]]
-        unseen = max(move.source_num, self._hidden_until(move.taker))
+        earlier = [each.holders[move.shard] for each in history[move.source_num + 1 : move.destination.num]]
+        unseen = max(move.source_num, self._hidden_until(move.destination))
         cancelled = [each for each in earlier if each is not None and each.num > unseen]
-        if move.is_unconfirmed and any(each.gid == move.taker.gid for each in cancelled):
+        if move.is_unconfirmed and any(each.gid == move.destination.gid for each in cancelled):
             return False  # the request may belong to a cancelled move to the same group
-        self._mark(str(move.shard), move.taker.num)
+        self._mark(str(move.shard), move.destination.num)
         return True
 
     def commit_all(self, newest: Configuration) -> None:
@@ -125,14 +125,14 @@ class Moves:
         """
         newest, holders, sources = history[-1], [*following.holders], [*following.sources]
         for shard, (before, after) in enumerate(zip(newest.shards, following.shards, strict=True)):
-            holder, source, taker = newest.holders[shard], newest.sources[shard], holders[shard]
-            if holder is None or source is None or taker is None or (before, holder) == (after, taker):
+            holder, source, destination = newest.holders[shard], newest.sources[shard], holders[shard]
+            if holder is None or source is None or destination is None or (before, holder) == (after, destination):
                 continue
             if not self.is_open(newest, shard):
                 self._mark(str(shard), holder.num)
                 continue
             self._mark(str(shard), source.num)  # the cancelled move may have been ordered below the feature level
-            if after == NO_GROUP or (taker.gid, taker.joined) == (source.gid, source.joined):
+            if after == NO_GROUP or (destination.gid, destination.joined) == (source.gid, source.joined):
                 holders[shard], sources[shard] = source, history[source.num].sources[shard]
             else:
                 sources[shard] = source

@@ -38,8 +38,8 @@ def rebalance(shards: Sequence[int], gids: Collection[int]) -> tuple[int, ...]:
         if keeps:
             room[gid] -= 1
         owners.append(gid if keeps else NO_GROUP)
-    takers = iter([gid for gid in sorted(room) for _ in range(room[gid])])
-    return tuple(next(takers) if gid == NO_GROUP else gid for gid in owners)
+    destinations = iter([gid for gid in sorted(room) for _ in range(room[gid])])
+    return tuple(next(destinations) if gid == NO_GROUP else gid for gid in owners)
 
 
 def _shards_per_group(shards: Sequence[int], gids: Collection[int]) -> dict[int, int]:

@@ -437,10 +437,10 @@ class GroupMachine:
         copy = self.shard_table.find(shard, num)
         return copy is not None and is_frozen(copy.state)
 
-    def taker_of(self, shard: int, num: int) -> ShardOwner | None:
+    def destination_of(self, shard: int, num: int) -> ShardOwner | None:
         """Return the destination of a copy; None if there is no such copy, or it is not being handed over."""
         copy = self.shard_table.find(shard, num)
-        return copy.state.taker if copy is not None and isinstance(copy.state, Handing | Leaving) else None
+        return copy.state.destination if copy is not None and isinstance(copy.state, Handing | Leaving) else None
 
     def find_blocking(self, following: Configuration, mine: bool) -> list[tuple[int, int]]:
         """Return (shard, num) of the copies whose moves must end before the next configuration can be applied."""

@@ -178,7 +178,7 @@ class ShardMoves:
 
     def _offered(self, state: State) -> State:
         """Return the state of a copy that is not served for another reason than a freeze."""
-        return Leaving(state.taker, is_offered=True) if isinstance(state, Leaving) and self._can_cancel else state
+        return Leaving(state.destination, is_offered=True) if isinstance(state, Leaving) and self._can_cancel else state
 
     def stop_serving(self) -> None:
         """Serve nothing before the next configuration, because the group was recovered (replica/membership/recovery).
@@ -250,18 +250,22 @@ class ShardMoves:
         copy = self.shard_table.find(command.shard, command.num)
         if copy is None:
             return IGNORED
-        keys, state, taker = copy.contents.keys, copy.state, command.taker
+        keys, state, destination = copy.contents.keys, copy.state, command.destination
         if not isinstance(state, Handing | Leaving):
             return IGNORED
-        if taker is not None and taker != state.taker and not self._can_replace_taker(state, taker):
+        if (
+            destination is not None
+            and destination != state.destination
+            and not self._can_replace_destination(state, destination)
+        ):
             return IGNORED
         if not (command.spares_transactions and (keys.locks.rows or keys.coordinated.rows)):
-            self._apply_event(copy, Frozen(taker))
+            self._apply_event(copy, Frozen(destination))
         return APPLIED if isinstance(copy.state, Leaving) else IGNORED
 
-    def _can_replace_taker(self, state: Handing | Leaving, taker: ShardOwner) -> bool:
+    def _can_replace_destination(self, state: Handing | Leaving, destination: ShardOwner) -> bool:
         """An earlier configuration could still cancel the move for which the copy seems to be frozen."""
-        is_later = state.taker.num < taker.num and self._has_applied(taker.num)
+        is_later = state.destination.num < destination.num and self._has_applied(destination.num)
         return self._can_cancel and isinstance(state, Leaving) and is_later
 
     def drop(self, command: Drop) -> Done | ErrorOutcome:
@@ -269,8 +273,8 @@ class ShardMoves:
         copy = self.shard_table.find(command.shard, command.num)
         if copy is None:
             return APPLIED if self._has_applied(command.num) else IGNORED
-        if not _is_destination(copy.state, command.taker):
-            return _refuse_taker(command)
+        if not _is_destination(copy.state, command.destination):
+            return _refuse_destination(command)
         return APPLIED if self._apply_event(copy, Released()) else IGNORED
 
     def _apply_event(self, copy: LocalShard, event: Event) -> bool:
@@ -305,11 +309,11 @@ class ShardMoves:
             return PullAnswer("gone" if self._has_applied(query.num) else "wait")
         if not isinstance(copy.state, Handing | Leaving):
             return PullAnswer("wait", last=not isinstance(copy.state, Pulling))
-        is_other_move = query.holder not in (None, copy.state.taker)
+        is_other_move = query.holder not in (None, copy.state.destination)
         if is_other_move and query.is_rescue and query.holder is not None:
-            return PullAnswer("handing" if self._can_replace_taker(copy.state, query.holder) else "wait")
-        if not _is_destination(copy.state, query.taker):
-            return _refuse_taker(query)
+            return PullAnswer("handing" if self._can_replace_destination(copy.state, query.holder) else "wait")
+        if not _is_destination(copy.state, query.destination):
+            return _refuse_destination(query)
         if is_other_move:
             return PullAnswer("wait")
         frozen, bytes_max = is_frozen(copy.state), min(query.bytes_max, ROWS_CHUNK_BYTES)
@@ -348,7 +352,7 @@ class ShardMoves:
                 facts = (state.chunk, state.cursor, state.needs_freeze, state.is_rescue is True)
                 yield Pull(copy.shard, copy.num, state.source, state.endpoints, *facts)
             elif isinstance(state, Handing):
-                yield HandOver(copy.shard, copy.num, state.taker)
+                yield HandOver(copy.shard, copy.num, state.destination)
         for (shard, num), owed in sorted(self.group_state.pending_drops.items()):
             yield AskDrop(shard, num, owed.source, owed.endpoints)
         if (self._recoveries or self._can_cancel) and (taken := tuple(self._taken_copies())):
@@ -362,8 +366,8 @@ class ShardMoves:
             comes_back = current is not None and isinstance(current.state, Pulling)
             if not isinstance(state, Leaving) or comes_back:
                 continue
-            if self._can_cancel or self.group_state.may_be_lost(state.taker.num):
-                yield TakenCopy(copy.shard, copy.num, state.taker)
+            if self._can_cancel or self.group_state.may_be_lost(state.destination.num):
+                yield TakenCopy(copy.shard, copy.num, state.destination)
 
 
 def refuse_cluster(own: str, cluster: str) -> ErrorOutcome:
@@ -371,14 +375,14 @@ def refuse_cluster(own: str, cluster: str) -> ErrorOutcome:
     return ErrorOutcome("BadRequest", f"this group belongs to cluster {own}, not {cluster}")
 
 
-def _is_destination(state: State, taker: int) -> bool:
-    """Return whether ``taker`` is the destination of a copy in this state; also True if there is none."""
-    return taker == NO_GROUP or not isinstance(state, Handing | Leaving) or state.taker.gid == taker
+def _is_destination(state: State, destination: int) -> bool:
+    """Return whether a copy in this state moves to the group ``destination``; also True if it does not move."""
+    return destination == NO_GROUP or not isinstance(state, Handing | Leaving) or state.destination.gid == destination
 
 
-def _refuse_taker(asked: PullRows | Drop) -> ErrorOutcome:
+def _refuse_destination(asked: PullRows | Drop) -> ErrorOutcome:
     return ErrorOutcome(
-        "NotAuthorized", f"shard {asked.shard} of configuration {asked.num} is not for group {asked.taker}"
+        "NotAuthorized", f"shard {asked.shard} of configuration {asked.num} is not for group {asked.destination}"
     )
 
 

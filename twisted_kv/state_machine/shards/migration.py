@@ -64,19 +64,19 @@ class Serving(msgspec.Struct, frozen=True, tag="serving", tag_field="phase"):
 
 
 class Handing(msgspec.Struct, frozen=True, tag="handing", tag_field="phase"):
-    """The source: the group ``taker`` copies the shard, which is still served here."""
+    """The source: the group ``destination`` copies the shard, which is still served here."""
 
-    taker: ShardOwner
+    destination: ShardOwner = msgspec.field(name="taker")
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving", tag_field="phase", omit_defaults=True):
-    """The source after the freeze: not served, and kept until the group ``taker`` has stored all rows.
+    """The source after the freeze: not served, and kept until the group ``destination`` has stored all rows.
 
     ``is_offered``: the copy was not served any more when the move began, or its group was recovered. So there has been
     no freeze, and the move may still be cancelled.
     """
 
-    taker: ShardOwner
+    destination: ShardOwner = msgspec.field(name="taker")
     is_offered: bool = False
 
 
@@ -122,7 +122,7 @@ class Regained(msgspec.Struct, frozen=True):
 class Lost(msgspec.Struct, frozen=True):
     """A configuration gives the shard to another group."""
 
-    taker: ShardOwner
+    destination: ShardOwner
 
 
 class Unowned(msgspec.Struct, frozen=True):
@@ -149,9 +149,9 @@ class LastChunkReceived(msgspec.Struct, frozen=True):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """The move is committed. ``taker``: another one than before, which replaces an abandoned group."""
+    """The move is committed. ``destination``: another one than before, which replaces an abandoned group."""
 
-    taker: ShardOwner | None = None
+    destination: ShardOwner | None = None
 
 
 class Released(msgspec.Struct, frozen=True):
@@ -227,11 +227,11 @@ def event_in_move(
         if holder.num != num and not is_source:
             return Cancelled()
         return "continues" if ours and holder.num == num else "blocks"
-    if holder.num == num or (is_source and holder.num > state.taker.num):
+    if holder.num == num or (is_source and holder.num > state.destination.num):
         return event_for(configuration, shard, ours, num, Parked())
     if isinstance(state, Leaving):
-        return Frozen() if state.is_offered and holder != state.taker else "continues"
-    return "continues" if holder == state.taker and configuration.shards[shard] != NO_GROUP else "blocks"
+        return Frozen() if state.is_offered and holder != state.destination else "continues"
+    return "continues" if holder == state.destination and configuration.shards[shard] != NO_GROUP else "blocks"
 
 
 def next_state(state: State, event: Event) -> State | None:
@@ -263,15 +263,15 @@ def _to_pulling(state: Absent, event: Gained) -> State:
 
 
 def _to_handing(state: Serving | Handing, event: Lost) -> State:
-    return Handing(event.taker)
+    return Handing(event.destination)
 
 
 def _to_leaving(state: Parked | Leaving, event: Lost) -> State:
-    return Leaving(event.taker)
+    return Leaving(event.destination)
 
 
 def _freeze(state: Handing | Leaving, event: Frozen) -> State:
-    frozen = Leaving(event.taker or state.taker)
+    frozen = Leaving(event.destination or state.destination)
     return state if frozen == state else frozen
 
 

@@ -260,7 +260,7 @@ class LocalShard:
         if isinstance(state, Pulling):
             gid, total = state.source.gid, {"total_bytes": state.total_bytes}
         elif isinstance(state, Handing | Leaving):
-            gid = state.taker.gid
+            gid = state.destination.gid
         phase = type(state).__struct_config__.tag
         facts = {"shard": self.shard, "num": self.num, "phase": phase, "gid": gid}
         return facts | {"keys": len(contents.keys), "bytes": contents.bytes} | total
