@@ -129,12 +129,12 @@ def tick(group: Filled) -> Work[Any]:
 
 
 def finished(group: Filled) -> Work[Any]:
-    [lock] = group.machine.spanning.locks()
+    [lock] = group.machine.cross_shard.locks()
     return group.apply(CommitSteps((FinishPart(LOCK, ((0, lock.token),), "then"),)))
 
 
 def voted(group: Filled) -> Work[Any]:
-    return group.machine.spanning.vote(LockPart(LOCK, b"", ""), Transaction((), (DELETE,)), [0])
+    return group.machine.cross_shard.vote(LockPart(LOCK, b"", ""), Transaction((), (DELETE,)), [0])
 
 
 def read_steps(group: Filled, *steps: Step) -> Work[Any]:

@@ -78,7 +78,7 @@ class FakeMachine:
         self.configuration = Configuration(holders=(ShardOwner(7, 1, 5),) * 128)
         self.queries = []
         self.level = 0
-        self.spanning = None
+        self.cross_shard = None
 
     def may_be_lost(self, num):
         return self.recoveries.count > 0
@@ -120,7 +120,7 @@ class Env:
         self.asked_at = {}
         self.counts = Stats()
         self.machine = FakeMachine(self)
-        self.ages = LockAges(self.machine.spanning)
+        self.ages = LockAges(self.machine.cross_shard)
         self.pauses = BackupPauses(context_of(lambda: self.replica, self.clock), self.machine, self.ages)
         self.use(FakeLeader())
 

@@ -19,12 +19,12 @@ class Key:
 
     def __init__(self):
         self.is_locked, self.is_paused, self.running = True, False, {}
-        spanning = SimpleNamespace(
+        cross_shard = SimpleNamespace(
             is_locked=lambda *_: self.is_locked, needs_lock=lambda *_: True, has_lock=lambda *_: False
         )
         self.clock = Clock()
         self.queue = LockQueue(
-            spanning, LockAges(spanning), LongPolls(self.clock), lambda: True, lambda: self.is_paused
+            cross_shard, LockAges(cross_shard), LongPolls(self.clock), lambda: True, lambda: self.is_paused
         )
 
     def send(self, *names):

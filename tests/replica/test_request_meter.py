@@ -100,8 +100,8 @@ class Env:
     def __init__(self) -> None:
         self.clock, self.stats = Clock(), Stats()
         self.locked: set[str] = set()
-        spanning = SimpleNamespace(is_locked=lambda access, _: not self.locked.isdisjoint(access.used.names))
-        machine: Any = SimpleNamespace(configuration=SimpleNamespace(shards=(100,) * SHARDS), spanning=spanning)
+        cross_shard = SimpleNamespace(is_locked=lambda access, _: not self.locked.isdisjoint(access.used.names))
+        machine: Any = SimpleNamespace(configuration=SimpleNamespace(shards=(100,) * SHARDS), cross_shard=cross_shard)
         self.meter = RequestMeter(self.clock, 100, machine, self.stats)
         context = HandlerContext(1, 100, lambda: None, LongPolls(self.clock), self.stats, str, self.meter.observer)
         self.handlers = Handlers(context)

@@ -41,7 +41,7 @@ class Bank:
             self._send(request)
 
     def state_of(self, gid):
-        return self.cluster._open_cluster.machine(self.cluster.leader(gid)).spanning
+        return self.cluster._open_cluster.machine(self.cluster.leader(gid)).cross_shard
 
     def is_locked(self, gid):
         return self.state_of(gid).has_locks

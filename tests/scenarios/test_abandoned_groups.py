@@ -142,7 +142,7 @@ def test_a_transaction_that_the_lost_group_has_committed_does_not_run_again(stor
         serve_beside_the_frozen_copy(store, shard)
         store.run(payer.get(paying))
     transfer = payer.transact((), [Increment(paying, -5), Increment(paid, 5)], timeout=120)
-    store.wait_until(lambda: store.machine(SOURCE if begins == "before the move" else LOST).spanning.coordinated())
+    store.wait_until(lambda: store.machine(SOURCE if begins == "before the move" else LOST).cross_shard.coordinated())
     store.cluster.hub.partition(["clerk"], store.cluster.groups[LOST])
     if begins == "before the move":
         serve_beside_the_frozen_copy(store, shard)

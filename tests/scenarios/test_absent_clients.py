@@ -129,7 +129,7 @@ def test_the_session_of_an_open_transaction_is_not_evicted(monkeypatch):
         cluster.pause("g101-1")
         writing = cluster.start(clerk.put_many(values, atomic=True))
         cluster.pass_time(0.7)
-        assert machine.spanning.begun and sessions(cluster) == 1
+        assert machine.cross_shard.begun and sessions(cluster) == 1
         cluster.resume("g101-1")
         cluster.run(writing)
         cluster.pass_time(2)

@@ -16,7 +16,7 @@ from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import contention
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.commit_commands import CROWD_MIN, ReadDecisions
-from twisted_kv.state_machine.group import spanning_transactions
+from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
 pytestmark = pytest.mark.slow
@@ -218,7 +218,7 @@ def test_a_short_timeout_aborts_no_other_transaction_of_its_batch(bank):
 
 
 def test_a_burst_that_exceeds_the_room_in_its_home_is_retried_soon(bank, monkeypatch):
-    monkeypatch.setattr(spanning_transactions, "OPEN_MAX", 10)
+    monkeypatch.setattr(cross_shard_transactions, "OPEN_MAX", 10)
     calls = [bank.transfer(bank.ann, bank.key_in(101, f"order{n}-"), timeout=0.6) for n in range(25)]
     assert all(bank.cluster.run(gatherResults(calls)))
 

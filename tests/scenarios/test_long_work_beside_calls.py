@@ -104,7 +104,7 @@ def test_calls_on_other_keys_of_its_shards_go_on_during_a_long_transaction(store
     names = [f"spread{number}" for number in range(200)]
     assert shard_of(OTHER, SHARDS) in {shard_of(name, SHARDS) for name in names}
     writing, seconds = store.large.transact([], [Put(name, "new") for name in names], timeout=30), []
-    while not writing.called or store.machine.spanning.has_locks:
+    while not writing.called or store.machine.cross_shard.has_locks:
         began = store.cluster.now
         store.run(store.light.increment(OTHER))
         seconds.append(store.cluster.now - began)

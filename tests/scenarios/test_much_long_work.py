@@ -143,7 +143,7 @@ def test_a_transaction_that_has_its_locks_votes_between_two_holds(store):
     store.keep_shard_held()
     for _ in range(5):
         store.run(store.clerk.transact((), steps, timeout=10))
-    assert store.machine(store.other_gid).spanning.aborted == 0
+    assert store.machine(store.other_gid).cross_shard.aborted == 0
 
 
 def test_calls_with_a_range_go_before_the_next_hold(store):
@@ -159,7 +159,7 @@ def test_a_transaction_completes_its_locks_before_the_calls_that_wait_for_them(s
     for readers in ((), steps[::6]):
         for step in readers:
             store.repeat(lambda clerk, key=step.key: clerk.get(key), pause=0.05)
-        store.wait_until(lambda: not store.machine().spanning.has_locks, 5)
+        store.wait_until(lambda: not store.machine().cross_shard.has_locks, 5)
         began = store.cluster.now
         store.run(store.clerk.transact((), steps, timeout=30))
         took.append(store.cluster.now - began)
@@ -233,7 +233,7 @@ def test_a_large_value_for_a_held_shard_is_refused_in_time(store):
 def test_a_large_value_does_not_wait_for_one_that_needs_a_dead_group(store):
     store.cluster.kill(store.cluster.leader(store.other_gid))
     store.keep_busy([Put(TAG, "x" * 700_000), *store.puts("far", store.other_gid, number=1)])
-    store.wait_until(lambda: store.machine().spanning.coordinated(), 5)
+    store.wait_until(lambda: store.machine().cross_shard.coordinated(), 5)
     store.run(store.clerk.put(other_tags(store)[0], "x" * 700_000, timeout=1))
 
 
@@ -388,9 +388,9 @@ def lock_for_a_group_that_is_down(store, key):
     """Leave a lock on a key of the busy group, whose coordinator shard does not answer."""
     steps = [*store.puts("home", store.other_gid, number=1), Put(key, "x")]
     store.run(store.clerk.transact((), steps))
-    store.wait_until(lambda: not store.machine().spanning.has_locks, 5)
+    store.wait_until(lambda: not store.machine().cross_shard.has_locks, 5)
     store.cluster.start(store.cluster.clerk().transact((), steps).addErrback(lambda _: None))
-    store.wait_until(lambda: store.machine().spanning.has_locks, 5)
+    store.wait_until(lambda: store.machine().cross_shard.has_locks, 5)
     store.cluster.kill(store.cluster.leader(store.other_gid))
     store.cluster.pass_time(2)
 
@@ -446,20 +446,20 @@ def test_the_steps_of_a_transaction_go_between_the_fragments_of_a_large_value(st
     steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
     store.run(store.clerk.transact((), [*steps, Put(TAG, "")]))
     store.run(store.clerk.put(TAG, ""))
-    store.wait_until(lambda: not store.machine().spanning.has_locks, 5)
+    store.wait_until(lambda: not store.machine().cross_shard.has_locks, 5)
     store.slow_down_disk(0.1)
     large = store.cluster.start(store.clerk.put(TAG, "x" * 2_000_000))
     store.cluster.pass_time(0.1)
     call = store.cluster.start(store.clerk.transact((), steps))
-    store.wait_until(lambda: store.machine().spanning.has_locks, 0.5)
+    store.wait_until(lambda: store.machine().cross_shard.has_locks, 0.5)
     store.run(DeferredList([large, call], fireOnOneErrback=True))
 
 
 @pytest.mark.pure
 def test_a_transaction_that_locks_in_several_requests_votes_on_each_shard_once(store, monkeypatch):
-    spanning, votes = store.machine().spanning, []
-    vote = type(spanning).vote
-    monkeypatch.setattr(type(spanning), "vote", lambda *arguments: votes.append(arguments[3]) or vote(*arguments))
+    cross_shard, votes = store.machine().cross_shard, []
+    vote = type(cross_shard).vote
+    monkeypatch.setattr(type(cross_shard), "vote", lambda *arguments: votes.append(arguments[3]) or vote(*arguments))
     store.slow_down_disk(0.4)
     store.run(store.clerk.transact((), store.puts("key", store.gid, number=60), timeout=30))
     assert max(map(votes.count, votes)) == 1
@@ -472,7 +472,7 @@ def test_a_leader_forgets_the_half_locked_part_of_an_aborted_transaction(store, 
     store.slow_down_disk(0.4)
     steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid, number=60)]
     store.clerk.transact((), steps, timeout=2).addErrback(lambda _: None)
-    store.wait_until(lambda: store.machine().spanning.has_locks, 5)
+    store.wait_until(lambda: store.machine().cross_shard.has_locks, 5)
     store.cluster.partition(store.cluster.groups[store.gid], store.cluster.groups[store.other_gid])
     store.cluster.pass_time(10)
     assert any(kept)
@@ -499,7 +499,7 @@ def test_a_group_that_slows_down_writes_begins_no_long_part_of_another_home(stor
     with monkeypatch.context() as patch:
         patch.setattr(replica, "throttle_write", refuse)
         call = store.cluster.start(store.clerk.transact((), steps))
-        assert not store.cluster._pass_until(lambda: store.machine().spanning.has_locks, 1)
+        assert not store.cluster._pass_until(lambda: store.machine().cross_shard.has_locks, 1)
     store.run(call)
 
 
@@ -509,7 +509,7 @@ def test_many_long_transactions_commit_one_after_the_other(store, groups):
     gids = (store.gid, store.other_gid)[:groups]
     calls = [store.clerk.transact((), store.puts(f"{number}/", *gids), timeout=60) for number in range(25)]
     assert all(succeeded for succeeded, _ in store.run(DeferredList(calls, consumeErrors=True)))
-    assert store.machine().spanning.aborted == 0
+    assert store.machine().cross_shard.aborted == 0
 
 
 @pytest.mark.parametrize("has_range", [False, True])
@@ -571,7 +571,7 @@ def test_a_transaction_is_not_aborted_while_another_group_locks_its_keys(store):
     store.slow_down_disk(0.4, store.other_gid)
     began = store.cluster.now
     store.run(store.clerk.transact((), steps, timeout=30))
-    assert store.cluster.now > began + 2 and store.machine().spanning.aborted == 0
+    assert store.cluster.now > began + 2 and store.machine().cross_shard.aborted == 0
 
 
 def test_transactions_that_need_a_group_which_is_down_do_not_keep_the_permits(store):
@@ -606,7 +606,7 @@ def test_very_large_transactions_for_a_slow_group_that_answers_do_not_begin_toge
     monkeypatch.setattr(TransactionHandlers, "_lock", lock_slowly)
     send_very_large_transactions(store)
     store.cluster.pass_time(7)
-    assert len(store.machine().spanning.coordinated()) == 1
+    assert len(store.machine().cross_shard.coordinated()) == 1
 
 
 def test_the_text_of_a_key_does_not_change_a_stored_refusal(store):

@@ -34,7 +34,7 @@ from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
-from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
+from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.slices import returning
@@ -171,9 +171,9 @@ def test_the_home_is_asked_about_only_one_lock_of_an_open_transaction(bank, monk
 
 def test_a_part_that_is_refused_at_once_is_not_repeated_at_once(bank, monkeypatch):
     """In its own group the leader would do nothing else, so that a held shard would never be released."""
-    refusals, vote = iter(range(100)), SpanningTransactions.vote
+    refusals, vote = iter(range(100)), CrossShardTransactions.vote
     monkeypatch.setattr(
-        SpanningTransactions, "vote", lambda *given: returning(None) if next(refusals, 99) < 99 else vote(*given)
+        CrossShardTransactions, "vote", lambda *given: returning(None) if next(refusals, 99) < 99 else vote(*given)
     )
     bank.transfer(bank.ann, bank.bob, timeout=0.4).addErrback(lambda _: None)
     with locking_at_coordinator():

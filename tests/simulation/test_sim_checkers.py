@@ -51,7 +51,7 @@ from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, run_neighbours
 from twisted_kv.simulation.runner.overload_run import OverloadPlan, run_overload
 from twisted_kv.simulation.runner.single_run import run_seed
-from twisted_kv.simulation.workloads import lost_destination, spanning
+from twisted_kv.simulation.workloads import cross_shard, lost_destination
 from twisted_kv.state_machine.claims import Claims
 from twisted_kv.state_machine.controller import config_changes as changes
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -444,8 +444,8 @@ def read_keys_one_by_one(monkeypatch):
 
     All clients use the accounts, so that a transfer often falls between two reads.
     """
-    for client in spanning.SpanningClient.__subclasses__():
-        monkeypatch.setattr(client, "_transact", spanning.TransferClient._transact)
+    for client in cross_shard.CrossShardClient.__subclasses__():
+        monkeypatch.setattr(client, "_transact", cross_shard.TransferClient._transact)
     monkeypatch.setattr(Attempt, "is_of_one_moment", True)
     return first_violations("transactions")
 
@@ -479,7 +479,7 @@ def keep_open_transactions(monkeypatch):
         steps = [Increment(store.key(shards.index(gid))) for gid in (100, 101)]
         store.partition(100, 101)
         store.cluster.clerk("payer").transact((), steps, timeout=60).addErrback(lambda _: None)
-        store.wait_until(store.machine(100).spanning.coordinated)
+        store.wait_until(store.machine(100).cross_shard.coordinated)
         store.move(shards.index(100), 102)
         store.wait_until(lambda: shards.index(100) in store.machine(102).serving)
         store.partition(100, 102)

@@ -22,7 +22,7 @@ from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, ROWS_ANSWER, Ro
 
 class Machine:
     configuration = empty_configuration(4)
-    spanning = GroupMachine(100).spanning
+    cross_shard = GroupMachine(100).cross_shard
     full = None
 
     def status(self):

@@ -6,7 +6,7 @@ from tests.state_machine.group_examples import serving_both
 from tests.state_machine.scripted_groups import settle
 from twisted_kv.state_machine.commands import AdvanceClock, ErrorOutcome, Operation
 from twisted_kv.state_machine.commit_commands import ABORTED, CommitSteps, FinishPart, LockPart
-from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Step, Transaction
+from twisted_kv.state_machine.transactions import TRANSACT_CROSS_SHARD, TRANSACTIONS, Step, Transaction
 
 ID, OTHER_ID = (0, 1, 2), (0, 1, 3)
 TO_BOB = Transaction((), (Step("a", BOB, "+"),))
@@ -15,7 +15,7 @@ ABORT = ErrorOutcome(ABORTED, "too slow")
 
 
 def operation(transaction=TO_BOTH, sequence=2, key=ANN, session=1):
-    return Operation(TRANSACT_SPANNING, key, TRANSACTIONS.encode(transaction), session, sequence, 1)
+    return Operation(TRANSACT_CROSS_SHARD, key, TRANSACTIONS.encode(transaction), session, sequence, 1)
 
 
 class Store:
@@ -50,8 +50,8 @@ class Store:
 
     @property
     def tokens(self):
-        return tuple([(lock.shard, lock.token) for lock in self.other.machine.spanning.locks()])
+        return tuple([(lock.shard, lock.token) for lock in self.other.machine.cross_shard.locks()])
 
     @property
     def row(self):
-        return self.coordinator.machine.spanning.row_of(ID)
+        return self.coordinator.machine.cross_shard.row_of(ID)

@@ -38,7 +38,7 @@ class RandomLog:
     def key(self, tag: str) -> str:
         return f"{tag}{self.pick(*range(40)):02}"
 
-    def step(self, tag: str, is_spanning: bool) -> Step:
+    def step(self, tag: str, is_cross_shard: bool) -> Step:
         key, end = sorted([self.key(tag), self.key(tag)])
         some = self.key(tag)
         steps = [
@@ -51,7 +51,7 @@ class RandomLog:
             Step("g", key, end=end, keys_max=self.pick(None, 0, 3), lacks_values=self.pick(False, True)),
             Step("g", key, end=end, by_age=ByAge(3, self.pick(0, 30, 1000))),
         ]
-        return self.pick(*steps, *([] if is_spanning else [Step("q", tag, lease=self.pick(0, 1))]))
+        return self.pick(*steps, *([] if is_cross_shard else [Step("q", tag, lease=self.pick(0, 1))]))
 
     def transaction(self, *tags: str) -> bytes:
         when = Condition(self.key(tags[0]), "version", "<", 4, end=self.pick(None, self.key(tags[0])))
@@ -68,7 +68,7 @@ class RandomLog:
             return KeepHistory((shard,), self.pick(True, True, False))
         if kind == "L":
             return CommitSteps((LockPart((0, 1, self.sequence), self.transaction(tag, tag), ""),))
-        if (locks := [*self.group.machine.spanning.locks()]) and kind in "lx":
+        if (locks := [*self.group.machine.cross_shard.locks()]) and kind in "lx":
             return CommitSteps(tuple([FinishPart(lock.id, ((lock.shard, lock.token),), "then") for lock in locks]))
         lease = LEASE_CHANGES.encode(LeaseChange(self.pick("grant", "grant", "grant", "revoke"), 1, 4000))
         value = {"t": self.transaction(tag), "x": self.transaction(*TAGS), "l": lease, "p": "v"}[kind]

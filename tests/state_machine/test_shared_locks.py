@@ -8,7 +8,7 @@ from tests.state_machine.group_examples import K1 as BOB
 from tests.state_machine.scripted_groups import put, put_ttl
 from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation, RaiseLevel
 from twisted_kv.state_machine.commit_commands import FinishPart
-from twisted_kv.state_machine.group import spanning_transactions
+from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.move_commands import PullRows
 from twisted_kv.state_machine.rows import BEGINNING
@@ -31,7 +31,7 @@ def store():
 
 
 def release(store, id_):
-    tokens = tuple((lock.shard, lock.token) for lock in store.other.machine.spanning.locks() if lock.id == id_)
+    tokens = tuple((lock.shard, lock.token) for lock in store.other.machine.cross_shard.locks() if lock.id == id_)
     store.at_other(FinishPart(id_, tokens, "then"))
 
 
@@ -89,7 +89,7 @@ def test_a_group_of_level_1_gets_no_lock_from_one_of_level_2(level, state):
 
 
 def test_the_bytes_of_large_open_transactions_are_limited(store, monkeypatch):
-    monkeypatch.setattr(spanning_transactions, "OPEN_BYTES_MAX", 30_000)
+    monkeypatch.setattr(cross_shard_transactions, "OPEN_BYTES_MAX", 30_000)
     large = Transaction((), (Step("p", ANN, "v"), *[Step("p", BOB, "x" * 50)] * 400))
     outcomes = [store.begin(large, sequence) for sequence in (2, 3, 4)]
     assert outcomes[:2] == [UNDECIDED] * 2 and outcomes[2].error == "Overloaded"

@@ -40,7 +40,7 @@ from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
     EDIT,
     OPERATION_NAMES,
-    TRANSACT_SPANNING,
+    TRANSACT_CROSS_SHARD,
     WRITE_BULK,
     size_of,
 )
@@ -74,7 +74,7 @@ CHECK_SECONDS_MAX: Final = 120.0
 _ENTRIES: Codec[Entry] = Codec(Entry)
 _VERB_NAMES: Final = {verb: name.replace("_", "") for verb, name in OPERATION_NAMES.items()} | {
     TRANSACT: "transact",
-    TRANSACT_SPANNING: "transactspanning",
+    TRANSACT_CROSS_SHARD: "transactspanning",
     CHANGE_LEASE: "lease",
     CHANGE_JOB: "job",
     WRITE_BULK: "bulk",
@@ -300,7 +300,7 @@ def _operation(operation: Any, with_values: bool) -> dict[str, Any]:
     if with_values:
         codecs: dict[str, Codec[Any]] = {
             TRANSACT: TRANSACTIONS,
-            TRANSACT_SPANNING: TRANSACTIONS,
+            TRANSACT_CROSS_SHARD: TRANSACTIONS,
             CHANGE_LEASE: LEASE_CHANGES,
             CHANGE_JOB: JOB_CHANGES,
             WRITE_BULK: BULK_WRITES,

@@ -14,13 +14,13 @@ from twisted_kv.client.batching.pending_calls import PendingCalls
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, KVError, Reason, reason_in, reason_of
 from twisted_kv.redis.replies import RedisError
-from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX
+from twisted_kv.state_machine.transactions import LEVEL_1_CROSS_SHARD_BYTES_MAX
 
 WITHDRAW_SECONDS: Final = 1.0
 """A transaction that may be too new is checked after so long."""
 DIVIDED_SECONDS: Final = 10.0
 """For so long after a refusal by older servers, commands are divided as these need it."""
-OLD_MSET_BYTES_MAX: Final = LEVEL_1_SPANNING_BYTES_MAX - MIB
+OLD_MSET_BYTES_MAX: Final = LEVEL_1_CROSS_SHARD_BYTES_MAX - MIB
 
 
 def withdraw_if_too_new(calls: PendingCalls, committing: Deferred[Any]) -> None:

@@ -101,7 +101,7 @@ def assemble_group(
 
     def make_service(context: HandlerContext) -> Service:
         asked_at: dict[int, float] = {}
-        ages = LockAges(machine.spanning)
+        ages = LockAges(machine.cross_shard)
         pauses = BackupPauses(context, machine, ages)
         turns = Turns(pauses.queue, ages, context.long_polls, context.is_leader)
         reads = FollowerReads(context, parts.peers, parts.network)

@@ -216,7 +216,9 @@ class RequestMeter:
         return next(map(shortened, keys), None)
 
     def _is_locked(self, key: str) -> bool:
-        return self._machine.spanning.is_locked(Access.exclusive(Footprint((key,))), (shard_of(key, self._shards()),))
+        return self._machine.cross_shard.is_locked(
+            Access.exclusive(Footprint((key,))), (shard_of(key, self._shards()),)
+        )
 
     def _is_own(self, call: Any) -> bool:
         """Return whether a write's shard is assigned to this group, so that the client will retry here."""

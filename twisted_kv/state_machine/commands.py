@@ -88,7 +88,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
 
 
 class Begin(Write, frozen=True, array_like=True, tag="b"):
-    """A Write of one long spanning transaction, which takes two-phase commit even if the group serves all its shards.
+    """A Write of one long cross-shard transaction, which takes two-phase commit even within one group.
 
     Only a leader makes this command.
     """
@@ -447,14 +447,14 @@ class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
     Attributes:
         key: any key of the shard.
         transaction: encoded, as in an Operation.
-        is_spanning: whether it has keys of several shards. The result is WrongGroup unless the group serves all.
+        is_cross_shard: whether it has keys of several shards. The result is WrongGroup unless the group serves all.
     """
 
     key: str
     transaction: bytes
     caller: str = ""
     cluster: str = ""
-    is_spanning: bool = False
+    is_cross_shard: bool = False
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag="ra"):

@@ -49,7 +49,7 @@ FEATURE_LEVEL: Final = 5
 """The highest level that this version understands."""
 RESTORES_LEVEL: Final = 1
 """The controllers store from which clusters backups were restored."""
-SPANNING_LEVEL: Final = 1
+CROSS_SHARD_LEVEL: Final = 1
 """Transactions can have keys of several shards, and more than LEVEL_0_STEPS_MAX steps."""
 HOSTS_LEVEL: Final = 1
 """The controllers store the table of hosts, and exchange shards."""
@@ -103,7 +103,7 @@ def check_level(level: int, source: str = "") -> None:
 
 def lacks_transaction_rules(level: int, source_level: int) -> bool:
     """Return whether a group may be unable to continue the locks and the open transactions of another group."""
-    return level < SPANNING_LEVEL or level < LARGE_LEVEL <= source_level
+    return level < CROSS_SHARD_LEVEL or level < LARGE_LEVEL <= source_level
 
 
 class LevelState:

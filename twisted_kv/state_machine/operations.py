@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.edits import apply_edit
-from twisted_kv.state_machine.feature_level import BULK_LEVEL, EDITS_LEVEL, JOBS_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import BULK_LEVEL, CROSS_SHARD_LEVEL, EDITS_LEVEL, JOBS_LEVEL
 from twisted_kv.state_machine.outcomes import Done, ErrorOutcome, Outcome
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import Work, finish
@@ -147,7 +147,7 @@ RULES: Final[Mapping[str, Rules]] = {
 
 TRANSACT: Final = "t"
 """The verb of a transaction (state_machine/transactions), also as a step of another one."""
-TRANSACT_SPANNING: Final = "x"
+TRANSACT_CROSS_SHARD: Final = "x"
 """The verb of a transaction with keys of several shards."""
 CHANGE_LEASE: Final = "l"
 """The verb of a LeaseChange (state_machine/keys/leases)."""
@@ -159,7 +159,7 @@ WRITE_BULK: Final = "b"
 LEVELS: Final[Mapping[str, int]] = {
     **{verb: rules.level for verb, rules in RULES.items()},
     TRANSACT: 0,
-    TRANSACT_SPANNING: SPANNING_LEVEL,
+    TRANSACT_CROSS_SHARD: CROSS_SHARD_LEVEL,
     CHANGE_LEASE: 0,
     CHANGE_JOB: JOBS_LEVEL,
     WRITE_BULK: BULK_LEVEL,

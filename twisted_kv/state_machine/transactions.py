@@ -4,8 +4,8 @@ A transaction is an operation whose value is the encoded ``Transaction``. So ses
 it like any other write. Its changes of a shard have one revision, and none is made if a step is refused
 (state_machine/keys/transaction_execution).
 
-A condition or a step can be about a range of keys, and a step can be a transaction itself. A *spanning* transaction
-has keys of several shards (state_machine/group/spanning_transactions).
+A condition or a step can be about a range of keys, and a step can be a transaction itself. A *cross-shard* transaction
+has keys of several shards (state_machine/group/cross_shard_transactions).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import Operation
-from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import CROSS_SHARD_LEVEL, LARGE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
@@ -29,7 +29,7 @@ from twisted_kv.state_machine.operations import (
     WRITE_BULK,
 )
 from twisted_kv.state_machine.operations import TRANSACT as TRANSACT
-from twisted_kv.state_machine.operations import TRANSACT_SPANNING as TRANSACT_SPANNING
+from twisted_kv.state_machine.operations import TRANSACT_CROSS_SHARD as TRANSACT_CROSS_SHARD
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 
@@ -37,12 +37,12 @@ K = TypeVar("K")
 
 READ_STEP: Final = "g"
 READ_LEASE: Final = "q"
-TRANSACTION_VERBS: Final = frozenset({TRANSACT, TRANSACT_SPANNING})
+TRANSACTION_VERBS: Final = frozenset({TRANSACT, TRANSACT_CROSS_SHARD})
 STEPS_MAX: Final = 50_000
 """Of each branch, and of the conditions."""
 LEVEL_0_STEPS_MAX: Final = 128
 LEVEL_1_STEPS_MAX: Final = 1000
-LEVEL_1_SPANNING_BYTES_MAX: Final = 4 * MIB
+LEVEL_1_CROSS_SHARD_BYTES_MAX: Final = 4 * MIB
 PARTS_MAX: Final = 4 * STEPS_MAX
 """Of all conditions and steps together, with those of inner transactions."""
 DEPTH_MAX: Final = 8
@@ -58,12 +58,12 @@ NEW_VERBS: Final = frozenset(LEVELS.keys() - {*"padh"})
 
 def steps_max(level: int) -> int:
     """Return how many conditions, and how many steps of each branch, a group of this feature level can decode."""
-    return STEPS_MAX if level >= LARGE_LEVEL else LEVEL_1_STEPS_MAX if level >= SPANNING_LEVEL else LEVEL_0_STEPS_MAX
+    return STEPS_MAX if level >= LARGE_LEVEL else LEVEL_1_STEPS_MAX if level >= CROSS_SHARD_LEVEL else LEVEL_0_STEPS_MAX
 
 
-def spanning_bytes_max(level: int) -> int:
-    """Return the limit of an encoded spanning transaction, and of its encoded results."""
-    return VALUE_BYTES_CEILING if level >= LARGE_LEVEL else LEVEL_1_SPANNING_BYTES_MAX
+def cross_shard_bytes_max(level: int) -> int:
+    """Return the limit of an encoded cross-shard transaction, and of its encoded results."""
+    return VALUE_BYTES_CEILING if level >= LARGE_LEVEL else LEVEL_1_CROSS_SHARD_BYTES_MAX
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -217,7 +217,7 @@ class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
             keys and a list; for a lease of the caller LeaseFacts, for another one None, for all a list of numbers; for
             a transaction a TransactionResult; for the deletion of a range the number of keys; else the value of its
             Done.
-        revision: of the shard after the transaction; 0 if it is spanning.
+        revision: of the shard after the transaction; 0 if it is cross-shard.
     """
 
     succeeded: bool

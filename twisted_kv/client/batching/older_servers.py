@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, LEVEL_1_STEPS_MAX, NEW_VERBS
+from twisted_kv.state_machine.transactions import LEVEL_1_CROSS_SHARD_BYTES_MAX, LEVEL_1_STEPS_MAX, NEW_VERBS
 from twisted_kv.transport.protocol import ErrorAnswer
 
 _UNKNOWN_TO_OLD_SERVERS: Final = (
     "Invalid enum value",
     "not a transaction: Invalid enum value",
     f"not a transaction: Expected `array` of length <= {LEVEL_1_STEPS_MAX} ",
-    f"a transaction with keys of several shards has at most {LEVEL_1_SPANNING_BYTES_MAX} bytes",
+    f"a transaction with keys of several shards has at most {LEVEL_1_CROSS_SHARD_BYTES_MAX} bytes",
 )
 """How earlier releases reject a new verb, a new condition, and a transaction above their limits."""
 

@@ -44,12 +44,12 @@ from twisted_kv.state_machine.keys.jobs import (
     TakenJob,
 )
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
-from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limits
+from twisted_kv.state_machine.keys.transaction_checks import check_cross_shard_limits
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import (
     TRANSACT,
-    TRANSACT_SPANNING,
+    TRANSACT_CROSS_SHARD,
     TRANSACTION_RESULTS,
     TRANSACTIONS,
     Condition,
@@ -186,11 +186,11 @@ class Router(KeyRouter):
             return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
         if len(keys) == 1 or len({*shards_of([*keys], self.known_shards)}) == 1:
             return self.begin(TRANSACT, key, encoded, None, timeout)
-        if refused := finish(check_spanning_limits(transaction, len(encoded), self.known_shards)):
+        if refused := finish(check_cross_shard_limits(transaction, len(encoded), self.known_shards)):
             return fail(by_name(refused.error, refused.text))
         if len(encoded) < SMALL_BYTES_MAX:
             key, encoded = self.aborts.find_coordinator_key(keys) or key, with_redirects(encoded, True)
-        return self.begin(TRANSACT_SPANNING, key, encoded, None, timeout)
+        return self.begin(TRANSACT_CROSS_SHARD, key, encoded, None, timeout)
 
     async def _send_when_configured(
         self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None

@@ -225,7 +225,7 @@ class CommandBatch:
         commit: Commit = await run_one(view, encode)
         if paged:
             await self._shared.sweeper.register(paged)
-        if commit.is_spanning and self.is_shared:
+        if commit.is_cross_shard and self.is_shared:
             await self._wait_for_other_groups(view, commit, shard_count)
         # A rival may have written a key before it was read here. So in the end only the store decides.
         yields = bool(view.used) and self.conflicts < CONFLICTS_BEFORE_TURN and not self.is_long
@@ -241,7 +241,7 @@ class CommandBatch:
         if self.is_shared:
             self._clerk.router.calls.limit_long_polls(committing, SHARED_POLL_SECONDS)
         timer = None
-        if commit.is_spanning or commit.is_large or commit.has_edits:
+        if commit.is_cross_shard or commit.is_large or commit.has_edits:
             timer = self._clock.callLater(WITHDRAW_SECONDS, withdraw_if_too_new, self._clerk.router.calls, committing)
         try:
             has_succeeded = await committing

@@ -27,11 +27,11 @@ from twisted_kv.state_machine.operations import DELETE, EDIT, PUT
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
-    LEVEL_1_SPANNING_BYTES_MAX,
+    LEVEL_1_CROSS_SHARD_BYTES_MAX,
     LEVEL_1_STEPS_MAX,
     STEPS_MAX,
     TRANSACT,
-    TRANSACT_SPANNING,
+    TRANSACT_CROSS_SHARD,
     TRANSACTION_RESULTS,
     Condition,
     Step,
@@ -53,7 +53,7 @@ class Commit:
 
     Attributes:
         shards: each of its shards → one of its keys there.
-        is_spanning: whether it has keys of several shards.
+        is_cross_shard: whether it has keys of several shards.
         is_large: whether it is too large for groups below LARGE_LEVEL.
         has_edits: whether it needs EDITS_LEVEL.
 
@@ -76,7 +76,7 @@ class Commit:
             versions = {key: each for key, each in versions.items() if type(each) is int or key not in edited}
         self._key, self._depth, self._has_conditions, self.has_edits = keys[0], 0, bool(versions), bool(edited)
         self.shards = dict(zip(shards_of(keys, shard_count), keys, strict=True))
-        self.is_spanning, self.is_large = len(self.shards) > 1, False
+        self.is_cross_shard, self.is_large = len(self.shards) > 1, False
         if uses_reserve:
             steps = [from_reserve(step) for step in steps]
         elif not (versions or turn) and len(steps) == 1 and steps[0].verb in (PUT, EDIT) and not steps[0].ttl_ms:
@@ -85,13 +85,13 @@ class Commit:
         if len(steps) > STEPS_MAX:
             raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {STEPS_MAX}")
         conditions = tuple([_condition(key, version) for key, version in versions.items()] + [*gates])
-        is_nested = not self.is_spanning and len(conditions) <= BATCH_KEYS and len(steps) <= NESTED_STEPS_MAX
+        is_nested = not self.is_cross_shard and len(conditions) <= BATCH_KEYS and len(steps) <= NESTED_STEPS_MAX
         transaction = self._nest(conditions, steps) if is_nested else Transaction(conditions, tuple(steps))
-        self._verb = TRANSACT_SPANNING if self.is_spanning else TRANSACT
+        self._verb = TRANSACT_CROSS_SHARD if self.is_cross_shard else TRANSACT
         self._argument = encoded = encode_in_turn(transaction, turn)
         if len(encoded) > VALUE_BYTES_CEILING:
             raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {VALUE_BYTES_CEILING}")
-        is_long = max(len(conditions), len(steps)) > LEVEL_1_STEPS_MAX or len(encoded) > LEVEL_1_SPANNING_BYTES_MAX
+        is_long = max(len(conditions), len(steps)) > LEVEL_1_STEPS_MAX or len(encoded) > LEVEL_1_CROSS_SHARD_BYTES_MAX
         self.is_large = bool(gates) or (is_long and not is_nested)
 
     def send(self, clerk: Clerk) -> Deferred[bool]:

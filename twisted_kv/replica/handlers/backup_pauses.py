@@ -39,7 +39,7 @@ class BackupPauses(Handlers):
         super().__init__(context)
         self._machine = machine
         self._ages = ages
-        self.queue = LockQueue(machine.spanning, ages, context.long_polls, context.is_leader, self.is_paused)
+        self.queue = LockQueue(machine.cross_shard, ages, context.long_polls, context.is_leader, self.is_paused)
         self._ends: dict[int, float] = {}
         self._copying = 0
 
@@ -95,11 +95,11 @@ class BackupPauses(Handlers):
         self._long_polls.check()
 
     def _is_drained(self) -> bool:
-        return not self.queue.is_locking() and not self._machine.spanning.has_locks
+        return not self.queue.is_locking() and not self._machine.cross_shard.has_locks
 
     def _counts(self, term: int) -> Deferred[Any]:
         """Answer with the counts. They are comparable only within a term: a follower can skip entries by a snapshot."""
-        return self._answer(Done((term, self._machine.spanning.locked, self._machine.arrivals)))
+        return self._answer(Done((term, self._machine.cross_shard.locked, self._machine.arrivals)))
 
     def _term(self) -> int:
         replica = self._replica()

@@ -32,7 +32,7 @@ from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.bulk_writes import BulkWrite
 from twisted_kv.state_machine.commands import LOGGED_CHARACTERS_MAX, Done, Outcome, RestoreReport, Undecided, Write
 from twisted_kv.state_machine.commit_commands import ReadDecisions, TransactionId
-from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
+from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.key_prefixes import next_level
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.operations import DELETE
@@ -102,15 +102,15 @@ class DeletionLog:
         outcomes: Iterable[Outcome],
         requested_at: float,
         shards: int,
-        spanning: SpanningTransactions,
+        cross_shard: CrossShardTransactions,
     ) -> None:
         """Count the deletions in a batch. ``decoded``: the index of an operation that may delete many → its value."""
         caller = command.caller
 
         async def count_transaction(id_: TransactionId, transaction: Transaction, outcome: Outcome) -> None:
             if type(outcome) is Undecided:
-                await self._long_polls.wait_until(lambda: not spanning.are_open([id_]), DECISION_SECONDS_MAX)
-                (outcome,) = spanning.read_decisions(ReadDecisions((id_,), caller))
+                await self._long_polls.wait_until(lambda: not cross_shard.are_open([id_]), DECISION_SECONDS_MAX)
+                (outcome,) = cross_shard.read_decisions(ReadDecisions((id_,), caller))
             if type(outcome) is Done and self._is_new(id_):
                 for keys in await run_in_slices(deleted_by_transaction(transaction, outcome.value), self._clock):
                     self.add(caller, keys, requested_at)

@@ -251,7 +251,7 @@ class GroupHandlers(GroupWrites):
         if isinstance(query, ReadSteps):
             if referred := self._refer_to_leader():
                 return await referred
-            (value_bytes_max, shards), key = self._limits(), None if query.is_spanning else query.key
+            (value_bytes_max, shards), key = self._limits(), None if query.is_cross_shard else query.key
             checking = check_steps(key, query.transaction, value_bytes_max, shards, only_reads=True)
             checked = await run_in_slices(checking, self._clock)
             if isinstance(checked, ErrorOutcome):

@@ -49,9 +49,9 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner, shard_of
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
+from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.group.extents import Extent, count_many_steps, extent_of, extent_of_jobs, is_long
 from twisted_kv.state_machine.group.group_state import Controllers
-from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.group.used_shards import keys_of, used_shards
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import access_of_write
@@ -59,7 +59,7 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
 from twisted_kv.state_machine.operations import CHANGE_JOB, DELETE, PUT, WRITE_BULK, size_of
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_SPANNING, TRANSACTION_VERBS, turn_of
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_CROSS_SHARD, TRANSACTION_VERBS, turn_of
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     ErrorAnswer,
@@ -144,7 +144,7 @@ class IGroupMachine(Protocol):
     def count_leased(self, key: str, lease: int) -> int: ...
 
     @property
-    def spanning(self) -> SpanningTransactions: ...
+    def cross_shard(self) -> CrossShardTransactions: ...
 
 
 class GroupWrites(Handlers):
@@ -216,7 +216,7 @@ class GroupWrites(Handlers):
 
     def _is_cross_group(self, operation: Operation) -> bool:
         """Return whether an operation may involve other groups."""
-        return operation.verb == TRANSACT_SPANNING and len(self._machine.serving) < self._limits()[1]
+        return operation.verb == TRANSACT_CROSS_SHARD and len(self._machine.serving) < self._limits()[1]
 
     def _id_of(self, operation: Operation) -> TransactionId:
         return shard_of(operation.key, self._limits()[1] or 1), operation.session, operation.sequence
@@ -274,11 +274,11 @@ class GroupWrites(Handlers):
         A repeated operation that has begun needs no permit, since only its result is returned. A large value waits
         in the lane of keys if it turns out to have many, or while such work holds its shard.
         """
-        (operation,), spanning = write.command.operations, self._machine.spanning
+        (operation,), cross_shard = write.command.operations, self._machine.cross_shard
         if (misrouted := self._machine.wrong_group_outcomes(write.command)) is not None:
             return self._outcomes(misrouted)
         id_ = self._id_of(operation)
-        if spanning.has_begun(id_, write.command.caller):
+        if cross_shard.has_begun(id_, write.command.caller):
             return await self._check_steps(write._replace(end_permit=lambda: None, is_large_value=False), proceed)
         if self._turns is not None and self._turns.reserved and _turn_of(operation) in self._turns.reserved:
             patience = patience._replace(blocks_locks=True)
@@ -299,7 +299,7 @@ class GroupWrites(Handlers):
                 keys = float(lane_keys())
             end_permit()
         finally:
-            is_decided = lambda: not self._is_leader() or not spanning.are_open([id_])  # noqa: E731
+            is_decided = lambda: not self._is_leader() or not cross_shard.are_open([id_])  # noqa: E731
             self._long_polls.wait_until(is_decided, PERMIT_SECONDS_MAX).addCallback(lambda _: end_permit())
         self.long_work.note_arrival(write.caller, id_, keys, since)
         return await self._write_long(write, keys, proceed, patience)
@@ -353,8 +353,8 @@ class GroupWrites(Handlers):
 
     def _count_deletions(self, answer: Any, write: CheckedWrite, requested_at: float) -> Any:
         if type(answer) is Outcomes:
-            shards, spanning = self._limits()[1] or 1, self._machine.spanning
-            self._deletion_log.count(write.command, write.deletions, answer.outcomes, requested_at, shards, spanning)
+            shards, cross_shard = self._limits()[1] or 1, self._machine.cross_shard
+            self._deletion_log.count(write.command, write.deletions, answer.outcomes, requested_at, shards, cross_shard)
         return answer
 
     def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
@@ -415,7 +415,7 @@ class GroupWrites(Handlers):
                 return self._answer(answer((LOCKED,)))  # it waits without its permit
         # The keys of a range are not counted while its shard is held, so their number alone does not decide.
         elif is_long(keys) or (write.extents and held):
-            if operation.verb != TRANSACT_SPANNING:
+            if operation.verb != TRANSACT_CROSS_SHARD:
                 hold = Hold(frozenset(used_shards(write.command, len(self._machine.configuration.shards))))
             elif self._machine.level >= PIECES_LEVEL and (held or not self.long_work.is_hurried(keys)):
                 body, keys = GROUP_COMMANDS.encode(Begin((operation,), write.command.caller, write.command.cluster)), 0

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from twisted_kv.state_machine.commit_commands import AskHome
-from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
+from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet
 
 OLD_SECONDS = 0.5
@@ -41,8 +41,8 @@ class LockAges:
         seen: the oldest first.
     """
 
-    def __init__(self, spanning: SpanningTransactions) -> None:
-        self._spanning = spanning
+    def __init__(self, cross_shard: CrossShardTransactions) -> None:
+        self._cross_shard = cross_shard
         self._old = AccessSet()
         self.seen: dict[AskHome, SeenLock] = {}
 
@@ -56,7 +56,7 @@ class LockAges:
 
     def update(self, now: float) -> list[tuple[AskHome, SeenLock]]:
         """Compare the known locks with those of the state machine, and return the old ones."""
-        present = dict.fromkeys(self._spanning.locks())
+        present = dict.fromkeys(self._cross_shard.locks())
         for lock in [lock for lock in self.seen if lock not in present]:
             if (access := self.seen.pop(lock).access) is not None:
                 self._old.remove(access)
@@ -64,7 +64,7 @@ class LockAges:
             seen = self.seen.setdefault(lock, SeenLock(now, now))
             seen.is_coordinator_silent = now - seen.answered_at >= SILENT_SECONDS
             if seen.access is None and now - seen.since >= OLD_SECONDS:
-                seen.access = self._spanning.access_of(lock)
+                seen.access = self._cross_shard.access_of(lock)
                 self._old.add(seen.access)
         return [(lock, seen) for lock, seen in self.seen.items() if seen.access is not None]
 

@@ -25,7 +25,7 @@ from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commit_commands import TransactionId, contended
-from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
+from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 from twisted_kv.state_machine.outcomes import LOCKED, Outcome
 
@@ -112,13 +112,13 @@ class LockQueue:
 
     def __init__(
         self,
-        spanning: SpanningTransactions,
+        cross_shard: CrossShardTransactions,
         ages: LockAges,
         long_polls: LongPolls,
         is_leader: Callable[[], bool],
         is_paused: Callable[[], bool],
     ) -> None:
-        self._spanning = spanning
+        self._cross_shard = cross_shard
         self._ages = ages
         self._long_polls = long_polls
         self._is_leader = is_leader
@@ -168,7 +168,7 @@ class LockQueue:
             alone = Footprint((key,))
             access = Access.exclusive(alone) if key in call.access.written.names else Access(alone)
             writers = [each for each in others if key in each.access.written.names]
-            if writers or self._reserved.excludes(access) or self._spanning.is_locked(access, call.shards):
+            if writers or self._reserved.excludes(access) or self._cross_shard.is_locked(access, call.shards):
                 rivals[key] = 1 + self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
         hottest = max(rivals, key=rivals.__getitem__, default=None)
         return LOCKED if hottest is None else contended(hottest, rivals[hottest])
@@ -270,10 +270,10 @@ class LockQueue:
 
     def _may_begin(self, call: QueuedCall, locking: _Calls, waiting: _Calls) -> bool:
         if call.locks_for is not None:
-            if not self._spanning.needs_lock(call.locks_for, call.shards):
+            if not self._cross_shard.needs_lock(call.locks_for, call.shards):
                 # It is answered without a log entry. But its vote cannot read a held shard.
-                return self._spanning.shard_table.held.isdisjoint(call.shards)
-            if self._spanning.has_lock(call.locks_for, call.shards):
+                return self._cross_shard.shard_table.held.isdisjoint(call.shards)
+            if self._cross_shard.has_lock(call.locks_for, call.shards):
                 return self._is_free(call, locking)  # the waiting calls may wait for the locks that it has
             if self._is_paused():
                 return False
@@ -282,7 +282,7 @@ class LockQueue:
     def _is_free(self, call: QueuedCall, locking: _Calls) -> bool:
         if call.is_behind_turn or locking.excludes(call) or (call.is_reservation and self._is_paused()):
             return False
-        return not self._spanning.is_locked(call.access, call.shards, call.locks_for)
+        return not self._cross_shard.is_locked(call.access, call.shards, call.locks_for)
 
     def _start(self, request: Deferred[Any]) -> None:
         if request not in self._timers:

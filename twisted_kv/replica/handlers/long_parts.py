@@ -90,7 +90,7 @@ class LongParts(Handlers):
     def __init__(self, context: HandlerContext, machine: GroupMachine, keys: GroupHandlers) -> None:
         super().__init__(context)
         self._machine = machine
-        self._spanning = machine.spanning
+        self._cross_shard = machine.cross_shard
         self._keys = keys
         self._unfinished: dict[TransactionId, CheckedPart] = {}
         self._long_polls.observe(self._forget_ended)
@@ -105,7 +105,7 @@ class LongParts(Handlers):
 
     def _forget_ended(self) -> None:
         for id_, part in [*self._unfinished.items()]:
-            if not (self._is_leader() and self._spanning.has_lock(id_, part.call.shards)):
+            if not (self._is_leader() and self._cross_shard.has_lock(id_, part.call.shards)):
                 del self._unfinished[id_]
 
     async def lock(self, parts: Sequence[CheckedPart], refused: Mapping[int, Outcome], needed: Sequence[bool]) -> Any:
@@ -123,11 +123,11 @@ class LongParts(Handlers):
         work = await run_in_slices(self._divide(parts, admitted), self._clock)
         await self._keys.prepare([each.extent for each in work])
         # After a change of leader, some shards have a lock but no vote. The missing locks come first.
-        work.sort(key=lambda each: self._spanning.has_lock(steps[each.place].id, (each.shard,)))
+        work.sort(key=lambda each: self._cross_shard.has_lock(steps[each.place].id, (each.shard,)))
 
         def vote_on(piece: Sequence[ShardWork]) -> Work[None]:
             for place, shard, _ in piece:
-                vote = yield from self._spanning.vote(steps[place], parts[place].left[shard][0], (shard,))
+                vote = yield from self._cross_shard.vote(steps[place], parts[place].left[shard][0], (shard,))
                 if isinstance(vote, Done):
                     parts[place].votes.add(shard, VOTES.decode(vote.value))
                     del parts[place].left[shard]
@@ -144,7 +144,7 @@ class LongParts(Handlers):
             locks = [
                 replace(steps[place], part=TRANSACTIONS.encode(parts[place].left[shard][0]))
                 for place, shard, _ in piece
-                if needed[place] and not self._spanning.has_lock(steps[place].id, (shard,))
+                if needed[place] and not self._cross_shard.has_lock(steps[place].id, (shard,))
             ]
             if locks:
                 ends_at = min(ends_at, self._clock.seconds() + seconds)
@@ -168,7 +168,7 @@ class LongParts(Handlers):
         work: list[ShardWork] = []
         for place, part in compress(enumerate(parts), admitted):
             if not part.shards:
-                part.shards = yield from self._spanning.shards_of(part.transaction)
+                part.shards = yield from self._cross_shard.shards_of(part.transaction)
                 for shard, some in sorted(part.transaction.split(part.shards).items()):
                     extent = extent_of(some)
                     part.left[shard] = some, extent
@@ -179,7 +179,7 @@ class LongParts(Handlers):
     def work_to_finish(self, steps: Sequence[FinishPart | Decide]) -> list[ShardWork]:
         """Return the work for the locks that these steps name."""
         return [
-            ShardWork(place, shard, self._spanning.extent_of_lock(step.id, shard))
+            ShardWork(place, shard, self._cross_shard.extent_of_lock(step.id, shard))
             for place, step in enumerate(steps)
             for shard, _ in step.tokens
         ]

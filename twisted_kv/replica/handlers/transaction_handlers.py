@@ -48,7 +48,7 @@ from twisted_kv.state_machine.commit_commands import (
     ReadDecisions,
     TakeTurn,
 )
-from twisted_kv.state_machine.feature_level import PIECES_LEVEL, SHARING_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import CROSS_SHARD_LEVEL, PIECES_LEVEL, SHARING_LEVEL
 from twisted_kv.state_machine.group.extents import may_be_long, piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import common_prefix
@@ -214,13 +214,13 @@ class TransactionHandlers(Handlers):
         return self._long_polls.wait_until(lambda: replica.applied >= index or not self._is_leader(), LOCK_POLL_SECONDS)
 
     def _wait_for_decision(self, query: ReadDecisions, seconds: float, seconds_left: float) -> Deferred[Any]:
-        spanning, polls = self._machine.spanning, self._long_polls
+        cross_shard, polls = self._machine.cross_shard, self._long_polls
 
         def is_ready() -> bool:
-            return not self._is_leader() or not spanning.are_open(query.ids)
+            return not self._is_leader() or not cross_shard.are_open(query.ids)
 
         def answer(_: bool) -> Any:
-            outcomes = spanning.read_decisions(query)
+            outcomes = cross_shard.read_decisions(query)
             is_useless = all(outcome is UNDECIDED for outcome in outcomes)
             return (is_useless and self._refer_to_leader()) or self._outcomes(outcomes)
 
@@ -248,7 +248,7 @@ class TransactionHandlers(Handlers):
         if type(steps[0]) is AskHome:
             # A deposed leader may lack the row of an open transaction, and would abort its locks.
             return self._read(command, self._outcomes)
-        if self._machine.level < SPANNING_LEVEL:
+        if self._machine.level < CROSS_SHARD_LEVEL:
             return self._reject_level()
         if type(steps[0]) is LockPart:
             return ensureDeferred(self._lock(command, is_own))
@@ -292,7 +292,7 @@ class TransactionHandlers(Handlers):
     def _probe(self, call: QueuedCall) -> Outcome:
         """Return LOCKED if an old lock is in the way of a call. The ages can still list a lock that has ended."""
         is_behind = self._ages.is_behind_old_lock(call.access)
-        return LOCKED if is_behind and self._machine.spanning.is_locked(call.access, call.shards) else Done(None)
+        return LOCKED if is_behind and self._machine.cross_shard.is_locked(call.access, call.shards) else Done(None)
 
     async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
@@ -304,7 +304,7 @@ class TransactionHandlers(Handlers):
             return self._outcomes(tuple([self._probe(part.call) for part in checked]))
         extents = [part.extent for part in checked]
         await self._keys.prepare(extents)
-        spanning = self._machine.spanning
+        cross_shard = self._machine.cross_shard
         calls = [self._exclusive(part.new_call(command.age)) for part in checked]
 
         refused: dict[int, Outcome] = {}
@@ -315,7 +315,7 @@ class TransactionHandlers(Handlers):
             for part, call in zip(checked, calls, strict=True):
                 outcome = None
                 if self._machine.held.isdisjoint(call.shards):
-                    outcome = yield from spanning.vote(part.step, part.transaction, sorted(call.shards))
+                    outcome = yield from cross_shard.vote(part.step, part.transaction, sorted(call.shards))
                 votes.append(outcome or refused.get(len(votes), LOCKED))
             return self._outcomes(tuple(votes))
 
@@ -327,10 +327,10 @@ class TransactionHandlers(Handlers):
 
         def log() -> Deferred[Any]:
             pairs = [*zip(steps, calls, strict=True)]
-            is_needed = [call.is_admitted and spanning.needs_lock(step.id, call.shards) for step, call in pairs]
+            is_needed = [call.is_admitted and cross_shard.needs_lock(step.id, call.shards) for step, call in pairs]
             refused.update({place: explain(call) for place, call in enumerate(calls) if not call.is_admitted})
             if may_be_long(extents):
-                has_begun = is_own or any(spanning.has_lock(step.id, call.shards) for step, call in pairs)
+                has_begun = is_own or any(cross_shard.has_lock(step.id, call.shards) for step, call in pairs)
                 refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))
                 return refusal or ensureDeferred(self._long_parts.lock(checked, refused, is_needed))
             if needed := tuple(compress(steps, is_needed)):

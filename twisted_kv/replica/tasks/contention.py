@@ -18,8 +18,8 @@ from twisted_kv.replica.tasks.voting import Voting
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.commit_commands import CROWD_MIN, KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT, TransactionId
+from twisted_kv.state_machine.group.cross_shard_transactions import OPEN_MAX
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
 from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
 from twisted_kv.state_machine.quoting import quote
 

@@ -51,9 +51,9 @@ from twisted_kv.state_machine.commit_commands import (
     contention_in,
 )
 from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
+from twisted_kv.state_machine.group.cross_shard_transactions import LEVEL_3_OPEN_MAX
 from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.group.spanning_transactions import LEVEL_3_OPEN_MAX
 from twisted_kv.state_machine.group.votes import decision
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.slices import Work
@@ -123,7 +123,7 @@ class Coordinator:
     ) -> None:
         self._gid = gid
         self._machine = machine
-        self._spanning = machine.spanning
+        self._cross_shard = machine.cross_shard
         self._sender = sender
         self._is_leader = is_leader
         self._clock = clock
@@ -151,8 +151,8 @@ class Coordinator:
         """The state has changed: continue the transactions that were begun or decided."""
         if self._votings and not self._is_leader():
             self._cancel()
-        if (changed := self._spanning.changed) and not self._spanning.is_deciding:
-            self._spanning.changed = []
+        if (changed := self._cross_shard.changed) and not self._cross_shard.is_deciding:
+            self._cross_shard.changed = []
             if self._checks.is_running and self._is_leader():
                 self._continue(changed)
 
@@ -195,8 +195,8 @@ class Coordinator:
         if not self._is_leader():
             self._cancel()
             return
-        if not self._spanning.is_deciding:
-            self._continue([id_ for id_, _ in self._spanning.coordinated()])
+        if not self._cross_shard.is_deciding:
+            self._continue([id_ for id_, _ in self._cross_shard.coordinated()])
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
             if now >= (voting.advanced_at + voting.abort_at) / 2:
@@ -215,7 +215,7 @@ class Coordinator:
 
     def _continue(self, ids: list[TransactionId]) -> None:
         for id_ in ids:
-            if (row := self._spanning.row_of(id_)) is not None:
+            if (row := self._cross_shard.row_of(id_)) is not None:
                 self._run(self._collect_votes if type(row) is Begun else self._finish, id_, row)
 
     def _run(self, work: Callable[[Any, Any], Coroutine[Any, Any, Any]], subject: Any, argument: Any) -> None:
@@ -271,7 +271,7 @@ class Coordinator:
         size = len(row.transaction)
         yield size
         whole, hints = TRANSACTIONS.decode(row.transaction), hints_of(row.transaction)
-        shards = yield from self._spanning.shards_of(whole)
+        shards = yield from self._cross_shard.shards_of(whole)
         voting = Voting(id_, row, whole, hints, shards, self._sender.seconds_for(size), self._clock.seconds())
         if size <= SMALL_BYTES_MAX and len(whole.when) + len(whole.then) + len(whole.otherwise) <= piece_keys():
             voting.written = [*{step.key: None for step in whole.then + whole.otherwise if step.verb not in READ_VERBS}]
@@ -447,7 +447,7 @@ class Coordinator:
 
     async def _unlock_unused(self, id_: TransactionId, tokens: Iterable[tuple[int, int]]) -> None:
         """Release the locks of votes that came too late. Otherwise they would stay until their leader asks."""
-        unused = [each for each in tokens if self._spanning.answer(AskHome(id_, *each)) == Done("abort")]
+        unused = [each for each in tokens if self._cross_shard.answer(AskHome(id_, *each)) == Done("abort")]
         for gid, some in self._by_group(unused).items():
             await self._sender.send(gid, FinishPart(id_, some, "abort"))
 
@@ -458,7 +458,7 @@ class Coordinator:
     async def _finish(self, id_: TransactionId, row: Decided) -> None:
         """Have the locks of a decided transaction finished, then delete its row."""
         left: Sequence[tuple[int, int]] = row.tokens
-        while left and self._spanning.row_of(id_) == row:
+        while left and self._cross_shard.row_of(id_) == row:
             groups = self._by_group(left)
             sent = [(some, self._sender.send(gid, FinishPart(id_, some, row.branch))) for gid, some in groups.items()]
             left = [token for some, outcome in sent if type(await outcome) is not Done for token in some]
@@ -475,13 +475,13 @@ class Coordinator:
         return groups
 
     def _is_open(self, id_: TransactionId) -> bool:
-        return type(self._spanning.row_of(id_)) is Begun
+        return type(self._cross_shard.row_of(id_)) is Begun
 
     # ── the part of the coordinating group ─────────────────────────────────────────────────────────
 
     async def _can_reserve(self, voting: Voting, shards: tuple[int, ...]) -> bool:
         """Return whether a part of this group can be executed in the decision. A former leader may have locked it."""
-        if not voting.concludes or voting.reserved or self._spanning.has_lock(voting.id, shards):
+        if not voting.concludes or voting.reserved or self._cross_shard.has_lock(voting.id, shards):
             return False
         if not all(map(self._machine.serves, shards)) or not self._machine.held.isdisjoint(shards):
             return False

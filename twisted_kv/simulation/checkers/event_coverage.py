@@ -292,9 +292,9 @@ class _GroupCoverage:
                 self._coverage.reach("lock taken after the decision")
 
     def _on_arrival(self, shard: int, machine: Any) -> None:
-        if any(lock.shard == shard for lock in machine.spanning.locks()):
+        if any(lock.shard == shard for lock in machine.cross_shard.locks()):
             self._coverage.reach("lock moved with its shard")
-        if any(coordinator == shard for (coordinator, _, _), _ in machine.spanning.coordinated()):
+        if any(coordinator == shard for (coordinator, _, _), _ in machine.cross_shard.coordinated()):
             self._coverage.reach("transaction moved with its home")
 
     def _on_user_write(self, command: bytes, outcomes: Any) -> None:

@@ -103,10 +103,10 @@ def conclude(
         is_full = any(is_refused_as_full(getattr(vote, branch).refusal) for vote in step.votes)
         if is_full or execute_together(steps, keys_of, value_bytes_max, caller, full=machine.full) == FULL:
             expected, branch = FULL, "abort"
-    row = machine.spanning.row_of(step.id)
+    row = machine.cross_shard.row_of(step.id)
     if (row and (row.branch, [*row.tokens])) != ((branch, tokens) if tokens else None):
         return expected, f"its row is {row}, but the branch is {branch}"
-    [stored] = machine.spanning.read_decisions(ReadDecisions((step.id,), caller))
+    [stored] = machine.cross_shard.read_decisions(ReadDecisions((step.id,), caller))
     if isinstance(stored, Done):
         is_right = isinstance(expected, Done) and _comparable(stored.value) == _comparable(expected.value)
     elif isinstance(stored, ErrorOutcome):

@@ -55,7 +55,7 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart, TransactionId
-from twisted_kv.state_machine.group import spanning_transactions
+from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
@@ -175,7 +175,7 @@ class ReferenceModel:
                 transaction = TRANSACTIONS.decode(operation.value)
                 keys += [part.key for part in transaction.parts()]
                 run = partial(
-                    self._execute_spanning, shard, transaction, write.caller, machine, isinstance(write, Begin)
+                    self._execute_cross_shard, shard, transaction, write.caller, machine, isinstance(write, Begin)
                 )
             shards = {shard_of_key(key, len(configuration.shards)) for key in keys}
             if shards & self._forgotten:
@@ -195,13 +195,15 @@ class ReferenceModel:
             if shard not in self._forgotten:
                 self._compare_keys(shard, sorted(names), machine, name)
 
-    def _execute_spanning(
+    def _execute_cross_shard(
         self, coordinator: int, transaction: Transaction, caller: str, machine: Any, is_long: bool
     ) -> Outcome:
         keys_of = partial(self._keys_of, machine)
         shards = {shard_of_key(part.key, len(machine.configuration.shards)) for part in transaction.parts()}
         if is_long or not shards <= machine.serving:
-            limit = spanning_transactions.OPEN_MAX if machine.level >= 4 else min(spanning_transactions.OPEN_MAX, 256)
+            limit = (
+                cross_shard_transactions.OPEN_MAX if machine.level >= 4 else min(cross_shard_transactions.OPEN_MAX, 256)
+            )
             return UNDECIDED if len(self._shard(coordinator).begun) < limit else _OVERLOADED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
@@ -410,7 +412,7 @@ class ReferenceModel:
             return
         if isinstance(query, Scan):
             shards, answers = [query.shard], [answer]
-        elif isinstance(query, ReadSteps) and not query.is_spanning:
+        elif isinstance(query, ReadSteps) and not query.is_cross_shard:
             shards, answers = [shard_of_key(query.key, len(machine.configuration.shards))], [answer]
         elif isinstance(query, Read):
             query = msgspec.structs.replace(query, keys=query.keys[: max(1, len(answer))])  # large values end an answer

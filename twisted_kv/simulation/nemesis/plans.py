@@ -61,7 +61,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
         short_lived_key_clients: clients with short-lived keys in a shard that all clients use.
         users: clients are users with permissions, which administrators change.
         coordination: probability that some clients use watches, leases and locks.
-        spanning: some clients use transactions over several shards, and one takes backups.
+        cross_shard: some clients use transactions over several shards, and one takes backups.
         bystanders: a client checks that a group that is down delays no other calls. All limits have their defaults.
         replacements: an operator replaces servers by new ones.
         recoveries: groups and controllers lose a majority of their servers for good, and an operator recovers them.
@@ -101,7 +101,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
     lost_phases: tuple[str, ...] = ()
     is_short: bool = False
     self_changing: float = 0.2
-    spanning: bool = False
+    cross_shard: bool = False
     bystanders: bool = False
     seconds: tuple[float, ...] = (4.0, 8.0, 12.0)
 
@@ -303,7 +303,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 chunk_bytes=(250, 250, 1000),
                 coordination=1.0,
                 self_changing=0.0,
-                spanning=True,
+                cross_shard=True,
                 lost_phases=("",) * 4 + ("ordered", "copying", "frozen", "frozen") + ("serving",) * 4,
             ),
             consensus=MIXED,
@@ -415,7 +415,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 sessions_max=(4, 4096, 4096),
                 chunk_bytes=(250, 1000, ROWS_CHUNK_BYTES),
                 coordination=0.2,
-                spanning=True,
+                cross_shard=True,
             ),
             consensus=MIXED,
         ),
@@ -432,7 +432,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 log_bytes_max=(1 << 20,),
                 coordination=0.0,
                 self_changing=0.0,
-                spanning=True,
+                cross_shard=True,
                 bystanders=True,
             ),
             consensus=MIXED,
@@ -453,7 +453,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 shard_moves=0.9,
                 chunk_bytes=(250, 1000, ROWS_CHUNK_BYTES),
                 coordination=0.5,
-                spanning=True,
+                cross_shard=True,
             ),
             consensus=MIXED,
         ),
@@ -503,7 +503,7 @@ PLANS: Final[Mapping[str, Plan]] = {
             "lost-locks",
             {"crash_leader": 1.0, "crash": 1.0, "isolate_leader": 1.0, "minority": 1.0, "slow_link": 1.0},
             churn_seconds=(0.5, 3.0),
-            shape=ShapeHints(groups=(2, 3), members=(3,), recoveries=True, old_directories=True, spanning=True),
+            shape=ShapeHints(groups=(2, 3), members=(3,), recoveries=True, old_directories=True, cross_shard=True),
             consensus=MIXED,
         ),
         Plan(

@@ -27,6 +27,16 @@ from twisted_kv.simulation.workloads.coordination import (
     ProtectedResource,
     WatchingClient,
 )
+from twisted_kv.simulation.workloads.cross_shard import (
+    ACCOUNTS,
+    LISTS,
+    BackupClient,
+    BuyerClient,
+    ListClient,
+    RandomStepsClient,
+    RangeClient,
+    TransferClient,
+)
 from twisted_kv.simulation.workloads.keys import (
     FULL_MIX,
     LAB_MIX,
@@ -43,16 +53,6 @@ from twisted_kv.simulation.workloads.keys import (
     with_reads,
 )
 from twisted_kv.simulation.workloads.queues import JobRecords, QueueClient
-from twisted_kv.simulation.workloads.spanning import (
-    ACCOUNTS,
-    LISTS,
-    BackupClient,
-    BuyerClient,
-    ListClient,
-    RandomStepsClient,
-    RangeClient,
-    TransferClient,
-)
 from twisted_kv.simulation.workloads.users import UserWorkload
 from twisted_kv.simulation.world.world import World, between, chance, one_of
 from twisted_kv.state_machine.configuration import shard_of
@@ -118,7 +118,7 @@ class RunClients:
         self.callers: Sequence[Actor] = [
             *self._make_clients(),
             *self._choose(chain(self._make_scanning_clients(), self._make_coordinating_clients())),
-            *(self._make_spanning_clients() if plan.shape.spanning else ()),
+            *(self._make_cross_shard_clients() if plan.shape.cross_shard else ()),
         ]
         self.watchers = [client for client in self.callers if isinstance(client, WatchingClient)]
         self.administrators = list(self._make_administrators())
@@ -211,7 +211,7 @@ class RunClients:
         for number in range(2):
             yield QueueClient(self._context(f"worker-{number}"), SHARED_TAG, LEASED_TAGS[1], records)
 
-    def _make_spanning_clients(self) -> Iterator[Actor]:
+    def _make_cross_shard_clients(self) -> Iterator[Actor]:
         """Yield clients with transactions over several shards."""
         for number in range(2):
             yield ListClient(self._context(f"lister-{number}", number), self.transactions)
@@ -283,7 +283,7 @@ class RunClients:
             self._replace_clerk_later(clerks)
 
     def _make_administrators(self) -> Iterator[Administrator]:
-        busy_keys = [*self._keys.names, *((*LISTS, *ACCOUNTS) if self._plan.shape.spanning else ())]
+        busy_keys = [*self._keys.names, *((*LISTS, *ACCOUNTS) if self._plan.shape.cross_shard else ())]
         busy_shards = sorted({shard_of(key, SHARDS) for key in busy_keys}) if self._shape.shard_moves else []
         for number in range(self._shape.administrators):
             name = f"churn-{number}"

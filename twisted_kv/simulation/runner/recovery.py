@@ -43,10 +43,10 @@ from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.workloads.administrators import CheckedControllerClerk
 from twisted_kv.simulation.workloads.coordination import WatchingClient
+from twisted_kv.simulation.workloads.cross_shard import PREFIX as CROSS_SHARD_PREFIX
 from twisted_kv.simulation.workloads.fenced_writes import PREFIX as FENCED_PREFIX
 from twisted_kv.simulation.workloads.keys import BULK_PREFIX
 from twisted_kv.simulation.workloads.queues import PREFIX as QUEUE_PREFIX
-from twisted_kv.simulation.workloads.spanning import PREFIX as SPANNING_PREFIX
 from twisted_kv.simulation.world.world import World, one_of, shuffled
 from twisted_kv.transport.protocol import PEER_STEP
 
@@ -307,7 +307,8 @@ class RecoveryPhase:
                 chunk = await self._auditor.scan(shard, after, bytes_max, timeout=RECOVERY_SECONDS)
                 order = [*([] if after is None else [after]), *chunk.keys]
                 if order != sorted(set(order)) or any(
-                    key not in calls and not key.startswith((SPANNING_PREFIX, BULK_PREFIX, QUEUE_PREFIX, FENCED_PREFIX))
+                    key not in calls
+                    and not key.startswith((CROSS_SHARD_PREFIX, BULK_PREFIX, QUEUE_PREFIX, FENCED_PREFIX))
                     for key in chunk.keys
                 ):
                     self._add_violation(

@@ -17,7 +17,7 @@ from twisted_kv.client.calls.transactions import Enqueue, Increment
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
-from twisted_kv.simulation.workloads.spanning import ACCOUNTS, PREFIX
+from twisted_kv.simulation.workloads.cross_shard import ACCOUNTS, PREFIX
 from twisted_kv.simulation.world.world import between, one_of, shuffled
 from twisted_kv.state_machine.key_shards import shard_of
 
@@ -127,8 +127,8 @@ class Bystander(ClerkOwner):
     def _is_locked_by(self, key: str, coordinator: int) -> bool:
         leader = self._leaders[self._gid_of(key)]
         assert leader is not None
-        spanning, shards = self._cluster.machine(leader).spanning, self._cluster.newest_configuration().shards
+        cross_shard, shards = self._cluster.machine(leader).cross_shard, self._cluster.newest_configuration().shards
         return any(
-            shards[lock.id[0]] == coordinator and key in spanning.access_of(lock).used.names
-            for lock in spanning.locks()
+            shards[lock.id[0]] == coordinator and key in cross_shard.access_of(lock).used.names
+            for lock in cross_shard.locks()
         )

@@ -24,8 +24,8 @@ from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import GroupFull, KVError
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.workloads.actor import Actor, ClientContext
+from twisted_kv.simulation.workloads.cross_shard import taking_backup
 from twisted_kv.simulation.workloads.neighbours import LARGE_PREFIX, SCALE, WORK_SECONDS_MAX
-from twisted_kv.simulation.workloads.spanning import taking_backup
 from twisted_kv.state_machine.key_shards import shard_of
 
 LONG_KEYS: Final = 3000 // SCALE

@@ -31,7 +31,7 @@ WAIT_SECONDS: Final = (0.0, 1.5)
 WORK_SECONDS: Final = (0.0, 0.4)
 OLDER_SHARE: Final = 0.25
 """Share of Clerks that use transactions, as older versions do."""
-SPANNING_SHARE: Final = 0.3
+CROSS_SHARD_SHARE: Final = 0.3
 FENCED_SHARE: Final = 0.5
 """Share of jobs that are finished in a transaction."""
 ATTEMPTS_MAX: Final = (None, None, 2)
@@ -96,7 +96,7 @@ class QueueClient(ClerkOwner):
     async def _add_and_do(self, clerk: Clerk) -> None:
         if chance(self._random, 0.5):
             self._count += 1
-            others = [Put(self._other_key, "")] if chance(self._random, SPANNING_SHARE) else []
+            others = [Put(self._other_key, "")] if chance(self._random, CROSS_SHARD_SHARE) else []
             value, delay = f"{self._name}/{self._count}", one_of(self._random, (0.0, 0.0, 0.3))
             await clerk.transact(then=[*others, Enqueue(self._queue, value, delay)])
         ttl, attempts_max = one_of(self._random, TTL_SECONDS), one_of(self._random, ATTEMPTS_MAX)
@@ -112,7 +112,7 @@ class QueueClient(ClerkOwner):
         await self._end(clerk, job)
 
     async def _end(self, clerk: Clerk, job: Job) -> None:
-        if chance(self._random, SPANNING_SHARE):
+        if chance(self._random, CROSS_SHARD_SHARE):
             locking = clerk.transact(then=[Put(self._other_key, ""), Get(job.key_of("value"))])
             locking.addErrback(lambda failure: failure.trap(KVError))
         if chance(self._random, 0.4):

@@ -40,11 +40,11 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.group.range_reads import read_at, read_range
 from twisted_kv.state_machine.group.range_sizes import read_sizes
-from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
@@ -59,7 +59,7 @@ from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import (
-    TRANSACT_SPANNING,
+    TRANSACT_CROSS_SHARD,
     TRANSACTION_VERBS,
     TRANSACTIONS,
     keys_read,
@@ -92,7 +92,7 @@ class ClientRequests:
     Attributes:
         writes, reads: operations applied and answered since this object was created; not part of the state.
         transactions, lease_changes: so many of the writes.
-        spanning: executes the transactions with keys of several shards.
+        cross_shard: executes the transactions with keys of several shards.
     """
 
     def __init__(
@@ -107,13 +107,13 @@ class ClientRequests:
         self.group_state = group_state
         self._on_event = on_event
         self.writes = self.reads = self.transactions = self.lease_changes = 0
-        self.spanning = SpanningTransactions(shard_table, group_state, self._wrong_group)
+        self.cross_shard = CrossShardTransactions(shard_table, group_state, self._wrong_group)
 
     @property
     def operations(self) -> dict[str, int]:
         """The counts, by name."""
         counts = {name: getattr(self, name) for name in ("writes", "reads", "transactions", "lease_changes")}
-        return counts | {"two_phase_commits": self.spanning.begun, "aborts": self.spanning.aborted}
+        return counts | {"two_phase_commits": self.cross_shard.begun, "aborts": self.cross_shard.aborted}
 
     def write(self, command: Write) -> Work[tuple[Outcome, ...]]:
         """Execute the operations in order; those on shards of other groups are neither executed nor recorded."""
@@ -147,8 +147,8 @@ class ClientRequests:
             refused: ErrorOutcome | None = None
             if caller:
                 refused = yield from self._check_rights(operation, caller)
-            if operation.verb == TRANSACT_SPANNING:
-                outcome = yield from self.spanning.execute(operation, shard, refused, caller, type(command) is Begin)
+            if operation.verb == TRANSACT_CROSS_SHARD:
+                outcome = yield from self.cross_shard.execute(operation, shard, refused, caller, type(command) is Begin)
             else:
                 outcome = yield from copy.contents.execute(operation, value_bytes_max, refused, caller, full, level)
             denied += outcome is refused
@@ -271,8 +271,8 @@ class ClientRequests:
         if not all(users.may_read(caller, key) for key in keys_told(transaction)):
             self._on_event(AccessDenied(caller, "read", 1))
             return ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key"))
-        if query.is_spanning:
-            return (yield from self.spanning.read(transaction, caller))
+        if query.is_cross_shard:
+            return (yield from self.cross_shard.read(transaction, caller))
         locks = copy.contents.keys.locks
         if locks.rows and locks.blocks_read(footprint_of(transaction.parts())):
             return LOCKED

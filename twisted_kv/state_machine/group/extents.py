@@ -82,7 +82,7 @@ def count_many_steps(transaction: object) -> int:
 
 
 def extent_of(transaction: Transaction, key: str | None = None) -> Extent:
-    """Return the extent of a valid transaction. ``key``: any key of its shard; None: it is spanning."""
+    """Return the extent of a valid transaction. ``key``: any key of its shard; None: it is cross-shard."""
     parts = [*transaction.parts()]
     return Extent(len(parts), [_range_of(part, key or part.key, part.end) for part in parts if part.end is not None])
 

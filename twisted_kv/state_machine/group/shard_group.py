@@ -87,7 +87,7 @@ class GroupMachine:
 
     Attributes:
         content_hashes: hashes of all keys, to compare replicas.
-        spanning: the transactions with keys of several shards, and their locks.
+        cross_shard: the transactions with keys of several shards, and their locks.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class GroupMachine:
         self._client_requests = ClientRequests(gid, self.shard_table, self.group_state, on_event)
         self._moves = ShardMoves(gid, self.shard_table, self.group_state, on_event)
         self.content_hashes = ContentHashes(self.shard_table)
-        self.spanning = self._client_requests.spanning
+        self.cross_shard = self._client_requests.cross_shard
         # Type of a command or a query → its handler: those that work in slices, and those that are always short.
         self._long_handlers: Mapping[type, Callable[[Any], Work[Any]]] = {
             Write: self._client_requests.write,
@@ -108,7 +108,7 @@ class GroupMachine:
             Install: self._moves.install,
             AdvanceClock: self._advance_clock,
             KeepHistory: self._keep_history,
-            CommitSteps: self.spanning.take_steps,
+            CommitSteps: self.cross_shard.take_steps,
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,
             ReadAt: self._client_requests.read_at,
@@ -206,7 +206,7 @@ class GroupMachine:
         self.group_state.clear()
         self.shard_table.clear()
         self.content_hashes.clear_requests()
-        self.spanning.is_deciding = False
+        self.cross_shard.is_deciding = False
         self._moves.forget_tasks()
 
     def free_memory(self) -> bool:

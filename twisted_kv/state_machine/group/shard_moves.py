@@ -59,7 +59,7 @@ from twisted_kv.state_machine.slices import KEY_WORK, Work, finish
 
 APPLIED: Final = Done(True)
 IGNORED: Final = Done(False)
-_SPANNING_SPACES: Final = (LOCK_SPACE, COORDINATOR_SPACE)
+_CROSS_SHARD_SPACES: Final = (LOCK_SPACE, COORDINATOR_SPACE)
 
 
 class ShardMoves:
@@ -327,9 +327,9 @@ class ShardMoves:
         batches, cursor, caught_up = copy.export.chunk(query.cursor, bytes_max)
         if lacks_transaction_rules(query.level, self.group_state.levels.level):
             # The destination waits while there are such rows. So it has none that it would have to delete.
-            if any(any(batch.values.values()) for batch in batches if batch.space in _SPANNING_SPACES):
+            if any(any(batch.values.values()) for batch in batches if batch.space in _CROSS_SHARD_SPACES):
                 return PullAnswer("wait", last=True)
-            batches = tuple([batch for batch in batches if batch.space not in _SPANNING_SPACES])
+            batches = tuple([batch for batch in batches if batch.space not in _CROSS_SHARD_SPACES])
         runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
         answer = PullAnswer(
             "rows" if frozen else "ahead", runs, cursor, caught_up, frozen and caught_up, copy.contents.bytes

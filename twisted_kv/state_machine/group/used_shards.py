@@ -24,7 +24,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps, Conclude, Decide, FinishPart, LockPart
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullRows
-from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS
+from twisted_kv.state_machine.transactions import TRANSACT_CROSS_SHARD, TRANSACTIONS
 
 
 def used_shards(value: Any, count: int) -> Collection[int]:
@@ -41,7 +41,7 @@ def used_shards(value: Any, count: int) -> Collection[int]:
         case Read():
             return shards_of(value.keys, count)
         case ReadSteps():
-            return shards_of([value.key, *(_named_keys(value.transaction) if value.is_spanning else ())], count)
+            return shards_of([value.key, *(_named_keys(value.transaction) if value.is_cross_shard else ())], count)
         case ReadAt():
             return shards_of([value.start], count)
         case ReadRange():
@@ -63,7 +63,7 @@ def used_shards(value: Any, count: int) -> Collection[int]:
 
 def keys_of(operation: Operation) -> list[str]:
     """Return a key of each shard that a valid operation uses."""
-    return [operation.key, *(_named_keys(operation.value) if operation.verb == TRANSACT_SPANNING else ())]
+    return [operation.key, *(_named_keys(operation.value) if operation.verb == TRANSACT_CROSS_SHARD else ())]
 
 
 def _named_keys(transaction: Any) -> list[str]:

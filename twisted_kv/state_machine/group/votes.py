@@ -9,7 +9,7 @@ import msgspec
 
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commit_commands import BranchResults, Decide, Tokens, TransactionId, Vote
-from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome, spanning_too_large
+from twisted_kv.state_machine.keys.transaction_execution import cross_shard_outcome, cross_shard_too_large
 from twisted_kv.state_machine.outcomes import ErrorOutcome
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 from twisted_kv.state_machine.transactions import Step, Transaction
@@ -53,7 +53,7 @@ def decision(
     holds = all(vote.holds for vote in votes.values())
     branches = {shard: vote.then if holds else vote.otherwise for shard, vote in votes.items()}
     joined = yield from join_results(transaction.then if holds else transaction.otherwise, shards, branches)
-    outcome = joined.refusal or spanning_outcome(holds, joined.results, level)
+    outcome = joined.refusal or cross_shard_outcome(holds, joined.results, level)
     if isinstance(outcome, ErrorOutcome):
         return Decide(id_, tokens, "abort", refusal=outcome)
     return Decide(id_, tokens, "then" if holds else "otherwise", outcome.value)
@@ -63,7 +63,7 @@ class ShardVotes:
     """The votes of the single shards of one part. Together they keep no more results than one answer can carry."""
 
     def __init__(self, level: int) -> None:
-        self._too_large = BranchResults((), spanning_too_large(level))
+        self._too_large = BranchResults((), cross_shard_too_large(level))
         self._votes: dict[int, Vote] = {}
         self._then_bytes = self._otherwise_bytes = 0
 

@@ -45,14 +45,14 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     count_parts,
+    cross_shard_bytes_max,
     is_in_any_shard,
-    spanning_bytes_max,
     steps_max,
 )
 
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
 _ONLY_READS: Final = ErrorOutcome("BadRequest", "this call can only read")
-_SPANNING: Final = "a transaction with keys of several shards"
+_CROSS_SHARD: Final = "a transaction with keys of several shards"
 _TOO_NEW: Final = ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
 _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
@@ -91,7 +91,7 @@ def check_steps(
     """Return a decoded transaction, or why it must not be executed.
 
     Args:
-        key: any key of the shard to which it was sent; None: it is spanning.
+        key: any key of the shard to which it was sent; None: it is cross-shard.
         shards: the number of shards of the cluster; 0: unknown.
         level: the feature level of the group, whose members must be able to execute it.
     """
@@ -112,11 +112,11 @@ def check_steps(
             parts, partial(_check_some, key, value_bytes_max, shards, only_reads, level)
         )
     if refused is None and key is None:
-        refused = yield from check_spanning_limits(transaction, len(encoded), shards, level)
+        refused = yield from check_cross_shard_limits(transaction, len(encoded), shards, level)
     return refused or transaction
 
 
-def check_spanning_limits(
+def check_cross_shard_limits(
     transaction: Transaction, size: int, shards: int, level: int = FEATURE_LEVEL
 ) -> Work[ErrorOutcome | None]:
     """Return which limit for keys of several shards a transaction of this encoded size exceeds, or None.
@@ -126,13 +126,13 @@ def check_spanning_limits(
     parts = transaction.when + transaction.then + transaction.otherwise
     if not parts:
         return ErrorOutcome("BadRequest", "a transaction needs at least one condition or step")
-    if size > (limit := spanning_bytes_max(FEATURE_LEVEL)):
-        return ErrorOutcome("ValueTooLarge", f"{_SPANNING} has at most {limit} bytes; this one has {size}")
-    if size > spanning_bytes_max(level):
+    if size > (limit := cross_shard_bytes_max(FEATURE_LEVEL)):
+        return ErrorOutcome("ValueTooLarge", f"{_CROSS_SHARD} has at most {limit} bytes; this one has {size}")
+    if size > cross_shard_bytes_max(level):
         return _TOO_NEW
     for part in parts:
         if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
-            return ErrorOutcome("BadRequest", f"{_SPANNING} cannot contain another transaction, or read a lease")
+            return ErrorOutcome("BadRequest", f"{_CROSS_SHARD} cannot contain another transaction, or read a lease")
         if part.end is not None:
             if refused := _check_range(part, shards):
                 return refused
@@ -152,7 +152,9 @@ def _check_order(steps: tuple[Step, ...]) -> Work[ErrorOutcome | None]:
         footprint = footprint_of((step,))
         if (step.verb == READ_STEP or step.tells_old) and written.overlaps(footprint._replace(names=(step.key,))):
             advice = "read it before the write, or give all keys the same tag"
-            return ErrorOutcome("BadRequest", f"{_SPANNING} cannot read {quote(step.key)} after writing it: {advice}")
+            return ErrorOutcome(
+                "BadRequest", f"{_CROSS_SHARD} cannot read {quote(step.key)} after writing it: {advice}"
+            )
         if step.verb != READ_STEP:
             written.add(footprint)
             ranges += step.end is not None

@@ -34,7 +34,7 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     TransactionResult,
-    spanning_bytes_max,
+    cross_shard_bytes_max,
 )
 
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
@@ -117,7 +117,7 @@ def execute_transaction(
     return Effect(execution.changed, execution.ends, Done(encoded))
 
 
-def execute_spanning(
+def execute_cross_shard(
     transaction: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
 ) -> Work[Effect]:
     """Return the effect of a transaction in several shards. ``tables``: the table of each of its keys."""
@@ -125,7 +125,7 @@ def execute_spanning(
     holds = yield from execution.hold_in(tables, transaction.when)
     steps = transaction.then if holds else transaction.otherwise
     results, refusal = yield from execution.execute_in(tables, steps)
-    outcome = refusal or spanning_outcome(holds, results, level)
+    outcome = refusal or cross_shard_outcome(holds, results, level)
     return Effect(execution.changed, execution.ends, outcome) if type(outcome) is Done else Effect({}, {}, outcome)
 
 
@@ -142,8 +142,8 @@ def try_part(
     for steps in (part.then if holds else (), part.otherwise):
         results, refusal = yield from _Execution(keys, value_bytes_max, caller, level).execute_in(tables, steps)
         size = len(_pack(results)) if results else 0
-        if size > min(bytes_left, spanning_bytes_max(level)):
-            results, refusal, size = [], spanning_too_large(level), 0
+        if size > min(bytes_left, cross_shard_bytes_max(level)):
+            results, refusal, size = [], cross_shard_too_large(level), 0
         bytes_left -= size
         branches.append(BranchResults(tuple(results), refusal))
     return holds, branches
@@ -161,15 +161,15 @@ def execute_last_part(
     return holds, BranchResults(tuple(results), refusal), Effect(execution.changed, execution.ends, Done())
 
 
-def spanning_outcome(succeeded: bool, results: Sequence[Any], level: int) -> Done | ErrorOutcome:
-    """Return the outcome of a spanning transaction whose steps have these results."""
+def cross_shard_outcome(succeeded: bool, results: Sequence[Any], level: int) -> Done | ErrorOutcome:
+    """Return the outcome of a cross-shard transaction whose steps have these results."""
     encoded = TRANSACTION_RESULTS.encode(TransactionResult(succeeded, tuple(results), 0))
-    return Done(encoded) if len(encoded) <= spanning_bytes_max(level) else spanning_too_large(level)
+    return Done(encoded) if len(encoded) <= cross_shard_bytes_max(level) else cross_shard_too_large(level)
 
 
-def spanning_too_large(level: int) -> ErrorOutcome:
+def cross_shard_too_large(level: int) -> ErrorOutcome:
     """Return the refusal of results that are too large."""
-    text = f"the results have more than {spanning_bytes_max(level)} bytes, the limit for keys of several shards"
+    text = f"the results have more than {cross_shard_bytes_max(level)} bytes, the limit for keys of several shards"
     return ErrorOutcome("ValueTooLarge", text)
 
 
@@ -237,7 +237,7 @@ class _Execution:
                 results.append(result)
         except _StepRefused as refused:
             is_too_large = refused.refusal == _results_too_large().refusal
-            return results, spanning_too_large(self._level) if is_too_large else refused.refusal
+            return results, cross_shard_too_large(self._level) if is_too_large else refused.refusal
         return results, None
 
     def _execute_step(self, step: Step) -> Work[Any]:

@@ -48,7 +48,7 @@ from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import End
-from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_last_part, execute_spanning, try_part
+from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_cross_shard, execute_last_part, try_part
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.sessions import request_digest
@@ -71,7 +71,7 @@ _DONE: Final = Done()
 _TOO_LARGE_OPEN: Final = ErrorOutcome("Overloaded", "too many large transactions of this group wait for other groups")
 
 
-class SpanningTransactions:
+class CrossShardTransactions:
     """Handlers for the commands and queries of transactions over several shards.
 
     Args:
@@ -131,7 +131,7 @@ class SpanningTransactions:
             return self._begin(coordinator, id_, Begun(operation.value, caller, digest))
         if (yield from _is_blocked(transaction, tables, self._level)):
             return LOCKED
-        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller, self._level)
+        effect = yield from execute_cross_shard(transaction, tables, self._value_bytes_max, caller, self._level)
         if refusal := self._refuse_growth(transaction, effect, tables):
             effect = Effect({}, {}, refusal)
         if type(effect.outcome) is Done and not coordinator.sessions.has_room_for(id_[1], len(effect.outcome.value)):
@@ -162,7 +162,7 @@ class SpanningTransactions:
             return tables
         if (yield from _is_blocked(transaction, tables, SHARING_LEVEL)):  # reads have never waited for readers
             return LOCKED
-        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller, self._level)
+        effect = yield from execute_cross_shard(transaction, tables, self._value_bytes_max, caller, self._level)
         return effect.outcome
 
     def read_decisions(self, query: ReadDecisions) -> tuple[Outcome, ...]:
@@ -238,7 +238,7 @@ class SpanningTransactions:
         if self.group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
             for place, steps in enumerate((part.then, part.otherwise)):
                 branch = Transaction((), steps)
-                effect = yield from execute_spanning(branch, tables, self._value_bytes_max, step.caller, self._level)
+                effect = yield from execute_cross_shard(branch, tables, self._value_bytes_max, step.caller, self._level)
                 if refusal := self._refuse_growth(branch, effect, tables):
                     results[place] = BranchResults((), refusal)
         return Done(VOTES.encode(Vote(tuple(tokens), holds, *results)))
@@ -413,7 +413,7 @@ class SpanningTransactions:
         return self.group_state.levels.level
 
     def shards_of(self, transaction: Transaction) -> Work[dict[str, int]]:
-        """Return the shard of each key of a spanning transaction."""
+        """Return the shard of each key of a cross-shard transaction."""
         parts = transaction.when + transaction.then + transaction.otherwise
         shards: dict[str, int] = {}
         for first in range(0, len(parts), _HASHED_AT_ONCE):

@@ -1,4 +1,4 @@
-"""The rows of two-phase commit follow the states in group/spanning_transactions.py, also while their shards move.
+"""The rows of two-phase commit follow the states in group/cross_shard_transactions.py, also while their shards move.
 
 The coordinator shard is shard 0 in group 1, with the key ANN. BOB is in shard 1 in group 2.
 """
@@ -46,7 +46,7 @@ from twisted_kv.state_machine.commit_commands import (
     LockPart,
     Vote,
 )
-from twisted_kv.state_machine.group import spanning_transactions
+from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.move_commands import PullRows
@@ -120,7 +120,7 @@ def test_one_group_executes_a_transaction_as_one_entry(store):
 def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
     store.begin()
     store.at_coordinator(LockPart(ID, TRANSACTIONS.encode(TO_BOTH.split({ANN: 0})[0]), ""))
-    [own] = store.coordinator.machine.spanning.locks()
+    [own] = store.coordinator.machine.cross_shard.locks()
     store.at_coordinator(Decide(ID, ((own.shard, own.token), (1, 7)), "then", b"result"))
     assert store.coordinator.get(ANN) == Done("v+") and store.row == Decided(((1, 7),), "then")
 
@@ -138,7 +138,7 @@ def test_a_conclusion_executes_the_branch_of_all_parts_once(store, version, vote
     store.begin(Transaction((Condition(ANN, "version", "=", version),), TO_BOTH.then, (Step("a", ANN, "-"),)))
     assert [store.at_coordinator(conclusion(**vote)) for _ in range(2)] == [Done(True), Done(False)]
     assert store.coordinator.get(ANN) == Done(value) and store.row == Decided(((1, 7),), branch)
-    assert not store.coordinator.machine.spanning.has_locks
+    assert not store.coordinator.machine.cross_shard.has_locks
 
 
 def test_a_conclusion_waits_for_a_lock(store):
@@ -151,11 +151,11 @@ def test_a_conclusion_waits_for_a_lock(store):
 def test_a_backup_notices_a_conclusion(store):
     store.begin()
     store.at_coordinator(conclusion())
-    assert store.coordinator.machine.spanning.locked == 1
+    assert store.coordinator.machine.cross_shard.locked == 1
 
 
 def test_a_leader_votes_only_while_it_has_the_lock(store):
-    vote = partial(store.other.machine.spanning.vote, LockPart(ID, TRANSACTIONS.encode(TO_BOB), ""), TO_BOB, [1])
+    vote = partial(store.other.machine.cross_shard.vote, LockPart(ID, TRANSACTIONS.encode(TO_BOB), ""), TO_BOB, [1])
     assert finish(vote()) is None
     store.lock()
     assert VOTES.decode(finish(vote()).value).tokens == store.tokens
@@ -226,7 +226,7 @@ def test_the_home_names_only_the_locks_of_its_decision(store):
 
 
 def test_overloaded_is_never_the_answer_for_an_open_transaction(store, monkeypatch):
-    monkeypatch.setattr(spanning_transactions, "OPEN_MAX", 1)
+    monkeypatch.setattr(cross_shard_transactions, "OPEN_MAX", 1)
     store.begin()
     assert store.begin(TO_BOTH, 3).error == "Overloaded"
     assert store.begin() == UNDECIDED
@@ -240,7 +240,7 @@ def test_reads_wait_for_a_lock_that_may_write(store):
     steps = TRANSACTIONS.encode(Transaction((), (Step("g", BOB),)))
     assert store.other.get(BOB) == LOCKED
     assert store.other.machine.query(ReadSteps(BOB, steps)) == LOCKED
-    assert store.other.machine.query(ReadSteps(BOB, steps, is_spanning=True)) == LOCKED
+    assert store.other.machine.query(ReadSteps(BOB, steps, is_cross_shard=True)) == LOCKED
     assert store.other.machine.query(Scan(1, None, 1000)) == LOCKED
     assert store.other.get(key_in(1, 2, 1)) == Done(None)
 
@@ -319,7 +319,7 @@ def test_the_home_checks_the_rights_for_all_keys(store):
     store.coordinator.apply(AdoptUsers(CLUSTER, Users(1, (User("ann", reads=(ANN,), writes=(ANN,)),))))
     session = store.coordinator.apply(Open((0,), b"a" * 16, caller="user:ann"))[0].value
     [outcome] = store.coordinator.apply(Write((operation(session=session),), "user:ann"))
-    assert outcome.error == "NotAuthorized" and not store.coordinator.machine.spanning.coordinated()
+    assert outcome.error == "NotAuthorized" and not store.coordinator.machine.cross_shard.coordinated()
 
 
 # ── moves and restarts ─────────────────────────────────────────────────────────────────────────────

@@ -49,7 +49,7 @@ BACKUP_PAUSE_SECONDS: Final = (0.2, 2.5)
 BACKUP_SECONDS: Final = 1.0
 
 
-class SpanningClient(ClerkOwner):
+class CrossShardClient(ClerkOwner):
     """Makes one transaction after the other, and ignores errors."""
 
     def __init__(self, context: ClientContext, history: TransactionHistory) -> None:
@@ -69,7 +69,7 @@ class SpanningClient(ClerkOwner):
         return shuffled(self._random, keys)[: one_of(self._random, range(least, most + 1))]
 
 
-class ListClient(SpanningClient):
+class ListClient(CrossShardClient):
     """Reads some lists and appends to some: by transactions, atomic reads, and calls on one key."""
 
     _count = 0
@@ -102,7 +102,7 @@ class ListClient(SpanningClient):
         return {key: value async for key, value in self._clerk.items(keys[0], timeout=self._timeout)}
 
 
-class TransferClient(SpanningClient):
+class TransferClient(CrossShardClient):
     """Transfers amounts between accounts, and reads all balances."""
 
     async def _transact(self) -> None:
@@ -122,7 +122,7 @@ class TransferClient(SpanningClient):
                     recorded.read_balances(map(int, balances.values()))
 
 
-class BuyerClient(SpanningClient):
+class BuyerClient(CrossShardClient):
     """Sends bursts of transactions that each write a key of their own, and all write the same one or two hot keys."""
 
     _count = 0
@@ -155,7 +155,7 @@ async def _read_one_by_one(tx: Tx) -> dict[str, str]:
     return {key: await tx.get(key, "0") for key in ACCOUNTS}
 
 
-class RangeClient(SpanningClient):
+class RangeClient(CrossShardClient):
     """Scans and counts ranges in the functions of transactions, while it adds and replaces their keys."""
 
     _count = 0
@@ -200,7 +200,7 @@ async def _replace_coin(name: str, tx: Tx) -> list[int]:
     return [int(value) for half in halves async for _, value in half]
 
 
-class RandomStepsClient(SpanningClient):
+class RandomStepsClient(CrossShardClient):
     """Uses conditions, ranges, refused steps, keys that expire, and leases. Its conditions also lock shared keys."""
 
     def __init__(self, context: ClientContext, history: TransactionHistory, shared: SharedKeys) -> None:
@@ -236,7 +236,7 @@ class RandomStepsClient(SpanningClient):
         )
 
 
-class BackupClient(SpanningClient):
+class BackupClient(CrossShardClient):
     """Takes backups, and records the balances in each.
 
     Args:
