@@ -386,12 +386,12 @@ def delete_keys_early(monkeypatch):
 
 
 def overlook_earlier_holders(monkeypatch):
-    read = locks.read_place
+    read = locks.read_position
 
     async def read_without_others(*arguments):
         return (await read(*arguments))._replace(before=[])
 
-    monkeypatch.setattr(locks, "read_place", read_without_others)
+    monkeypatch.setattr(locks, "read_position", read_without_others)
     return run(monkeypatch, "calm", coordination=True)
 
 

@@ -267,7 +267,7 @@ def endpoints_after(
     >>> endpoints_after(["proxy1", "proxy2"], {"proxy1": 1}, after, (4, "inner4"), 2).endpoints
     ('proxy1', 'inner4')
     """
-    inner = {each.endpoint: each.node for each in (*members.places, *members.spares)}
+    inner = {each.endpoint: each.node for each in (*members.slots, *members.spares)}
     found = {endpoint: nodes.get(endpoint, inner.get(endpoint, 0)) for endpoint in listed}
     is_listed = added is not None and (added[1] in listed if added[0] == removed else added[0] in found.values())
     kept = [each for each in listed if not removed or found[each] != removed or (removed, each) == added]

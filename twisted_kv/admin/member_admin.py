@@ -105,7 +105,7 @@ class MemberAdmin:
         is_spare = members.find(node) in members.spares
         members = await self.add_learner(new_node, endpoint, is_spare)
         await self._wait_for("check", new_node)
-        if members.find(new_node) in members.spares and members.find(node) not in members.places:
+        if members.find(new_node) in members.spares and members.find(node) not in members.slots:
             await self._prepare_vote(new_node, endpoint)
             return await self.remove(node)
         # A spare votes first, so that a repeated command finds that it is meant to.

@@ -50,7 +50,7 @@ def server_warnings(
     # The status has the endpoints at which the servers are now, and the record those at which they were added.
     known = {each.node: each.endpoint for host in cluster.hosts for each in host.servers if each.group == name}
     known |= dict([change.added]) if change.added else {}
-    endpoints = [known.get(place.node, place.endpoint) for place in after.places]
+    endpoints = [known.get(place.node, place.endpoint) for place in after.slots]
     return host_warnings(cluster, {name: GroupHosts.at(endpoints, after.replicas == PAIR)})
 
 
@@ -61,7 +61,7 @@ def _members_after(members: Members, change: ServerChange, is_spare: bool) -> Me
             if change.removed:
                 members.check_replacement(change.removed, node)
             present, replaced = members.find(node), members.find(change.removed)
-            takes_place = replaced in members.places
+            takes_place = replaced in members.slots
             if present is None:
                 is_spare = is_spare or replaced in members.spares
                 if replaced is not None and replaced.endpoint == endpoint:
@@ -84,7 +84,7 @@ def _tolerance(members: Members, failed: Collection[int]) -> dict[str, Any]:
     now = survived_at_once(len(voters), sum(node not in failed for node in voters), is_pair)
     found = {"voters": voters, "survives": survived_at_once(len(voters), len(voters), is_pair), "survives_now": now}
     if spares := [spare.node for spare in members.spares]:
-        later = survived_with_spares(now, len(members.places), sum(node not in failed for node in spares), is_pair)
+        later = survived_with_spares(now, len(members.slots), sum(node not in failed for node in spares), is_pair)
         found |= {"spares": spares, "survives_with_spares": later}
     return found
 

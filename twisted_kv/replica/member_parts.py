@@ -67,7 +67,7 @@ class MemberParts:
         ask_controllers: sends a request to the leading controller; None: this is a controller. Set by replica/assembly.
         election_ticks: as in the settings of the core.
         is_spare: whether a new directory is to be added as a spare.
-        replace_seconds: as leader, it gives the place of a server that is silent for so long to a spare; -1: never.
+        replace_seconds: as leader, it gives the slot of a server that is silent for so long to a spare; -1: never.
         memory: the limit of a member of a group; by default it has none.
         disk_space: the free space on the directory's disk; by default it is unlimited.
         commits: by which it judges who has caught up. Filled by membership/member_changes.

@@ -19,10 +19,10 @@ def end_of_prefix(prefix: str) -> str | None:
     >>> end_of_prefix("user/"), end_of_prefix(""), end_of_prefix("a\\U0010ffff")
     ('user0', None, 'b')
     """
-    for place in range(len(prefix), 0, -1):
-        following = ord(prefix[place - 1]) + 1
+    for index in range(len(prefix), 0, -1):
+        following = ord(prefix[index - 1]) + 1
         if following <= _CHARACTER_MAX:
-            return prefix[: place - 1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
+            return prefix[: index - 1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
     return None
 
 
@@ -73,8 +73,8 @@ def range_of(ranges: Sequence[KeyRange], key: str) -> KeyRange | None:
     >>> range_of((("a", "c"), ("e", None)), "b"), range_of((("a", "c"), ("e", None)), "c")
     (('a', 'c'), None)
     """
-    place = bisect_right(ranges, key, key=itemgetter(0)) - 1
-    if place < 0:
+    index = bisect_right(ranges, key, key=itemgetter(0)) - 1
+    if index < 0:
         return None
-    end = ranges[place][1]
-    return ranges[place] if end is None or key < end else None
+    end = ranges[index][1]
+    return ranges[index] if end is None or key < end else None

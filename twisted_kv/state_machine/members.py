@@ -42,8 +42,8 @@ class GroupMember(msgspec.Struct, frozen=True):
         node: its number; another directory can take its place, but after a removal none gets it.
         incarnation: random id of its directory.
         endpoint: at which the others reach it; Twisted client endpoint string.
-        returns: whether it gets the vote without a command, since it has the place of a voter.
-        is_spare: whether it is a learner that waits for the place of a silent voter.
+        returns: whether it gets the vote without a command, since it has the slot of a voter.
+        is_spare: whether it is a learner that waits for the slot of a silent voter.
     """
 
     node: int
@@ -140,13 +140,13 @@ class Members(msgspec.Struct, frozen=True):
         return {member.node: member.incarnation for member in self.voters}
 
     @property
-    def places(self) -> tuple[GroupMember, ...]:
+    def slots(self) -> tuple[GroupMember, ...]:
         """The voters, and the learners that get the vote without a command."""
         return (*self.voters, *(learner for learner in self.learners if learner.returns))
 
     @property
     def spares(self) -> tuple[GroupMember, ...]:
-        """The learners that wait for a place."""
+        """The learners that wait for a slot."""
         return tuple([learner for learner in self.learners if learner.is_spare])
 
     def with_endpoints(self, known: Mapping[int, str]) -> Members:
@@ -220,19 +220,19 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_learners({node: {}})
 
     def with_spare_for(self, node: int, spare: int) -> Members:
-        """Return the members after a spare has got the place of a server, which is a spare now.
+        """Return the members after a spare has got the slot of a server, which is a spare now.
 
         >>> spare = GroupMember(3, "z", "c", is_spare=True)
         >>> after = formed_members({1: "x", 2: "y"}, {}).with_learner(spare).with_spare_for(2, 3)
-        >>> [[each.node for each in some] for some in (after.voters, after.places, after.spares)]
+        >>> [[each.node for each in some] for some in (after.voters, after.slots, after.spares)]
         [[1], [1, 3], [2]]
         """
         waits, returns = {"returns": False, "is_spare": True}, {"returns": True, "is_spare": False}
         return self._with_learners({node: waits, spare: returns})
 
     def with_missing_voter(self, spare: int) -> Members | None:
-        """Return the members after a spare has got a place that nobody has or will get; None if there is none."""
-        is_missing = len(self.places) < self.replicas and {*self.learners} <= {*self.places, *self.spares}
+        """Return the members after a spare has got a slot that nobody has or will get; None if there is none."""
+        is_missing = len(self.slots) < self.replicas and {*self.learners} <= {*self.slots, *self.spares}
         return self._with_learners({spare: {"returns": True, "is_spare": False}}) if is_missing else None
 
     def with_replicas(self, replicas: int) -> Members:
@@ -248,7 +248,7 @@ class Members(msgspec.Struct, frozen=True):
         for node, fields in changes.items():
             present = self.find(node)
             assert present is not None
-            learners[node] = msgspec.structs.replace(present, **{"returns": present in self.places, **fields})
+            learners[node] = msgspec.structs.replace(present, **{"returns": present in self.slots, **fields})
         return msgspec.structs.replace(others, learners=tuple([learners[node] for node in sorted(learners)]))
 
     def check_replacement(self, old: int, new: int) -> None:

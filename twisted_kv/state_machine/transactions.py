@@ -172,21 +172,21 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
             else:
                 yield step
 
-    def split(self, places: Mapping[str, K]) -> dict[K, Transaction]:
-        """Return the conditions and steps for each place, in the order in which the places are first used.
+    def split(self, targets: Mapping[str, K]) -> dict[K, Transaction]:
+        """Return the conditions and steps for each target, in the order in which the targets are first used.
 
-        No step uses another key, so each part can be executed alone. Keys without a place are left out.
+        No step uses another key, so each part can be executed alone. Keys without a target are left out.
         """
         lists: dict[K, tuple[list[Any], list[Any], list[Any]]] = {}
         own: tuple[tuple[Condition | Step, ...], ...] = (self.when, self.then, self.otherwise)
         for number, parts in enumerate(own):
             for part in parts:
-                place = places.get(part.key)
-                if place is not None:
-                    if place not in lists:
-                        lists[place] = ([], [], [])
-                    lists[place][number].append(part)
-        return {place: Transaction(*map(tuple, some)) for place, some in lists.items()}
+                target = targets.get(part.key)
+                if target is not None:
+                    if target not in lists:
+                        lists[target] = ([], [], [])
+                    lists[target][number].append(part)
+        return {target: Transaction(*map(tuple, some)) for target, some in lists.items()}
 
 
 _EMPTY_LIST: Final = msgspec.Raw(b"\x90")

@@ -481,6 +481,6 @@ class ReadSnapshot:
         for (start, end), lacks_values, entries in self._ranges:
             if start <= query.start and query.end <= end and (query.lacks_values or not lacks_values):
                 first, last = (bisect_left(entries, bound, key=attrgetter("key")) for bound in (query.start, query.end))
-                places = range(first, last)[:: -1 if query.reverse else 1][: query.keys_max]
-                return PageAt(tuple([entries[place] for place in places]), last - first, 0, 0)
+                indexes = range(first, last)[:: -1 if query.reverse else 1][: query.keys_max]
+                return PageAt(tuple([entries[index] for index in indexes]), last - first, 0, 0)
         return None

@@ -62,43 +62,43 @@ def _list(parts: Any, name: str) -> Sequence[Any]:
     return parts
 
 
-def _condition(part: Mapping[str, Any], place: str) -> Is:
-    facts = _with_value(part, place)
-    _check_fields(facts, {"key"}, set(_FACTS), place)
+def _condition(part: Mapping[str, Any], location: str) -> Is:
+    facts = _with_value(part, location)
+    _check_fields(facts, {"key"}, set(_FACTS), location)
     return Is(**facts)
 
 
-def _step(part: Mapping[str, Any], place: str) -> AnyStep | Enqueue:
+def _step(part: Mapping[str, Any], location: str) -> AnyStep | Enqueue:
     names = [name for name in _STEPS if name in part]
     if len(names) != 1:
-        raise BadRequest(f"{place} needs one of {', '.join(_STEPS)}, with a key")
+        raise BadRequest(f"{location} needs one of {', '.join(_STEPS)}, with a key")
     if "key" in part:
-        raise BadRequest(f"{place} cannot have 'key': {names[0]} has it")
+        raise BadRequest(f"{location} cannot have 'key': {names[0]} has it")
     kind = _STEPS[names[0]]
-    fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, place)
+    fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, location)
     needed = {"key", "value"} if kind in (Put, Append, Enqueue) else {"key"}
     optional = {Increment: {"by", "ttl"}, Put: {"ttl"}, Enqueue: {"delay", "id"}}.get(kind, set())
-    _check_fields(fields, needed, optional, place)
+    _check_fields(fields, needed, optional, location)
     return kind(fields.pop("key"), **fields)
 
 
-def _with_value(part: Mapping[str, Any], place: str) -> dict[str, Any]:
+def _with_value(part: Mapping[str, Any], location: str) -> dict[str, Any]:
     """Decode ``value_base64``, the form of bytes in JSON."""
     fields = dict(part)
     if "value_base64" in fields:
         if "value" in fields:
-            raise BadRequest(f"{place} has both value and value_base64")
+            raise BadRequest(f"{location} has both value and value_base64")
         try:
             fields["value"] = base64.b64decode(fields.pop("value_base64"), validate=True)
         except (ValueError, TypeError):
-            raise BadRequest(f"{place}: value_base64 is not base64") from None
+            raise BadRequest(f"{location}: value_base64 is not base64") from None
     return fields
 
 
-def _check_fields(fields: Mapping[str, Any], needed: set[str], optional: set[str], place: str) -> None:
+def _check_fields(fields: Mapping[str, Any], needed: set[str], optional: set[str], location: str) -> None:
     if missing := needed - fields.keys():
-        raise BadRequest(f"{place} has no {min(missing)}")
+        raise BadRequest(f"{location} has no {min(missing)}")
     if unknown := fields.keys() - needed - optional:
-        raise BadRequest(f"{place} cannot have {min(map(str, unknown))!r}")
+        raise BadRequest(f"{location} cannot have {min(map(str, unknown))!r}")
     if not isinstance(fields["key"], str):
-        raise BadRequest(f"{place}: a key is text")
+        raise BadRequest(f"{location}: a key is text")

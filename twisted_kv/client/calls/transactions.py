@@ -165,8 +165,8 @@ def encode_transaction(
                         raise by_name(refused.error, refused.text)
                     converted.append(part)
             except KVError as error:
-                place = f"{name}[{number}]{_about_key(each)}: " if several else ""
-                raise type(error)(place + error.text) from None
+                location = f"{name}[{number}]{_about_key(each)}: " if several else ""
+                raise type(error)(location + error.text) from None
             if len(converted) > STEPS_MAX:
                 raise BadRequest(TOO_MANY_PARTS)
         lists.append(tuple(converted))

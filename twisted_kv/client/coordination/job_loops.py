@@ -62,12 +62,12 @@ def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> 
     ``idle``: the id of the code of each function that does not count.
     """
     constants = code.co_consts
-    for place in [place for place, each in enumerate(constants) if isinstance(each, CodeType)]:
-        functions = sys.getrefcount(constants[place]) - sys.getrefcount(_UNUSED_CODE[0])
-        reads = name in (constants[place].co_names if is_global else constants[place].co_freevars)
-        if reads and functions > idle.count(id(constants[place])):
+    for index in [index for index, each in enumerate(constants) if isinstance(each, CodeType)]:
+        functions = sys.getrefcount(constants[index]) - sys.getrefcount(_UNUSED_CODE[0])
+        reads = name in (constants[index].co_names if is_global else constants[index].co_freevars)
+        if reads and functions > idle.count(id(constants[index])):
             return True
-        if _has_reader(constants[place], name, is_global, idle):
+        if _has_reader(constants[index], name, is_global, idle):
             return True
     return False
 

@@ -80,8 +80,8 @@ async def read_holders(router: Router, prefix: str, holders_max: int, timeout: f
     return Holders(tuple(each.value for each in first), tuple(each.created for each in first), count - len(first))
 
 
-class Place(NamedTuple):
-    """The place of a client in the queue.
+class QueuePosition(NamedTuple):
+    """The position of a client in the queue.
 
     Attributes:
         token: revision at which its key was created; 0: the key is gone.
@@ -95,23 +95,27 @@ class Place(NamedTuple):
 
 
 def step_before(prefix: str, token: int, holders_max: int) -> Step:
-    """Return the step that reads the keys of ``Place.before``."""
+    """Return the step that reads the keys of ``QueuePosition.before``."""
     by_age = ByAge(min(2 * holders_max, NUMBER_MAX), created_below=token)
     return Step(READ_STEP, prefix, end=end_of_prefix(prefix), lacks_values=True, by_age=by_age)
 
 
 def keys_before(found: Sequence[Any], token: int, holders_max: int) -> Sequence[str]:
-    """Return ``Place.before``, given the result of that step. Servers that do not know ByAge return all keys."""
+    """Return ``QueuePosition.before``, from the result of that step. Servers that do not know ByAge return all keys."""
     created = sorted([(entry.created, entry.key) for entry in (Entry(*stored) for stored in found)])
     return [key for number, key in created if number < token][-2 * holders_max :]
 
 
-async def read_place(router: Router, prefix: str, key: str, token: int, holders_max: int, timeout: float) -> Place:
-    """Return the place of a key in the queue."""
+async def read_position(
+    router: Router, prefix: str, key: str, token: int, holders_max: int, timeout: float
+) -> QueuePosition:
+    """Return the position of a key in the queue."""
     steps = Step(READ_STEP, key, lacks_values=True), step_before(prefix, token, holders_max)
     result = await router.read_steps(prefix, Transaction((), steps), timeout)
     own, others = result.results
-    return Place(0 if own is None else Entry(*own).created, keys_before(others, token, holders_max), result.revision)
+    return QueuePosition(
+        0 if own is None else Entry(*own).created, keys_before(others, token, holders_max), result.revision
+    )
 
 
 class NotAwaitable:
@@ -303,15 +307,15 @@ class Lock(NotAwaitable):
     async def _is_queued(self, lease: Lease, token: int) -> bool:
         while True:
             try:
-                return (await self._read_place(lease, token)).token == token
+                return (await self._read_position(lease, token)).token == token
             except KVError as error:
                 if not error.retryable:
                     raise
             await self._router.pause(GUARD_AFTER_SECONDS)
 
-    async def _read_place(self, lease: Lease, token: int, seconds_max: float = inf) -> Place:
+    async def _read_position(self, lease: Lease, token: int, seconds_max: float = inf) -> QueuePosition:
         key, timeout = self._key_of(lease), min(self._timeout, seconds_max)
-        return await read_place(self._router, self._prefix, key, token, self._holders_max, timeout)
+        return await read_position(self._router, self._prefix, key, token, self._holders_max, timeout)
 
     def _key_of(self, lease: Lease) -> str:
         return f"{self._prefix}{lease.number:016x}"
@@ -331,8 +335,8 @@ class Lock(NotAwaitable):
             if lease.is_ended:
                 raise LeaseLost("the lease has ended")
 
-    async def _enter(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, Place | None]:
-        """Put a key into the queue; return its token, and its place if the same request has found it."""
+    async def _enter(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, QueuePosition | None]:
+        """Put a key into the queue; return its token, and its position if the same request has found it."""
         key = self._key_of(lease)
         # After an outage, servers keep the key of the former lease for some time, and this client would wait for it.
         former: list[AnyStep] = [Delete(self._former_key)] if self._former_key else []
@@ -362,7 +366,9 @@ class Lock(NotAwaitable):
         token = Entry(*own).created
         # If an earlier attempt has created the key, the newest keys may stand behind it.
         is_last = token == done.revision
-        return token, Place(token, keys_before(others, token, self._holders_max), done.revision) if is_last else None
+        return token, QueuePosition(
+            token, keys_before(others, token, self._holders_max), done.revision
+        ) if is_last else None
 
     async def _queue(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, int]:
         """Wait in the queue; return the token, and a revision at which the lock was held."""
@@ -371,32 +377,32 @@ class Lock(NotAwaitable):
         def seconds_left() -> float:
             return inf if ends_at is None else max(0.0, ends_at - self._clock.seconds())
 
-        def read() -> Awaitable[Place]:
-            return self._read_place(lease, token, seconds_left() + CONFIRM_SECONDS)
+        def read() -> Awaitable[QueuePosition]:
+            return self._read_position(lease, token, seconds_left() + CONFIRM_SECONDS)
 
         while True:
-            place = await self._repeat(read, lease, ends_at, has_waited=True) if known is None else known
-            if lease.is_ended or place.token != token:
+            position = await self._repeat(read, lease, ends_at, has_waited=True) if known is None else known
+            if lease.is_ended or position.token != token:
                 raise LeaseLost("the lease has ended")
-            if len(place.before) < self._holders_max:
-                return token, place.revision
+            if len(position.before) < self._holders_max:
+                return token, position.revision
             if not seconds_left():
                 raise LockHeld(f"others hold {self._prefix!r}, waited for {self._wait:g} s: try again")
-            await self._wait_for_change(place, lease, seconds_left())
+            await self._wait_for_change(position, lease, seconds_left())
             known = None
 
-    async def _wait_for_change(self, place: Place, lease: Lease, seconds: float) -> None:
+    async def _wait_for_change(self, position: QueuePosition, lease: Lease, seconds: float) -> None:
         """Wait until it can be the turn of this client, but at most for some seconds.
 
         That needs the deletion of one of the last keys before its own, as many as there can be holders. Only the first
         waiters for a semaphore watch the whole queue, so a change wakes a limited number of clients.
         """
-        keys = [*place.before[-self._holders_max :], self._key_of(lease)]
+        keys = [*position.before[-self._holders_max :], self._key_of(lease)]
         if self._holders_max == 1:
             prefixes = keys[:1]
         else:
-            prefixes = [self._prefix] if len(place.before) < 2 * self._holders_max else keys
-        watches = [await self._watch(prefix, place.revision) for prefix in prefixes]
+            prefixes = [self._prefix] if len(position.before) < 2 * self._holders_max else keys
+        watches = [await self._watch(prefix, position.revision) for prefix in prefixes]
         ending: Deferred[None] = Deferred()
         self._ending = ending
         awaited = {*keys}
@@ -431,14 +437,14 @@ class Lock(NotAwaitable):
 
 
 def first_of(waits: Sequence[Deferred[Any]]) -> Deferred[int]:
-    """Fire with the place of the first that fires, or fail with the first that fails; then cancel the others."""
+    """Fire with the index of the first that fires, or fail with the first that fails; then cancel the others."""
 
-    def end(result: Any, place: int) -> None:
+    def end(result: Any, index: int) -> None:
         if not done.called:
             if isinstance(result, Failure):
                 done.errback(result)
             else:
-                done.callback(place)
+                done.callback(index)
             cancel(done)
 
     def cancel(_: Deferred[int]) -> None:
@@ -446,6 +452,6 @@ def first_of(waits: Sequence[Deferred[Any]]) -> Deferred[int]:
             wait.cancel()
 
     done: Deferred[int] = Deferred(cancel)
-    for place, wait in enumerate(waits):
-        wait.addBoth(end, place)
+    for index, wait in enumerate(waits):
+        wait.addBoth(end, index)
     return done

@@ -619,13 +619,13 @@ class PresentKeys:
         A deletion in a partial revision hides no earlier change, so that the state before that revision is known.
         """
         deleted = {
-            change.key: place
-            for place, change in enumerate(self._changes)
+            change.key: index
+            for index, change in enumerate(self._changes)
             if change.new is None and (change.shard, change.revision) not in partial_revisions
         }
         changes = [
             change
-            for place, change in enumerate(self._changes)
-            if self._is_returned[change.key] or place > deleted.get(change.key, -1)
+            for index, change in enumerate(self._changes)
+            if self._is_returned[change.key] or index > deleted.get(change.key, -1)
         ]
         return convert_last([replace(last, complete=True) for last in self._last], changes, position)

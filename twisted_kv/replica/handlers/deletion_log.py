@@ -115,8 +115,8 @@ class DeletionLog:
                 for keys in await run_in_slices(deleted_by_transaction(transaction, outcome.value), self._clock):
                     self.add(caller, keys, requested_at)
 
-        for place, (operation, outcome) in enumerate(zip(command.operations, outcomes, strict=False)):
-            key, value = operation.key, decoded.get(place)
+        for index, (operation, outcome) in enumerate(zip(command.operations, outcomes, strict=False)):
+            key, value = operation.key, decoded.get(index)
             if value is None and (operation.verb != DELETE or REDIS_PAGE_MARK in key):
                 continue
             id_ = shard_of(key, shards), operation.session, operation.sequence

@@ -78,8 +78,8 @@ class CheckedWrite(NamedTuple):
 
     Attributes:
         body: the encoded command.
-        extents: place of an operation → its extent, unless it changes just one key.
-        deletions: place of an operation that may delete many keys → its decoded value, or the key count of its lease.
+        extents: index of an operation → its extent, unless it changes just one key.
+        deletions: index of an operation that may delete many keys → its decoded value, or the key count of its lease.
         has_delete: whether the batch may contain the deletion of a single key.
         end_permit: given if the batch is one long operation that has a permit (long_work).
         is_large_value: whether that permit is for its bytes only.
@@ -237,16 +237,16 @@ class GroupWrites(Handlers):
             # An answer that is too long ends early, so a missing outcome may be that of an executed operation.
             if type(answer) is not Outcomes or answer.outcomes.count(LOCKED) < sum(is_short):
                 return _answer_with_locked(answer, is_short)
-        raise self._needs_permit(write, {place: size for place, size in enumerate(sizes) if size})
+        raise self._needs_permit(write, {index: size for index, size in enumerate(sizes) if size})
 
     def _needs_permit(self, write: CheckedWrite, sizes: dict[int, float]) -> NeedsPermit:
-        """Return the error for the long operation of a batch that has waited longest, given their sizes by place.
+        """Return the error for the long operation of a batch that has waited longest, given their sizes by index.
 
         Only that one waits in this attempt. But the others have arrived too, and go before calls that come later. An
         operation that has had a permit and met a lock arrives anew, so it does not hold up the others.
         """
         operations, note = write.command.operations, partial(self.long_work.note_arrival, write.caller)
-        _, first = min([(note(self._id_of(operations[place]), size), place) for place, size in sizes.items()])
+        _, first = min([(note(self._id_of(operations[index]), size), index) for index, size in sizes.items()])
         return NeedsPermit(sizes[first], operations[first])
 
     def _on_failed_write(self, failure: Any, write: CheckedWrite, proceed: Proceed, patience: Patience | None) -> Any:
@@ -307,31 +307,31 @@ class GroupWrites(Handlers):
     def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
         """Check the steps of transactions, and fill in the extents and deletions."""
         (value_bytes_max, shards), level = self._limits(), self._machine.level
-        for place, operation in enumerate(write.command.operations):
+        for index, operation in enumerate(write.command.operations):
             if operation.verb == CHANGE_JOB:
-                write.extents[place] = extent_of_jobs(operation.key)
+                write.extents[index] = extent_of_jobs(operation.key)
             elif operation.verb == CHANGE_LEASE:
                 if (change := LEASE_CHANGES.decode(operation.value)).action == "revoke":
                     count = self._machine.count_leased(operation.key, change.lease)
-                    write.extents[place] = Extent(count, [])
+                    write.extents[index] = Extent(count, [])
                     if count:  # finding their common prefix would visit every key, before the write has a permit
-                        write.deletions[place] = DeletedKeys(count, "", "", lease=change.lease)
+                        write.deletions[index] = DeletedKeys(count, "", "", lease=change.lease)
             elif operation.verb == WRITE_BULK:
                 bulk = check_bulk_write(operation, value_bytes_max, shards)
                 if isinstance(bulk, ErrorOutcome):
                     return bulk
-                write.extents[place] = Extent(len(bulk.values), [])
+                write.extents[index] = Extent(len(bulk.values), [])
                 if None in bulk.values.values():
-                    write.deletions[place] = bulk
+                    write.deletions[index] = bulk
                 yield len(bulk.values) * KEY_WORK + len(operation.value or "")
             elif operation.verb in TRANSACTION_VERBS:
                 key = operation.key if operation.verb == TRANSACT else None
                 checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)
                 if isinstance(checked, ErrorOutcome):
                     return checked
-                write.extents[place] = extent_of(checked, key)
-                if may_delete_many(checked, write.extents[place]):
-                    write.deletions[place] = checked
+                write.extents[index] = extent_of(checked, key)
+                if may_delete_many(checked, write.extents[index]):
+                    write.deletions[index] = checked
         return None
 
     def refuse(self, refused: ErrorOutcome) -> Deferred[Any]:
@@ -377,7 +377,7 @@ class GroupWrites(Handlers):
         if not passing:
             return self._answer(answer(()))
         if len(passing) < len(command.operations):
-            operations = tuple([command.operations[place] for place in passing])
+            operations = tuple([command.operations[index] for index in passing])
             command = Write(operations, command.caller, command.cluster)
             if (misrouted := self._machine.wrong_group_outcomes(command)) is not None:
                 return self._answer(answer(misrouted))
@@ -387,20 +387,20 @@ class GroupWrites(Handlers):
     def _find_passing(
         self, write: CheckedWrite, calls: Sequence[QueuedCall]
     ) -> tuple[list[int], int, dict[int, float]]:
-        """Return the places of the operations that need not wait and are short together, the number of their keys, and
-        the sizes of the long ones by their places."""
+        """Return the indexes of the operations that need not wait and are short together, the number of their keys, and
+        the sizes of the long ones by their indexes."""
         held, shards = self._machine.held, len(self._machine.configuration.shards)
         passing: list[int] = []
         long_sizes: dict[int, float] = {}
         total, has_admitted = 0, any(call.is_admitted for call in calls)
-        for place, operation in enumerate(write.command.operations):
-            keys = write.extents[place].keys if place in write.extents else 0
-            if calls and (calls[place].is_behind_turn or (has_admitted and not calls[place].is_admitted)):
+        for index, operation in enumerate(write.command.operations):
+            keys = write.extents[index].keys if index in write.extents else 0
+            if calls and (calls[index].is_behind_turn or (has_admitted and not calls[index].is_admitted)):
                 continue
             if is_long(keys):
-                long_sizes[place] = keys
+                long_sizes[index] = keys
             elif not is_long(total + keys) and (not held or held.isdisjoint(shards_of(keys_of(operation), shards))):
-                passing.append(place)
+                passing.append(index)
                 total += keys
         return passing, total, long_sizes
 
@@ -426,10 +426,10 @@ class GroupWrites(Handlers):
     ) -> Outcomes:
         """Answer LOCKED for the operations that were left out, and end the turns of the commits."""
         outcomes: list[Outcome] = [LOCKED] * len(write.command.operations)
-        for place, outcome in zip(passing, executed, strict=True):
-            outcomes[place] = outcome
+        for index, outcome in zip(passing, executed, strict=True):
+            outcomes[index] = outcome
             if calls and self._turns is not None and isinstance(outcome, Done | ErrorOutcome):
-                self._turns.end(calls[place].turn)
+                self._turns.end(calls[index].turn)
         return self._outcomes(tuple(outcomes))
 
     def _limits(self) -> tuple[int, int]:

@@ -136,8 +136,8 @@ def _share(sizes: Collection[int], total: int) -> int:
     >>> _share([10, 500, 900], 1000)
     495
     """
-    for place, size in enumerate(sorted(sizes)):
-        if size * (len(sizes) - place) > total:
-            return total // (len(sizes) - place)
+    for index, size in enumerate(sorted(sizes)):
+        if size * (len(sizes) - index) > total:
+            return total // (len(sizes) - index)
         total -= size
     return max(sizes, default=0)

@@ -54,7 +54,7 @@ class QueuedCall:
         turn: the number of the attempt to which it belongs; 0: none.
         has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
         age: how long its transaction has waited at its coordinator shard.
-        since: its place in the queue, which is its arrival minus its age.
+        since: its position in the queue, which is its arrival minus its age.
         behind: the turns of others for which it waits.
         is_next: whether it is a lock or a turn that has reached the head of the queue. Reads and writes that come later
             wait for it, unless it cannot begin for another reason, such as the pause of a backup.

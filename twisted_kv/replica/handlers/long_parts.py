@@ -47,10 +47,10 @@ class ShardWork(NamedTuple):
     """The work of one step of a request in one shard.
 
     Attributes:
-        place: of the step in the request.
+        position: of the step in the request.
     """
 
-    place: int
+    position: int
     shard: int
     extent: Extent
 
@@ -115,36 +115,36 @@ class LongParts(Handlers):
         needed.
 
         Args:
-            refused: the place of each part that the lock queue has not admitted → its outcome.
+            refused: the position of each part that the lock queue has not admitted → its outcome.
             needed: whether each may take locks. Otherwise it is only voted on.
         """
         steps = [part.step for part in parts]
-        failed, admitted = dict(refused), [place not in refused for place in range(len(parts))]
+        failed, admitted = dict(refused), [position not in refused for position in range(len(parts))]
         work = await run_in_slices(self._divide(parts, admitted), self._clock)
         await self._keys.prepare([each.extent for each in work])
         # After a change of leader, some shards have a lock but no vote. The missing locks come first.
-        work.sort(key=lambda each: self._cross_shard.has_lock(steps[each.place].id, (each.shard,)))
+        work.sort(key=lambda each: self._cross_shard.has_lock(steps[each.position].id, (each.shard,)))
 
         def vote_on(piece: Sequence[ShardWork]) -> Work[None]:
-            for place, shard, _ in piece:
-                vote = yield from self._cross_shard.vote(steps[place], parts[place].left[shard][0], (shard,))
+            for position, shard, _ in piece:
+                vote = yield from self._cross_shard.vote(steps[position], parts[position].left[shard][0], (shard,))
                 if isinstance(vote, Done):
-                    parts[place].votes.add(shard, VOTES.decode(vote.value))
-                    del parts[place].left[shard]
+                    parts[position].votes.add(shard, VOTES.decode(vote.value))
+                    del parts[position].left[shard]
                 else:
-                    failed.setdefault(place, vote or LOCKED)
+                    failed.setdefault(position, vote or LOCKED)
 
         ends_at, seconds = inf, LOCKING_SECONDS + min(len(step.part) for step in steps) / LOCKING_BYTES_PER_SECOND
 
         def lock_piece(whole: Sequence[ShardWork]) -> Deferred[Any]:
             nonlocal ends_at
             if self._clock.seconds() > ends_at:
-                failed.update({each.place: UNDECIDED for each in whole if each.place not in failed})
-            piece = [each for each in whole if each.place not in failed]
+                failed.update({each.position: UNDECIDED for each in whole if each.position not in failed})
+            piece = [each for each in whole if each.position not in failed]
             locks = [
-                replace(steps[place], part=TRANSACTIONS.encode(parts[place].left[shard][0]))
-                for place, shard, _ in piece
-                if needed[place] and not self._cross_shard.has_lock(steps[place].id, (shard,))
+                replace(steps[position], part=TRANSACTIONS.encode(parts[position].left[shard][0]))
+                for position, shard, _ in piece
+                if needed[position] and not self._cross_shard.has_lock(steps[position].id, (shard,))
             ]
             if locks:
                 ends_at = min(ends_at, self._clock.seconds() + seconds)
@@ -153,34 +153,34 @@ class LongParts(Handlers):
         if (refusal := await self._in_pieces(work, lock_piece)) is not None:
             return refusal
         outcomes: list[Outcome] = []
-        for place, part in enumerate(parts):
-            if place not in failed:
+        for position, part in enumerate(parts):
+            if position not in failed:
                 vote = await run_in_slices(part.votes.join(part.transaction, part.shards), self._clock)
                 outcomes.append(Done(VOTES.encode(vote)))
             else:
-                outcomes.append(failed[place])
-                if failed[place] is UNDECIDED:
+                outcomes.append(failed[position])
+                if failed[position] is UNDECIDED:
                     self._unfinished[part.step.id] = part
         return self._outcomes(tuple(outcomes))
 
     def _divide(self, parts: Sequence[CheckedPart], admitted: Sequence[bool]) -> Work[list[ShardWork]]:
         """Divide the admitted parts by shard, unless an earlier request has, and return the work that is left."""
         work: list[ShardWork] = []
-        for place, part in compress(enumerate(parts), admitted):
+        for position, part in compress(enumerate(parts), admitted):
             if not part.shards:
                 part.shards = yield from self._cross_shard.shards_of(part.transaction)
                 for shard, some in sorted(part.transaction.split(part.shards).items()):
                     extent = extent_of(some)
                     part.left[shard] = some, extent
                     yield extent.keys * PASS_WORK
-            work += [ShardWork(place, shard, extent) for shard, (_, extent) in part.left.items()]
+            work += [ShardWork(position, shard, extent) for shard, (_, extent) in part.left.items()]
         return work
 
     def work_to_finish(self, steps: Sequence[FinishPart | Decide]) -> list[ShardWork]:
         """Return the work for the locks that these steps name."""
         return [
-            ShardWork(place, shard, self._cross_shard.extent_of_lock(step.id, shard))
-            for place, step in enumerate(steps)
+            ShardWork(position, shard, self._cross_shard.extent_of_lock(step.id, shard))
+            for position, step in enumerate(steps)
             for shard, _ in step.tokens
         ]
 
@@ -199,9 +199,11 @@ class LongParts(Handlers):
             def note(finished: Sequence[Outcome]) -> None:
                 for each, outcome in zip(piece, finished, strict=True):
                     if type(outcome) is not Done:
-                        outcomes[each.place] = outcome
+                        outcomes[each.position] = outcome
 
-            some = [replace(steps[place], tokens=((shard, tokens[place][shard]),)) for place, shard, _ in piece]
+            some = [
+                replace(steps[position], tokens=((shard, tokens[position][shard]),)) for position, shard, _ in piece
+            ]
             return self._submit_piece(GROUP_COMMANDS.encode(CommitSteps(tuple(some))), note, piece, _hold_of(piece))
 
         return await self._in_pieces(work, finish_piece) or self._outcomes(tuple(outcomes))

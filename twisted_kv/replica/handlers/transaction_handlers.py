@@ -328,7 +328,7 @@ class TransactionHandlers(Handlers):
         def log() -> Deferred[Any]:
             pairs = [*zip(steps, calls, strict=True)]
             is_needed = [call.is_admitted and cross_shard.needs_lock(step.id, call.shards) for step, call in pairs]
-            refused.update({place: explain(call) for place, call in enumerate(calls) if not call.is_admitted})
+            refused.update({index: explain(call) for index, call in enumerate(calls) if not call.is_admitted})
             if may_be_long(extents):
                 has_begun = is_own or any(cross_shard.has_lock(step.id, call.shards) for step, call in pairs)
                 refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))

@@ -272,9 +272,9 @@ class Turns:
     def _find_blocker(self, turn: _Turn) -> _Turn | None:
         # An attempt that has a turn may be the reason why the older ones wait.
         if turn.request.number not in self.reserved:
-            for place in reversed(range(bisect_left(self._waiting, turn.rank, key=_RANK))):
-                if self._waiting[place].keys.excludes(turn.access):
-                    return self._waiting[place]
+            for index in reversed(range(bisect_left(self._waiting, turn.rank, key=_RANK))):
+                if self._waiting[index].keys.excludes(turn.access):
+                    return self._waiting[index]
         if not self._reserved_keys.used.overlaps(turn.access.used):
             return None
         return next((other for other in self._all_reserved() if other.excludes(turn)), None)

@@ -85,7 +85,7 @@ class FairQueue:
         # The virtual time: what a caller would have used if it had always been waiting.
         self._now = 0
         self._count = 0
-        # A heap of (rank, virtual time of its start, its place among equals, a unique number, request).
+        # A heap of (rank, virtual time of its start, its position among equals, a unique number, request).
         self._waiting: list[tuple[int, int, int, int, _Waiting]] = []
         self._is_advancing = self._has_changed = False
 
@@ -112,7 +112,7 @@ class FairQueue:
             share.small_bytes += cost
             self._small_bytes += cost
             return done.addBoth(self._end_small, share, cost)
-        # A caller saves nothing up while it is idle. But one that was refused keeps its place.
+        # A caller saves nothing up while it is idle. But one that was refused keeps its position.
         begins_at = share.used_until if share.kept_number else max(share.used_until, self._now)
         number, share.kept_number, share.used_until = share.kept_number or self._count + 1, 0, begins_at + cost
         if not self._waiting_bytes and self._running_bytes < self._window and not is_blocked():
@@ -169,12 +169,12 @@ class FairQueue:
         start: Start,
         is_blocked: Conflicts,
         at: int = 0,
-        place: int = 0,
+        position: int = 0,
     ) -> _Waiting:
         request = _Waiting(share, cost, start, is_blocked, self._withdraw)
         self._count += 1
         self._waiting_bytes += 0 if share is None else cost
-        heapq.heappush(self._waiting, (rank, at, place, self._count, request))
+        heapq.heappush(self._waiting, (rank, at, position, self._count, request))
         return request
 
     def _refuse(self, request: _Waiting, share: Share, number: int) -> None:

@@ -55,13 +55,13 @@ class PendingCommands:
         """Return a Deferred of the state machine's reply; it fails with Overwritten or LeadershipLost.
 
         Cancelling it does not cancel the command."""
-        place = (ticket.index, ticket.position)
+        position = (ticket.index, ticket.position)
 
         def forget(_: Deferred[Any]) -> None:
-            self._pending.pop(place, None)
+            self._pending.pop(position, None)
 
         done: Deferred[Any] = FastDeferred(forget)
-        self._pending[place] = (ticket.term, done)
+        self._pending[position] = (ticket.term, done)
         return done
 
     def settle(self, index: int, term: int, replies: list[Any]) -> None:

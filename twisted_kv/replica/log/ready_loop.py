@@ -543,9 +543,9 @@ class Replica:
                 replies.append(reply)
             self._applied = entry.index
             counts.applied += len(replies)
-            for place, reply in enumerate(replies):
+            for position, reply in enumerate(replies):
                 if type(reply) is SetMembers:
-                    replies[place] = self._change_members(reply.members, entry)
+                    replies[position] = self._change_members(reply.members, entry)
             settled.append((entry.index, entry.term, replies))
             if self._phase is not Phase.RUNNING:
                 break

@@ -2,7 +2,7 @@
 
 A member without a leader asks the others for their records: it may have been cut off while the voters changed, or
 removed. The leader asks the silent members, which so get its record. If a new directory answers at the address of one,
-the leader gives it that place as a learner, and the vote when it has caught up. The place of one that stays silent
+the leader gives it that slot as a learner, and the vote when it has caught up. The slot of one that stays silent
 goes to a spare. Each step follows from the record, so a new leader continues.
 """
 
@@ -172,7 +172,7 @@ class MemberChanges:
         self._propose(self._next_change(members, silent))
 
     async def _ask_silent(self, node: NodeID) -> None:
-        """Send entries to a learner after its handshake; give a member's place to a new directory at its address."""
+        """Send entries to a learner after its handshake; give a member's slot to a new directory at its address."""
         members = self._record.members
         hello = await self.ask(self._parts.peers.get(node, ""))
         if hello is None or hello.node != node or self._record.members is not members or self._stopped:
@@ -202,7 +202,7 @@ class MemberChanges:
         spare = next((each.node for each in members.spares if progress.of(each.node).has_caught_up), None)
         if spare is None:
             return None
-        for member in members.places:
+        for member in members.slots:
             if member.node in silent and self._is_overdue(member.node):
                 following = members.with_spare_for(member.node, spare)
                 if progress.refuse_removal(member.node, following) is None:

@@ -103,11 +103,11 @@ def until_epoch_ends(entries: Sequence[Entry], recorded: Members, start: Positio
         recorded, start: members of this epoch, and the entry that began it.
     """
     members = recorded
-    for place, entry in enumerate(entries):
+    for position, entry in enumerate(entries):
         for proposed in _members_in(entry) if entry.index > start.index else ():
             members = members.followed_by(proposed) or members
         if members.epoch > recorded.epoch:
-            return list(entries[: place + 1]), members
+            return list(entries[: position + 1]), members
     return list(entries), members
 
 

@@ -1,7 +1,7 @@
 """Decides whether a server must stop, from what other servers answer to its handshakes and from its stored facts.
 
 Directories can be copied, and a group can be recovered while its old servers still exist. Two servers then believe that
-they have the same place, and one of them must stop before it acknowledges writes. ``RULES`` lists which checks apply at
+they have the same slot, and one of them must stop before it acknowledges writes. ``RULES`` lists which checks apply at
 which moment; the moment matters, because otherwise the wrong one of the two would stop. ``REFUSALS`` lists the stored
 facts that also refuse every later start.
 """
@@ -128,7 +128,7 @@ def _is_excluded(seen: Evidence) -> StopReason | None:
 
 
 def _is_of_other_group(seen: Evidence) -> StopReason | None:
-    """A majority of the voters' places belongs to one unrelated group."""
+    """A majority of the voters' slots belongs to one unrelated group."""
     voters = [found for _, node, found in seen.records if node in seen.members.incarnations]
     foreign = Counter(found.identity for found in voters if seen.members.relation_of(found) is Relation.OTHER)
     return StopReason(OTHER_GROUP) if 2 * max(foreign.values(), default=0) > len(seen.members.voters) else None

@@ -166,8 +166,8 @@ class StepSender:
             self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
             self._refresh()
         text = answer.text if isinstance(answer, ErrorAnswer | KVError) else "it has not answered"
-        for place, (_, waiting, _) in enumerate(batch):
-            outcome = outcomes[place] if place < len(outcomes) else ErrorOutcome("Unavailable", text)
+        for index, (_, waiting, _) in enumerate(batch):
+            outcome = outcomes[index] if index < len(outcomes) else ErrorOutcome("Unavailable", text)
             if type(outcome) is WrongGroup and not outcome.is_locked:
                 self._follow(gid, outcome)
             if not waiting.called:

@@ -104,9 +104,9 @@ class Voting:
             self.parts = {groups[0]: self.transaction}
             self._steps = {groups[0]: LockPart(self.id, row.transaction, row.caller)}
             return
-        places = {shard: number for number, shards in enumerate(groups) for shard in shards}
+        targets = {shard: number for number, shards in enumerate(groups) for shard in shards}
         yield len(self.shards) * PASS_WORK
-        parts = self.transaction.split({key: places[shard] for key, shard in self.shards.items() if shard in places})
+        parts = self.transaction.split({key: targets[shard] for key, shard in self.shards.items() if shard in targets})
         self.parts, self._steps = {}, {}
         for number, part in parts.items():
             yield (len(part.when) + len(part.then) + len(part.otherwise)) * PASS_WORK

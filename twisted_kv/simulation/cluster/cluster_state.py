@@ -110,7 +110,7 @@ class ClusterState:
         leading = self.replica(leader)
         assert leading is not None
         have_all = [peer for peer in leading.status().peers if peer.voter and peer.active and peer.matched]
-        return members.places == members.voters and len(have_all) == status["voters"] - 1 > 0
+        return members.slots == members.voters and len(have_all) == status["voters"] - 1 > 0
 
     def node_of(self, name: str) -> int:
         """Return the number of a member in its group."""

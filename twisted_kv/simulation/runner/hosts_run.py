@@ -287,8 +287,8 @@ class HostsRun:
         ):
             record = cluster.record_of(gid)
             running = {child.member.record.incarnation for _, child in cluster.children(gid)}
-            places = [each for each in record.places if each in record.voters and each.incarnation in running]
-            if len(places) < max(VOTERS, len(record.places)):
+            places = [each for each in record.slots if each in record.voters and each.incarnation in running]
+            if len(places) < max(VOTERS, len(record.slots)):
                 return None
             if not {*record.endpoints.values()} <= self._endpoints():  # a host has just moved
                 return None

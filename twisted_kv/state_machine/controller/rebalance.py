@@ -50,4 +50,4 @@ def _shards_per_group(shards: Sequence[int], gids: Collection[int]) -> dict[int,
             owned[gid] += 1
     share, larger = divmod(len(shards), len(owned))
     fullest_first = sorted(owned, key=lambda gid: (-owned[gid], gid))
-    return {gid: share + (place < larger) for place, gid in enumerate(fullest_first)}
+    return {gid: share + (index < larger) for index, gid in enumerate(fullest_first)}

@@ -236,11 +236,11 @@ class CrossShardTransactions:
             tokens.append((shard, lock.token))
         holds, results = yield from try_part(part, tables, self._value_bytes_max, step.caller, self._level)
         if self.group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
-            for place, steps in enumerate((part.then, part.otherwise)):
+            for index, steps in enumerate((part.then, part.otherwise)):
                 branch = Transaction((), steps)
                 effect = yield from execute_cross_shard(branch, tables, self._value_bytes_max, step.caller, self._level)
                 if refusal := self._refuse_growth(branch, effect, tables):
-                    results[place] = BranchResults((), refusal)
+                    results[index] = BranchResults((), refusal)
         return Done(VOTES.encode(Vote(tuple(tokens), holds, *results)))
 
     def _refuse_growth(

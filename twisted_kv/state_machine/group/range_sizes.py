@@ -55,8 +55,8 @@ def read_sizes(query: ReadRange, copies: ShardTable, shards: int, readable: Iter
     text, length = "".join(keys), max(0, min(query.length_max, len(query.start)))
     sizes: list[int] = [*map(add, value_sizes(records), map(len, keys) if text.isascii() else map(size_of, keys))]
     found = RangeSizes(_sum_by_prefix(keys, sizes, length), sum(sizes))
-    places = _sum_collections(keys, sizes, found.collections) if REDIS_PAGE_MARK in text else range(len(keys))
-    found.largest = {keys[place]: sizes[place] for place in nlargest(query.keys_max, places, key=sizes.__getitem__)}
+    indexes = _sum_collections(keys, sizes, found.collections) if REDIS_PAGE_MARK in text else range(len(keys))
+    found.largest = {keys[index]: sizes[index] for index in nlargest(query.keys_max, indexes, key=sizes.__getitem__)}
     return RangePage((), (RANGE_SIZES.encode(found), keys_left), len(keys), rest, missing)
 
 
@@ -83,10 +83,10 @@ def _sum_by_prefix(keys: Sequence[str], sizes: Sequence[int], length: int) -> di
 def _sum_collections(keys: Sequence[str], sizes: Sequence[int], collections: dict[str, int]) -> Sequence[int]:
     """Add the pages of Redis collections to ``collections``, and return the indexes of the other keys."""
     others = []
-    for place, key in enumerate(keys):
+    for index, key in enumerate(keys):
         owner, mark, _ = key.partition(REDIS_PAGE_MARK)
         if mark and owner.startswith(REDIS_PREFIXES):
-            collections[owner] = collections.get(owner, 0) + sizes[place]
+            collections[owner] = collections.get(owner, 0) + sizes[index]
         else:
-            others.append(place)
+            others.append(index)
     return others

@@ -28,10 +28,10 @@ def join_results(
     taken: dict[int, int] = {}
     for step in steps:
         branch = branches[shards[step.key]]
-        place = taken[id(branch)] = taken.get(id(branch), -1) + 1
-        if place == len(branch.results):
+        index = taken[id(branch)] = taken.get(id(branch), -1) + 1
+        if index == len(branch.results):
             return BranchResults(tuple(results), branch.refusal)
-        results.append(branch.results[place])
+        results.append(branch.results[index])
         yield KEY_WORK
     return BranchResults(tuple(results))
 

@@ -87,8 +87,8 @@ class CreationOrders:
 
     def change(self, key: str, old: Value | None, record: Value | None) -> None:
         """Record that a key has another record; None: there is no such key."""
-        place = bisect_right(self.starts, key) - 1
-        if place < 0 or key >= (index := self._indexes[place]).filled_to:
+        position = bisect_right(self.starts, key) - 1
+        if position < 0 or key >= (index := self._indexes[position]).filled_to:
             return
         # One transaction can delete a key and create it again.
         if old is not None:
@@ -97,24 +97,24 @@ class CreationOrders:
             index.order.add((numbers_of(record)[1], key))
         self.key_count += (record is not None) - (old is not None)
         if not index.order:
-            self._remove(slice(place, place + 1))
+            self._remove(slice(position, position + 1))
 
     def clear(self) -> None:
         """Remove all indexes."""
         self._remove(slice(None))
 
     def _order_of(self, keys: Keys, start: str, end: str) -> Work[Any]:
-        places = self._overlapping(start, end)
-        index = self._indexes[places.start] if places.start < places.stop else None
+        positions = self._overlapping(start, end)
+        index = self._indexes[positions.start] if positions.start < positions.stop else None
         if index is None or (index.start, index.end) != (start, end):
             yield from keys.order.sort()
             first = [*islice(keys.order.range(start, end), SHORT_KEYS + 1)]
             if len(first) <= SHORT_KEYS:
                 return SortedList(_with_ages(keys, first))
-            self._remove(places)
+            self._remove(positions)
             index = _Index(start, end)
-            self.starts.insert(places.start, start)
-            self._indexes.insert(places.start, index)
+            self.starts.insert(positions.start, start)
+            self._indexes.insert(positions.start, index)
         while index.filled_to != end:
             yield from keys.order.sort()
             names = [*islice(keys.order.range(index.filled_to, end), STEP_KEYS + 1)]
@@ -125,17 +125,17 @@ class CreationOrders:
         return index.order
 
     def _overlapping(self, start: str, end: str) -> slice:
-        """Return the places of the indexes whose ranges overlap this one."""
+        """Return the positions of the indexes whose ranges overlap this one."""
         first = bisect_right(self.starts, start)
         if first and self._indexes[first - 1].end > start:
             first -= 1
         return slice(first, bisect_left(self.starts, end))
 
-    def _remove(self, places: slice) -> None:
-        for index in self._indexes[places]:
+    def _remove(self, positions: slice) -> None:
+        for index in self._indexes[positions]:
             self.key_count -= len(index.order)
             discard(index.order._lists)
-        del self.starts[places], self._indexes[places]
+        del self.starts[positions], self._indexes[positions]
 
 
 def _with_ages(keys: Keys, names: Iterable[str]) -> list[tuple[int, str]]:

@@ -88,18 +88,18 @@ def _abandoned(keys: KeyTable, prefix: str) -> Iterator[str]:
     """
     order = keys.order
     (running, running_end), (worker, worker_end) = range_of_kind(prefix, "running"), range_of_kind(prefix, "worker")
-    places, workers_end = range(order.position(running), order.position(running_end)), order.position(worker_end)
+    indexes, workers_end = range(order.position(running), order.position(running_end)), order.position(worker_end)
 
-    def worker_at(place: int) -> str:
-        return worker + order.key_at(place)[len(running) :]
+    def worker_at(index: int) -> str:
+        return worker + order.key_at(index)[len(running) :]
 
-    def surplus(place: int) -> int:
+    def surplus(index: int) -> int:
         """Return by how many the running jobs from this one on exceed their workers."""
-        return places.stop - place - (workers_end - order.position(worker_at(place)))
+        return indexes.stop - index - (workers_end - order.position(worker_at(index)))
 
-    while places and (count := surplus(places[0])) > 0:
-        if worker_at(places[0]) in keys:
+    while indexes and (count := surplus(indexes[0])) > 0:
+        if worker_at(indexes[0]) in keys:
             # The last job from which on the surplus is still as large has no worker.
-            places = places[bisect_left(places, True, key=lambda place: surplus(place) < count) - 1 :]
-        yield worker_at(places[0])[len(worker) :]
-        places = places[1:]
+            indexes = indexes[bisect_left(indexes, True, key=lambda index: surplus(index) < count) - 1 :]
+        yield worker_at(indexes[0])[len(worker) :]
+        indexes = indexes[1:]
