@@ -13,7 +13,7 @@ from tests.support.process_harness import (
     run_command,
     start_writers,
 )
-from twisted_kv.replica.membership.verdict import EXCLUDED, RIVAL
+from twisted_kv.replica.membership.verdict import EXCLUDED, OTHER_RECOVERY
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.storage.directory import open_directory
 
@@ -249,7 +249,7 @@ async def test_only_one_of_two_recoveries_of_the_controllers_runs(tmp_path):
             await harness.admin.query(-1, timeout=TIMEOUT_SECONDS)
         harness.restart(first)
         await harness.wait_for_end(first)
-        assert RIVAL.format(second.endpoint) in harness.read_log(first) and second.running
+        assert OTHER_RECOVERY.format(second.endpoint) in harness.read_log(first) and second.running
 
         # As after a power failure.
         await harness.kill(second)

@@ -7,7 +7,7 @@ from twisted.internet.defer import ensureDeferred, succeed
 from tests.replica.test_recovery import recover_from
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.membership.lost_servers import check_recovery, lost_endpoints
-from twisted_kv.replica.membership.verdict import RIVAL
+from twisted_kv.replica.membership.verdict import OTHER_RECOVERY
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 
@@ -56,6 +56,6 @@ def test_a_recovered_server_is_refused_while_another_recovery_runs(make_group):
     group.network.handlers["e1"] = {
         PEER_HELLO: lambda _: succeed(HELLO.encode(member.handshakes.own(membership=rival)))
     }
-    assert check(member).value.text == RIVAL.format("e1")
+    assert check(member).value.text == OTHER_RECOVERY.format("e1")
     del group.network.handlers["e1"]
     assert check(member) is None

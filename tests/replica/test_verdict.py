@@ -12,7 +12,7 @@ FIRST = formed_members({1: "a", 2: "b", 3: "c"}, {}, "first")
 GROWN = FIRST.with_learner(GroupMember(4, "d", "e4")).with_voter(4)
 UNRELATED = formed_members({1: "x", 2: "y", 3: "z"}, {}, "unrelated")
 RECOVERED = FIRST.recovered(GroupMember(1, "a", ""), "recovered")
-RIVAL = FIRST.recovered(GroupMember(2, "b", ""), "rival")
+OTHER_RECOVERY = FIRST.recovered(GroupMember(2, "b", ""), "rival")
 OWN = Hello("controller", 0, 1, "a", "raft", "member", started_at=1.0)
 AT_STARTS = (Moment.RECOVERED_FIRST_START, Moment.RECOVERED_START)
 
@@ -37,7 +37,7 @@ SITUATIONS = {
     ),
     "recovered without it": (
         FIRST,
-        answers(e2=RIVAL),
+        answers(e2=OTHER_RECOVERY),
         {
             Moment.RUNNING: StopReason(verdict.EXCLUDED, {"excluded": "rival"}),
             Moment.NODE: StopReason(verdict.GROWN.format("e2"), {"grown": "e2"}),
@@ -57,7 +57,11 @@ SITUATIONS = {
         answers(e2=FIRST, e3=FIRST),
         {Moment.RECOVERED_FIRST_START: StopReason(verdict.NOT_LOST.format("2, 3"), {"refused": "recovered"})},
     ),
-    "recovered twice": (RECOVERED, answers(e2=RIVAL), dict.fromkeys(AT_STARTS, StopReason(verdict.RIVAL.format("e2")))),
+    "recovered twice": (
+        RECOVERED,
+        answers(e2=OTHER_RECOVERY),
+        dict.fromkeys(AT_STARTS, StopReason(verdict.OTHER_RECOVERY.format("e2"))),
+    ),
 }
 
 

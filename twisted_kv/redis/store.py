@@ -162,10 +162,10 @@ class RedisStore:
         self._aside.discard(queue)
 
     def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
-        """For a while, all commands on the keys of the batch share the queue for its groups and those of its rival."""
+        """For a while, all commands on the keys of the batch share the queue for its own and its contender's groups."""
         if isinstance(name, int) or batch.is_long:
             return name
-        name = name.union(self._groups_of([*batch.view.used]), batch.rival_groups)
+        name = name.union(self._groups_of([*batch.view.used]), batch.contender_groups)
         if len(name) > 1:
             self._contended.update(dict.fromkeys(chain(keys, batch.view.used), name))
             self._contended_until = self._clock.seconds() + CONTENDED_SECONDS

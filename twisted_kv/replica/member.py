@@ -305,7 +305,11 @@ class Member:
         hello = self.handshakes.read(body)
         answer = self.handshakes.own() if hello is None or self._phase is None else self._phase.answer(hello)
         asking = None if hello is None else hello.membership
-        if self.parts.kind == "controller" and asking is not None and self.record.members.is_rival(asking.members):
+        if (
+            self.parts.kind == "controller"
+            and asking is not None
+            and self.record.members.is_other_recovery(asking.members)
+        ):
             # Also while this one starts: of two that start together, at least one is refused
             # (replica/membership/verdict).
             answer = self.handshakes.own(membership=self.record.membership)

@@ -93,8 +93,8 @@ class SlowRequests:
         """Return whether a call of this duration would be kept."""
         if seconds < SLOW_SECONDS:
             return False
-        rivals = self._in_second(ended)
-        return len(rivals) < KEPT_PER_SECOND or seconds > min(map(_SECONDS, rivals))
+        same_second = self._in_second(ended)
+        return len(same_second) < KEPT_PER_SECOND or seconds > min(map(_SECONDS, same_second))
 
     def add(self, call: TimedCall) -> None:
         """Keep a call if it is slow enough. It replaces the entry that its coordinator has made."""
@@ -105,8 +105,8 @@ class SlowRequests:
             call.waits["group"] = max(call.waits.get("group", 0.0), earlier.seconds)
             self._kept.remove(earlier)
         self._kept.append(call)
-        if len(rivals := self._in_second(call.ended)) > KEPT_PER_SECOND:
-            self._kept.remove(min(rivals, key=_SECONDS))
+        if len(same_second := self._in_second(call.ended)) > KEPT_PER_SECOND:
+            self._kept.remove(min(same_second, key=_SECONDS))
         del self._kept[:-KEPT_MAX]
 
     def find(self, id_: Hashable) -> TimedCall | None:

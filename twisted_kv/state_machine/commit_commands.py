@@ -26,10 +26,10 @@ KEY_IS_LOCKED: Final = "other transactions have locked "
 QUEUE_IS_FULL: Final = "too many transactions are waiting for "
 """Clerks look for these three in the text of that refusal. A key follows each of them."""
 CROWD_MIN: Final = 8
-"""With this many rivals, a transaction stops waiting well before its deadline. Otherwise an overloaded key would always
-go to one that has no time left to commit."""
+"""With this many contenders, a transaction stops waiting well before its deadline. Otherwise an overloaded key would
+always go to one that has no time left to commit."""
 CROWDED_TURN: Final = Done("crowded")
-"""A turn was granted after a wait, and CROWD_MIN rivals still wait. Clients before 0.4 treat it as Done(True)."""
+"""A turn was granted after a wait, and CROWD_MIN contenders still wait. Clients before 0.4 treat it as Done(True)."""
 TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 CONTENDED: Final = "Contended"
 SMALL_BYTES_MAX: Final = 256 * KIB
@@ -165,17 +165,17 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     age: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
-def contended(key: str, rivals: int) -> ErrorOutcome:
+def contended(key: str, contenders: int) -> ErrorOutcome:
     """Return the outcome of a LockPart that has to wait for a key, which this many transactions want."""
-    return ErrorOutcome(CONTENDED, f"{rivals} {key}")
+    return ErrorOutcome(CONTENDED, f"{contenders} {key}")
 
 
 def contention_in(outcome: object) -> tuple[str, int] | None:
     """Return the arguments of ``contended``; None for any other outcome."""
     if not isinstance(outcome, ErrorOutcome) or outcome.error != CONTENDED:
         return None
-    rivals, _, key = outcome.text.partition(" ")
-    return key, int(rivals)
+    contenders, _, key = outcome.text.partition(" ")
+    return key, int(contenders)
 
 
 # ── rows ───────────────────────────────────────────────────────────────────────────────────────────

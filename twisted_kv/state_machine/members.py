@@ -113,12 +113,13 @@ class Members(msgspec.Struct, frozen=True):
             return Relation.OTHER
         return Relation.SUCCESSOR if other.epoch > self.epoch else Relation.FORMER
 
-    def is_rival(self, other: Members) -> bool:
+    def is_other_recovery(self, other: Members) -> bool:
         """Return whether both were recovered from the same group, and neither from the other one.
 
         >>> first = formed_members({1: "x"}, {}, "a")
         >>> second, third = (first.recovered(GroupMember(1, "y", ""), name) for name in "bc")
-        >>> [second.is_rival(each) for each in (first, second, third, second.recovered(GroupMember(1, "z", ""), "d"))]
+        >>> fourth = second.recovered(GroupMember(1, "z", ""), "d")
+        >>> [second.is_other_recovery(each) for each in (first, second, third, fourth)]
         [False, False, True, False]
         """
         own, its = ((*each.former_identities, each.identity) for each in (self, other))

@@ -57,7 +57,7 @@ class CommandBatch:
     Attributes:
         view: of the present attempt.
         committing: its write, while that is under way.
-        rival_groups: those of the queue whose batch has made the last attempt fail, if that is known.
+        contender_groups: those of the queue whose batch has made the last attempt fail, if that is known.
         is_large: whether servers of an earlier version would refuse that write for its size.
         is_withdrawn: whether ``withdraw`` was called during a write.
         has_company: whether the commands are those of several clients.
@@ -92,7 +92,7 @@ class CommandBatch:
         self._attempt_seconds = 0.0
         self.view = View(reader, 0)
         self.committing: Deferred[Any] | None = None
-        self.rival_groups: Collection[object] = ()
+        self.contender_groups: Collection[object] = ()
         self.is_large = self.is_withdrawn = self.has_company = False
         self.conflicts = 0
 
@@ -135,8 +135,8 @@ class CommandBatch:
             self._end_turn()
         self.conflicts += 1
         self._attempt_seconds = self._clock.seconds() - self._attempt_began
-        rival = self._writes.rival(self.view.used.keys(), self._attempt_began)
-        self.rival_groups = () if rival is None else rival.groups
+        contender = self._writes.contender(self.view.used.keys(), self._attempt_began)
+        self.contender_groups = () if contender is None else contender.groups
         self._release()
         return None
 
@@ -227,7 +227,7 @@ class CommandBatch:
             await self._shared.sweeper.register(paged)
         if commit.is_cross_shard and self.is_shared:
             await self._wait_for_other_groups(view, commit, shard_count)
-        # A rival may have written a key before it was read here. So in the end only the store decides.
+        # A contender may have written a key before it was read here. So in the end only the store decides.
         yields = bool(view.used) and self.conflicts < CONFLICTS_BEFORE_TURN and not self.is_long
         if yields and await self._writes.has_lost(view.used.keys(), self._attempt_began):
             return False

@@ -66,7 +66,7 @@ class RecentWrites:
             self.stall_seconds += (STALL_SECONDS + 2 * seconds - self.stall_seconds) / 4
         write.end.happen()
 
-    def rival(self, keys: KeysView[str], since: float) -> BatchWrite | None:
+    def contender(self, keys: KeysView[str], since: float) -> BatchWrite | None:
         """Return the latest write of one of these keys that has succeeded since some time, or is under way.
 
         One that has stalled does not count, since it may wait for a group that these keys do not need.
@@ -79,11 +79,11 @@ class RecentWrites:
         return None
 
     async def has_lost(self, keys: KeysView[str], since: float) -> bool:
-        """Return whether a rival has written one of these keys since some time; wait for one that is under way."""
-        write = self.rival(keys, since)
+        """Return whether a contender has written one of these keys since some time; wait for one that is under way."""
+        write = self.contender(keys, since)
         if write is not None and write.ended_at == math.inf:
             seconds = max(0.0, write.began_at + self.stall_seconds - self._clock.seconds())
             with suppress(TimeoutError):
                 await write.end.wait().addTimeout(seconds, self._clock)
-            write = self.rival(keys, since)
+            write = self.contender(keys, since)
         return write is not None

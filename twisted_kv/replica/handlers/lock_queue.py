@@ -163,15 +163,17 @@ class LockQueue:
     def explain(self, call: QueuedCall) -> Outcome:
         """Return the outcome of a call that was not admitted, with the most contended of its first keys."""
         others = [other for other in self._lasting_calls() if other is not call]
-        rivals: dict[str, int] = {}
+        contenders: dict[str, int] = {}
         for key in [each for each in islice(call.access.used.names, _COPIED_NAMES_MAX) if isinstance(each, str)]:
             alone = Footprint((key,))
             access = Access.exclusive(alone) if key in call.access.written.names else Access(alone)
             writers = [each for each in others if key in each.access.written.names]
             if writers or self._reserved.excludes(access) or self._cross_shard.is_locked(access, call.shards):
-                rivals[key] = 1 + self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
-        hottest = max(rivals, key=rivals.__getitem__, default=None)
-        return LOCKED if hottest is None else contended(hottest, rivals[hottest])
+                contenders[key] = (
+                    1 + self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
+                )
+        hottest = max(contenders, key=contenders.__getitem__, default=None)
+        return LOCKED if hottest is None else contended(hottest, contenders[hottest])
 
     def _lasting_calls(self) -> list[QueuedCall]:
         return [call for request in self._lasting for call in self._requests[request]]

@@ -39,7 +39,7 @@ UNPOLLED_SECONDS: Final = 0.25
 LOCK_SECONDS_LEFT: Final = 2.0
 """Assumed for a lock that waits for a turn, since the timeout of its client is not known."""
 OVERLOAD_SECONDS: Final = 1.0
-"""A call that gets its turn sooner is not told about its rivals, because counting them can scan the whole queue."""
+"""A call that gets its turn sooner is not told about its contenders, because counting them can scan the whole queue."""
 _NO_TURN: Final = Done(None)
 _RANK: Final = attrgetter("rank")
 

@@ -44,7 +44,7 @@ OTHER_GROUP: Final = (
     "has shown which group has the data. If the peers were started with empty directories, stop them, and start this "
     "server again"
 )
-RIVAL: Final = (
+OTHER_RECOVERY: Final = (
     "the controllers were recovered twice, and a controller of the other recovery runs at {}. Only one recovery can "
     "remain. If this directory has the newer data, stop that server and delete its directory. Otherwise delete this "
     "directory"
@@ -134,11 +134,11 @@ def _is_of_other_group(seen: Evidence) -> StopReason | None:
     return StopReason(OTHER_GROUP) if 2 * max(foreign.values(), default=0) > len(seen.members.voters) else None
 
 
-def _has_rival(seen: Evidence) -> StopReason | None:
+def _has_other_recovery(seen: Evidence) -> StopReason | None:
     """The same group was also recovered from another directory. Nothing is stored: that one may be stopped."""
     for endpoint, _, found in seen.records:
-        if seen.members.is_rival(found):
-            return StopReason(RIVAL.format(endpoint))
+        if seen.members.is_other_recovery(found):
+            return StopReason(OTHER_RECOVERY.format(endpoint))
     return None
 
 
@@ -163,8 +163,8 @@ RULES: Final[Mapping[Moment, tuple[Callable[[Evidence], StopReason | None], ...]
     Moment.RUNNING: (_is_excluded,),
     Moment.PEERS: (_is_of_other_group,),
     Moment.OWN_ADDRESS: (_is_copied,),
-    Moment.RECOVERED_FIRST_START: (_has_rival, _was_not_lost),
-    Moment.RECOVERED_START: (_has_rival,),
+    Moment.RECOVERED_FIRST_START: (_has_other_recovery, _was_not_lost),
+    Moment.RECOVERED_START: (_has_other_recovery,),
     Moment.NODE: (_has_grown,),
 }
 REFUSALS: Final = {OUTDATED_FACT: OUTDATED, EXCLUDED_FACT: EXCLUDED, REFUSED_FACT: REFUSED_BEFORE, GROWN_FACT: GROWN}

@@ -74,7 +74,7 @@ class Contention:
         self._deadlines.drop(voting)
 
     async def gains_by_reserving(self, voting: Voting, shards: tuple[int, ...]) -> bool:
-        """While later groups vote, a lock keeps conditions true, and orders the rivals for another group's key fairly.
+        """While later groups vote, a lock keeps conditions true, and fairly orders contenders for another group's key.
 
         That matters more than the saved commit, unless the part has a hot key.
         """
@@ -84,11 +84,11 @@ class Contention:
         if is_last or not (is_serial or voting.parts[shards].when):
             return True
         await deferLater(self._clock, 0)  # the transactions that began in the same entry count too
-        # Most rivals with conditions on one key are bound to fail, and should not do so one at a time.
-        rivals = self._blind if voting.hints.turn else self._written
-        return self._own_heat(voting, rivals) >= HOT_FACTOR * max(1, self._blind.count(wanted or ""))
+        # Most contenders with conditions on one key are bound to fail, and should not do so one at a time.
+        contenders = self._blind if voting.hints.turn else self._written
+        return self._own_heat(voting, contenders) >= HOT_FACTOR * max(1, self._blind.count(wanted or ""))
 
-    def resolve(self, voting: Voting, key: str, rivals: int) -> str | Deferred[None] | None:
+    def resolve(self, voting: Voting, key: str, contenders: int) -> str | Deferred[None] | None:
         """Redirect a transaction to a key that others want too, or queue it for that key.
 
         Returns:
@@ -97,7 +97,7 @@ class Contention:
         follows = voting.hints.follows_redirect
         if self._sender.gid_of(voting.shards[key]) == self._gid:
             return None
-        heat = max(rivals, self._blind.count(key))
+        heat = max(contenders, self._blind.count(key))
         if follows and voting.concludes and heat >= HOT_FACTOR * self._own_heat(voting, self._written):
             return REDIRECT + key
         if key == self.queues.key_of(voting.id):
@@ -119,7 +119,7 @@ class Contention:
 
     def _on_deadline(self, voting: Voting) -> None:
         now, key = self._clock.seconds(), voting.locked_key
-        writers = max([voting.rivals, *map(self._written.count, voting.shards)])
+        writers = max([voting.contenders, *map(self._written.count, voting.shards)])
         share = 0.0 if writers <= CROWD_MIN else 1.0 if voting.is_queued else 0.5
         if now + ROUNDING_SECONDS < (latest := voting.deadline - share * voting.margin):
             self._deadlines.add(voting, latest)

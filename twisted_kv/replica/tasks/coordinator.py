@@ -378,9 +378,9 @@ class Coordinator:
         if reason != WAITS_FOR_LOCK or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
             await deferLater(self._clock, RETRY_SECONDS)
 
-    async def _on_contention(self, voting: Voting, key: str, rivals: int) -> None:
-        voting.locked_key, voting.rivals = key, rivals
-        verdict = self._contention.resolve(voting, key, rivals)
+    async def _on_contention(self, voting: Voting, key: str, contenders: int) -> None:
+        voting.locked_key, voting.contenders = key, contenders
+        verdict = self._contention.resolve(voting, key, contenders)
         if isinstance(verdict, str):
             await self._abort(voting, verdict)
         elif verdict is not None:

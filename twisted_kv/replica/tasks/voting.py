@@ -37,7 +37,7 @@ class Voting:
         parts: the shards of one group → their part.
         waits_for: each group that is asked → why it has not voted.
         locked_key: the last key for which it had to wait.
-        rivals: how many transactions have ``blind_writes`` to that key, according to its group.
+        contenders: how many transactions have ``blind_writes`` to that key, according to its group.
         is_queued: whether it waits in the queue of that key.
         queues_left: how many more times it may wait in a queue. Otherwise it could alternate between two keys.
         probed: the groups whose probe has succeeded.
@@ -66,7 +66,7 @@ class Voting:
     parts: dict[tuple[int, ...], Transaction] = field(default_factory=dict)
     waits_for: dict[int, str] = field(default_factory=dict)
     locked_key: str | None = None
-    rivals: int = 0
+    contenders: int = 0
     is_queued: bool = False
     queues_left: int = 2
     probed: set[int] = field(default_factory=set)
