@@ -39,7 +39,7 @@ async def use(clerk: Any, kind: str, name: str) -> None:
 @pytest.mark.parametrize("kind", ["key", "lock", "semaphore", "election", "once", "queue"])
 def test_an_application_can_use_only_its_own_objects(cluster: SimulatedCluster, kind: str) -> None:
     clerk = plain_clerk(cluster)
-    clerk.router.caller, clerk.router.may_lack_rights = "user:shop", True
+    clerk.router.caller, clerk.router.may_lack_permissions = "user:shop", True
     for name in ("shop", "shop/orders"):
         cluster.run(use(clerk, kind, name))
     for name in ("shopping", "shop-eu", "shop.eu", "sho", "other/shop"):

@@ -33,7 +33,7 @@ def plain_clerk(cluster: SimulatedCluster) -> Any:
 @pytest.fixture(params=[SimulatedCluster.clerk, plain_clerk])
 def web(cluster: SimulatedCluster, request: pytest.FixtureRequest) -> Any:
     clerk = request.param(cluster)
-    clerk.router.caller, clerk.router.may_lack_rights = "user:web", True
+    clerk.router.caller, clerk.router.may_lack_permissions = "user:web", True
     return clerk
 
 
@@ -64,7 +64,7 @@ def test_a_call_on_many_keys_changes_none_after_the_right_to_one_was_revoked(clu
         cluster.pass_time(5)
 
     keys, admin, app = [f"app/{number}" for number in range(10)], cluster.clerk(), plain_clerk(cluster)
-    app.router.caller, app.router.may_lack_rights = "user:app", True
+    app.router.caller, app.router.may_lack_permissions = "user:app", True
     grant("app/")
     cluster.run(app.put_many(dict.fromkeys(keys, "1")))
     key_of_each_group = {app.router.gid_of(key): key for key in keys}
@@ -86,7 +86,7 @@ def test_the_permission_check_is_cheap_and_logs_no_denial_for_allowed_keys(clust
         cluster.controller_clerk().set_user("words", writes=[*prefixes, *["w" + each for each in prefixes[:9]]])
     )
     cluster.pass_time(5)
-    clerk.router.caller, clerk.router.may_lack_rights = "user:words", True
+    clerk.router.caller, clerk.router.may_lack_permissions = "user:words", True
     denied, transact = client_requests.AccessDenied, clerk.router.transact
     monkeypatch.setattr(client_requests, "AccessDenied", lambda *facts: denials.append(facts) or denied(*facts))
     monkeypatch.setattr(clerk.router, "transact", lambda *steps: probes.append(steps) or transact(*steps))
@@ -105,7 +105,7 @@ def test_the_permission_check_probes_a_common_prefix_once_on_old_servers(cluster
     cluster.run(cluster.controller_clerk().set_user("common", writes=["common/a", "common/b"]))
     cluster.pass_time(5)
     clerk, probes = plain_clerk(cluster), []
-    clerk.router.caller, clerk.router.may_lack_rights = "user:common", True
+    clerk.router.caller, clerk.router.may_lack_permissions = "user:common", True
     transact = clerk.router.transact
     monkeypatch.setattr(clerk.router, "transact", lambda *steps: probes.append(steps) or transact(*steps))
     monkeypatch.setattr(bulk, "Read", lambda *fields, permissions=False: Read(*fields))
@@ -120,7 +120,7 @@ def test_the_permission_check_probes_a_common_prefix_once_on_old_servers(cluster
 def test_the_permission_check_follows_moved_shards_and_ends_within_the_timeout() -> None:
     with SimulatedCluster(groups=2, members=1, controllers=1, shards=8) as cluster:
         clerk, values = plain_clerk(cluster), dict.fromkeys(map(str, range(100)), "")
-        clerk.router.may_lack_rights = True
+        clerk.router.may_lack_permissions = True
         cluster.run(clerk.put_many(values))
         cluster.run(cluster.controller_clerk().leave([101]))
         cluster.settle()

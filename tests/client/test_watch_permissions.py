@@ -28,7 +28,7 @@ class Store:
         self.run(self.admin.put_many(KEYS))
         self.grant("app/")
         self.user = plain_clerk(cluster)
-        self.user.router.caller, self.user.router.may_lack_rights = "user:app", True
+        self.user.router.caller, self.user.router.may_lack_permissions = "user:app", True
 
     def grant(self, *prefixes: str, seconds: float = 2) -> None:
         self.run(self.controllers.set_user("app", reads=prefixes, writes=prefixes))

@@ -37,7 +37,7 @@ def test_shards_agree(key: str, shards: int) -> None:
 def test_rights_for_single_keys_agree(users: Users, caller: str, key: str) -> None:
     assert is_permitted(users, caller, "r", key) == users.may_read(caller, key)
     assert is_permitted(users, caller, "p", key) == users.may_write(caller, key)
-    assert has_all_permissions(users, caller) == users.has_all_rights(caller)
+    assert has_all_permissions(users, caller) == users.has_all_permissions(caller)
 
 
 @pytest.mark.slow

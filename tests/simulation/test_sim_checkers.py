@@ -268,7 +268,7 @@ def install_chunks_in_any_order(monkeypatch):
 
 def let_everybody_write(monkeypatch):
     """Permissions are checked where an operation is applied."""
-    monkeypatch.setattr(ClientRequests, "_check_rights", lambda self, operation, caller: returning(None))
+    monkeypatch.setattr(ClientRequests, "_check_permissions", lambda self, operation, caller: returning(None))
     return run(monkeypatch, "rights")
 
 

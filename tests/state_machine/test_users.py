@@ -62,7 +62,7 @@ def test_the_rights_of_callers(caller: str, reads: bool, writes: bool) -> None:
     users = Users(3, (BOB, ROOT))
     assert users.may_read(caller, "shared/x") is reads
     assert users.may_write(caller, "shared/x") is writes
-    assert users.has_all_rights(caller) is (reads and writes)
+    assert users.has_all_permissions(caller) is (reads and writes)
 
 
 @pytest.mark.parametrize(

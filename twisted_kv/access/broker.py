@@ -126,7 +126,7 @@ class ConnectionPermissions:
         self._expiry = self._closes_at = inf
         self._refusal = ""
         self._logged_verbs: set[str] = set()
-        # The rights of a server follow from its certificate alone, so they are looked up once for each verb.
+        # The permissions of a server follow from its certificate alone, so they are looked up once for each verb.
         self._handlers_for_server: dict[str, Handler] = {}
         try:
             self._accept_certificate()

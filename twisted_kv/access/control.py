@@ -199,7 +199,7 @@ class AccessControl:
         async def check() -> Login:
             users, login = self.users(), await self._find_login(name, secret, digest)
             is_stale = login is not None and not self.is_valid(login)
-            if login is not None and not is_stale and (not admins_only or users.has_all_rights(login.caller)):
+            if login is not None and not is_stale and (not admins_only or users.has_all_permissions(login.caller)):
                 return login
             refusal = users.refusal(LOGIN_FAILED + NOT_ADMINISTRATOR if admins_only else LOGIN_FAILED)
             if is_stale and isinstance(refusal, NotAuthorized):
@@ -267,7 +267,9 @@ class AccessControl:
         """Count a request. If the caller has made too many, return the seconds until the next one; otherwise 0.0."""
         wait = 0.0 if self._request_limits is None else self._request_limits.take(caller)
         if wait:
-            self.refusal_counters.count("admin" if self.users().has_all_rights(caller) else "user", refusals.REQUESTS)
+            self.refusal_counters.count(
+                "admin" if self.users().has_all_permissions(caller) else "user", refusals.REQUESTS
+            )
         return wait
 
     def admit(self, caller: str) -> None:

@@ -1,7 +1,7 @@
 """Decides which client of Perspective Broker may make which call: one table of calls and roles.
 
 A call that is not in the table (``ALLOWED_ROLES``) is refused. Commands of users and administrators get the
-authenticated caller, whatever the client sent; the rights of a user to keys are checked when the command is applied
+authenticated caller, whatever the client sent; a user's permissions for keys are checked when the command is applied
 (state_machine/users). A message between servers must name the server whose certificate was used.
 """
 
@@ -178,7 +178,7 @@ def role_of(identity: Identity, own: Identity) -> CallerRole | None:
 
 
 def caller_of(role: CallerRole, name: str) -> str | None:
-    """Return the caller whose rights apply to this client; None for a server, which names the caller itself."""
+    """Return the caller whose permissions apply to this client; None for a server, which names the caller itself."""
     if role is CallerRole.ADMIN:
         return f"{ADMIN_PREFIX}{name}"
     return f"{USER_PREFIX}{name}" if role is CallerRole.USER else None
@@ -190,7 +190,7 @@ class RolePermissions:
     Attributes:
         role: of the client.
         title: role and name, for the log.
-        caller: whose rights apply; None for a server.
+        caller: whose permissions apply; None for a server.
         sender: (kind, name) of the client, as in a certificate.
 
     Args:
@@ -276,7 +276,7 @@ class RolePermissions:
         if self.caller is None or CallerRole.ADMIN not in allowed:
             raise NotAuthorized(text)
         users = self._users()
-        if not users.has_all_rights(self.caller):
+        if not users.has_all_permissions(self.caller):
             raise users.refusal(text)
 
 

@@ -455,7 +455,7 @@ class Clerk(KeyCalls):
         return LiveDict(self.watch(prefix, after=""), self.timeout, partial(self._check_readable, prefix))
 
     async def _check_readable(self, prefix: str) -> None:
-        if prefix and self._router.may_lack_rights:
+        if prefix and self._router.may_lack_permissions:
             try:
                 await Clerk.exists(self, prefix)
             except NotAuthorized as error:

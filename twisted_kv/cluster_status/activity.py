@@ -65,7 +65,7 @@ def slow_requests(report: ClusterReport, answers: Mapping[str, Any]) -> list[dic
 
 def visible_to(activity: Activity, users: Users, caller: str) -> Activity:
     """Remove the keys that a caller may not read and, except for administrators, the names of other users."""
-    if users.has_all_rights(caller):
+    if users.has_all_permissions(caller):
         return activity
 
     def redacted(call: dict[str, Any]) -> dict[str, Any]:

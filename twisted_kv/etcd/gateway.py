@@ -277,7 +277,7 @@ class Gateway:
         return {"header": self._header(found.present)} | message(kvs=kvs, more=more, count=found.total)
 
     async def _compact(self, asked: Asked) -> dict[str, Any]:
-        """End the history that this listener serves. That concerns all keys, so the caller must have rights to all."""
+        """End the history that this listener serves. That concerns all keys, so the caller needs all permissions."""
         revision, space = asked.fields.number("revision"), self._store.space
         if not self._access.users().may_write(asked.caller, space.prefix):
             raise EtcdError(*PERMISSION_DENIED)

@@ -1,10 +1,10 @@
 """etcd's calls for users and roles, on the table of users of the cluster (state_machine/users).
 
 That table has no roles. So the role NAME is stored as the user ``NAME@role``, who has no secret. Its members get copies
-of its rights, and the right to read ``{etcd-role}NAME``, by which they are found. The role root is ``User.admin``.
+of its permissions, and the right to read ``{etcd-role}NAME``, by which they are found. The role root is ``User.admin``.
 
-A change of a role is several changes of the table. Members lose rights before the role does, and gain them after it, so
-a call that has failed can be repeated, and leaves no right that cannot be revoked.
+A change of a role is several changes of the table. Members lose permissions before the role does, and gain them after
+it, so a call that has failed can be repeated, and leaves no right that cannot be revoked.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class UserCalls:
         users = self._access.users()
         if not isinstance(users.refusal(""), NotAuthorized):
             raise EtcdError(*NO_LEADER)
-        if not users.has_all_rights(caller):
+        if not users.has_all_permissions(caller):
             raise EtcdError(*PERMISSION_DENIED)
         return users
 
@@ -228,14 +228,14 @@ async def _set_permission(admin: ControllerClerk, users: Users, role: User, pref
 
 
 async def _store(admin: ControllerClerk, old: User, new: User) -> User:
-    """Change the rights of a user or a role, and return it."""
+    """Change the permissions of a user or a role, and return it."""
     if new != old:
         await admin.set_user(new.name, reads=new.reads, writes=new.writes, admin=new.admin, keep_secret=True)
     return new
 
 
 def _with_other_role(users: Users, user: User, old: User, new: User | None) -> User:
-    """Return a user with one role replaced or removed. Rights that the user's other roles have are kept."""
+    """Return a user with one role replaced or removed. Permissions that the user's other roles have are kept."""
     others = [role for role in _roles_of(users, user) if role.name != old.name]
     return _with_roles(user, [old], others if new is None else [*others, new])
 

@@ -9,7 +9,7 @@ begins with a line that has its deadline. A command that finds a key after its d
 as absent (redis/execution/key_reader).
 
 The value of a collection begins with this line too, which then also names its type. The roots of its trees follow
-(``tree``). Each other node is a *page*: a key that begins with the key of the collection, so that the same rights
+(``tree``). Each other node is a *page*: a key that begins with the key of the collection, so that the same permissions
 apply, and that has a tag, so that it is in the same shard. The pages of one collection share a random *generation*.
 """
 

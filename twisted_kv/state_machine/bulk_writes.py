@@ -2,7 +2,7 @@
 
 It has the effect of single puts and deletions in its order: each changed key gets a revision of its own, so watches and
 the order of jobs see no difference. It is executed or refused as a whole. A client that gets a refusal repeats the keys
-one by one (client/calls/bulk), so the rules for rights and for a full group need not be finer here.
+one by one (client/calls/bulk), so the rules for permissions and for a full group need not be finer here.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True):
 class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
     """Execute operations in order. Result: a tuple of Outcomes, one for each.
 
-    ``caller``: the user whose rights apply (state_machine/users).
+    ``caller``: the user whose permissions apply (state_machine/users).
     """
 
     operations: tuple[Operation, ...]

@@ -56,7 +56,7 @@ class LockPart(msgspec.Struct, frozen=True, array_like=True, tag="l", gc=False):
 
     Attributes:
         part: an encoded Transaction with the conditions and steps of some shards.
-        caller: the user whose leases the part may use. The coordinator shard has checked the rights.
+        caller: the user whose leases the part may use. The coordinator shard has checked the permissions.
     """
 
     id: TransactionId

@@ -1,11 +1,11 @@
-"""Users and their rights to read and write keys.
+"""Users and their permissions to read and write keys.
 
 The controllers keep the table of users, and each group has a copy of some version. Every command contains its *caller*,
 a text set by the server that authenticated the client:
 
 - ``""``: a client of a server without authentication; may do everything;
 - ``admin:NAME``: an administrator with a certificate; may do everything;
-- ``user:NAME``: a user; has the rights in the table, none if the table lacks the name.
+- ``user:NAME``: a user; has the permissions in the table, none if the table lacks the name.
 
 The table is kept apart from the configurations, because every client can read those.
 """
@@ -123,7 +123,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         """Return the user of a caller, or None if the table has none."""
         return self.by_name.get(caller.removeprefix(USER_PREFIX)) if caller.startswith(USER_PREFIX) else None
 
-    def has_all_rights(self, caller: str) -> bool:
+    def has_all_permissions(self, caller: str) -> bool:
         """Return whether this caller may do everything."""
         if caller == ANONYMOUS or caller.startswith(ADMIN_PREFIX):
             return True
@@ -133,12 +133,12 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
     def prefixes_to_read(self, caller: str) -> tuple[str, ...]:
         """Return the prefixes of the keys that this caller may read."""
         user = self.find_user(caller)
-        return ("",) if self.has_all_rights(caller) else () if user is None else user.reads
+        return ("",) if self.has_all_permissions(caller) else () if user is None else user.reads
 
     def prefixes_to_write(self, caller: str) -> tuple[str, ...]:
         """Return the prefixes of the keys that this caller may write."""
         user = self.find_user(caller)
-        return ("",) if self.has_all_rights(caller) else () if user is None else user.writes
+        return ("",) if self.has_all_permissions(caller) else () if user is None else user.writes
 
     def may_read(self, caller: str, key: str) -> bool:
         """Return whether this caller may read the key."""

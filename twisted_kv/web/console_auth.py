@@ -49,7 +49,7 @@ class ConsoleAuth:
 
     def may_change(self, login: Login) -> bool:
         """Return whether a user who is logged in may make changes at this server."""
-        return self.allows_changes and self.access.users().has_all_rights(login.caller)
+        return self.allows_changes and self.access.users().has_all_permissions(login.caller)
 
     def find(self, token: str, transport: Any, renews: bool = True) -> Login | None:
         """Return the user of a request. One who cannot make changes by certificate can log in with another name.
@@ -90,7 +90,9 @@ class ConsoleAuth:
 
     def _is_valid(self, login: Login) -> bool:
         """Return whether the user can still log in, with the same secret."""
-        return self.access.is_valid(login) and (self.shows_keys or self.access.users().has_all_rights(login.caller))
+        return self.access.is_valid(login) and (
+            self.shows_keys or self.access.users().has_all_permissions(login.caller)
+        )
 
 
 def is_address_or_localhost(host: str) -> bool:

@@ -1,4 +1,4 @@
-"""Reads keys and queues for the console, and changes failed jobs, with the rights of the user who is logged in.
+"""Reads keys and queues for the console, and changes failed jobs, with the permissions of the user who is logged in.
 
 Keys arrive in Base64: they may have 4,096 bytes, and the header that contains the arguments of a request has a limit.
 """
@@ -132,7 +132,7 @@ def readable_prefixes(users: Users, caller: str, prefix: str) -> list[str]:
     """
     user = users.find_user(caller)
     reads = () if user is None else user.reads
-    if users.has_all_rights(caller) or prefix.startswith(reads):
+    if users.has_all_permissions(caller) or prefix.startswith(reads):
         return [prefix]
     return [*prefixes(read for read in reads if read.startswith(prefix))]
 

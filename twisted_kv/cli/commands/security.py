@@ -215,7 +215,7 @@ def set_user(
         rights: dict[str, Any] = {"reads": owned + reads, "writes": owned + writes, "admin": everything}
         with writing:
             await admin.set_user(name, **rights, verifier=verifier, keep_secret=keep, timeout=timeout)
-        if before is not None and (lost := _lost_rights(before, User(name, **rights))):
+        if before is not None and (lost := _lost_permissions(before, User(name, **rights))):
             _warn(f"{name} has only the rights given here, and no longer {shlex.join(lost)}")
         _print_secret(options, name, out, secret if generates else None)
         if not await passwords.wait_for_servers(admin, clients.network, clients.reactor, timeout):
@@ -309,7 +309,7 @@ def _warn(text: str) -> None:
     write_error(f"warning: {text}")
 
 
-def _lost_rights(before: User, after: User) -> list[str]:
+def _lost_permissions(before: User, after: User) -> list[str]:
     """Return the options for the rights that a user has lost, also in part."""
     if after.admin or before.admin:
         return [] if after.admin else ["--admin"]
@@ -346,7 +346,7 @@ async def list_users(options: ConnectionOptions, clients: CommandClients) -> int
         render.write_json({"version": table.version, "users": [_user_fields(user) for user in table.users]})
     else:
         for each in table.users:
-            click.echo(f"{each.name}: {_rights_text(each)}")
+            click.echo(f"{each.name}: {_permissions_text(each)}")
     return ExitStatus.DONE
 
 
@@ -381,7 +381,7 @@ def _user_fields(user: User) -> dict[str, Any]:
     return {"name": user.name, "admin": user.admin, "reads": list(user.reads), "writes": list(user.writes)}
 
 
-def _rights_text(user: User) -> str:
+def _permissions_text(user: User) -> str:
     if user.admin:
         return "all rights"
     shown = [", ".join(map(repr, prefixes)) or "nothing" for prefixes in (user.reads, user.writes)]

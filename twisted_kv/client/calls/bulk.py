@@ -8,8 +8,9 @@ The timeout of a piece begins when it is sent, so a piece must not wait long beh
 therefore limited by a *window*, which grows while pieces finish quickly and shrinks otherwise. Keys that are
 rejected as Overloaded are sent again as long as others get through.
 
-Whatever this short way cannot do is repeated with the calls on single keys. That covers older servers, missing rights
-and full groups, and for reads also locks, moving shards and lost leaders. So these cases have one set of rules.
+Whatever this short way cannot do is repeated with the calls on single keys. That covers older servers, missing
+permissions and full groups, and for reads also locks, moving shards and lost leaders. So these cases have one set of
+rules.
 """
 
 from __future__ import annotations
@@ -337,7 +338,7 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         await router.count_shards(router.deadline_after(timeout))
         if max(map(len, filter(None, checked.values())), default=0) > router.value_bytes_max // 4:
             return await checked_changes(router, checked, verb, timeout)
-    if router.may_lack_rights and len(checked) > 1:
+    if router.may_lack_permissions and len(checked) > 1:
         for part in _in_parts(dict.fromkeys(checked), ROUND_KEYS, ROUND_BYTES):
             await _check_permissions(router, part, timeout)
     return checked

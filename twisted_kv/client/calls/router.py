@@ -83,7 +83,7 @@ class Router(KeyRouter):
         hot_keys: the keys on which transactions of this Clerk had conflicts.
         bulk_window: left by the latest bulk write for the next one.
         leases: those of this Clerk. While a lease is renewed, its timer refers to it.
-        may_lack_rights: whether its servers know it as a user.
+        may_lack_permissions: whether its servers know it as a user.
         unix_time, process_name: outside a simulation, the maker of the Clerk sets them to the time of day, and to the
             host and the process id.
     """
@@ -96,7 +96,7 @@ class Router(KeyRouter):
         self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock)
         self.has_old_group_until = -inf
         self.bulk_window: BulkWindow | None = None
-        self.may_lack_rights = bool(self.caller)
+        self.may_lack_permissions = bool(self.caller)
         self.shielded = ShieldedWork(self.clock)
         self._unfinished: dict[Deferred[Any], None] = {}
         self.leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()

@@ -24,7 +24,7 @@ class ListenerTasks:
 
     Args:
         now: returns the ms since 1970.
-        make_clerk: returns a new Clerk with the rights of the server.
+        make_clerk: returns a new Clerk with the permissions of the server.
     """
 
     log = Logger()
@@ -45,7 +45,7 @@ class ListenerTasks:
         self._is_closed = False
 
     def clerk(self) -> Clerk:
-        """Return the Clerk with the rights of the server."""
+        """Return the Clerk with the permissions of the server."""
         if self._clerk is None:
             if self._is_closed:
                 raise closed_error()

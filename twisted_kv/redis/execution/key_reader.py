@@ -1,4 +1,4 @@
-"""Reads keys and pages with the rights of one user.
+"""Reads keys and pages with the permissions of one user.
 
 A key whose deadline has passed is deleted before any command sees it, on the condition that it is unchanged. Otherwise
 another server could still extend its deadline after this one has replied that it is absent.

@@ -1,7 +1,8 @@
 """Lets followers answer reads linearizably (ReadIndex for followers, Ongaro's thesis §6.4).
 
 The follower asks the leader for an index, which a quorum confirms as for the leader's own reads, and answers when it
-has applied the entries up to there. Its state then also shows which shards the group serves, and the rights of users.
+has applied the entries up to there. Its state then also shows which shards the group serves, and the permissions of
+users.
 
 Followers answer the later, longer pages of a scan. For a short page, the index would cost the leader more than the
 page.

@@ -1,7 +1,8 @@
 """Passes a request on to the leader for a caller that cannot reach it (client/routing/leader_monitor).
 
 The leader gets the original request, so it is passed on once, and a repeated write is recognized by its session. If the
-caller was authenticated, the leader also gets its name, and checks its rights as for a direct call (access/broker).
+caller was authenticated, the leader also gets its name, and checks its permissions as for a direct call
+(access/broker).
 """
 
 from __future__ import annotations

@@ -242,7 +242,7 @@ class ControllerMachine:
 
     @property
     def users(self) -> Users:
-        """The users and their rights."""
+        """The users and their permissions."""
         return self._users
 
     @property
@@ -326,7 +326,7 @@ class ControllerMachine:
     def _make_change(self, command: AdminCommand) -> Done | ErrorOutcome:
         """Make a change. Returns Done(number of the newest configuration)."""
         change = command.change
-        if not self._users.has_all_rights(command.caller):
+        if not self._users.has_all_permissions(command.caller):
             return ErrorOutcome("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
         if isinstance(change, UserChange):
             return self._change_users(change, command) or Done(self._newest.num)
@@ -405,7 +405,7 @@ class ControllerMachine:
         if isinstance(change, RotateSecret) and (gid := self._find_older_group()):
             return ErrorOutcome("BadRequest", f"group {gid} would reject the old password: {Reason.OLD_SERVERS.value}")
         is_limited = not isinstance(change, RemoveUser) and controller_rules(self._levels).limits_users
-        # Rights can be taken away also if the table was too large before.
+        # Permissions can be taken away also if the table was too large before.
         if is_limited and len(users.to_json().encode()) > max(TABLE_BYTES_MAX, len(self._users.to_json().encode())):
             return ErrorOutcome("BadRequest", f"the table of users has at most {TABLE_BYTES_MAX >> 20} MiB")
         if users != self._users:

@@ -146,7 +146,7 @@ class ClientRequests:
                 self.lease_changes += 1
             refused: ErrorOutcome | None = None
             if caller:
-                refused = yield from self._check_rights(operation, caller)
+                refused = yield from self._check_permissions(operation, caller)
             if operation.verb == TRANSACT_CROSS_SHARD:
                 outcome = yield from self.cross_shard.execute(operation, shard, refused, caller, type(command) is Begin)
             else:
@@ -249,7 +249,7 @@ class ClientRequests:
             page = read_sizes(query, self.shard_table, shards, users.readable(query.caller))
             yield page.count * KEY_WORK
         else:
-            visible = None if users.has_all_rights(query.caller) else users.readable(query.caller)
+            visible = None if users.has_all_permissions(query.caller) else users.readable(query.caller)
             page = read_range(query, self.shard_table, shards, visible)
         for each in (page, *(page.others or ())):
             yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)
@@ -296,7 +296,7 @@ class ClientRequests:
     def watch(self, query: ReadChanges) -> Work[ChangesPage]:
         """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""
         users = self.group_state.users
-        is_visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
+        is_visible = None if users.has_all_permissions(query.caller) else partial(users.may_read, query.caller)
         changes: list[ShardChange] = []
         positions: list[ShardPosition] = []
         lost: list[int] = []
@@ -353,7 +353,7 @@ class ClientRequests:
             return self._wrong_group(shard)
         return Done(copy.contents.sessions.open(command.nonce, command.caller))
 
-    def _check_rights(self, operation: Operation, caller: str) -> Work[ErrorOutcome | None]:
+    def _check_permissions(self, operation: Operation, caller: str) -> Work[ErrorOutcome | None]:
         users = self.group_state.users
         for key in _doubtful(users.may_write, caller, keys_written, operation):
             if not users.may_write(caller, key):

@@ -81,7 +81,7 @@ class GroupState:
 
     Attributes:
         applied: the applied configuration.
-        users: users and their rights.
+        users: users and their permissions.
         levels: the feature level.
         recoveries: of the group (replica/membership/recovery).
         controllers: the controllers, as last changed.

@@ -293,7 +293,7 @@ class GroupMachine:
 
     @property
     def users(self) -> Users:
-        """The users and their rights, as last received from the controllers."""
+        """The users and their permissions, as last received from the controllers."""
         return self.group_state.users
 
     @property
