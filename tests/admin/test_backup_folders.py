@@ -22,7 +22,7 @@ from tests.admin.test_backup_targets import s3 as s3
 from tests.admin.test_restore import take_backup
 from twisted_kv.admin import backup_targets
 from twisted_kv.admin.backup_directory import MANIFEST
-from twisted_kv.admin.backup_folders import GIVEN_UP, RegularBackup, find_backups, try_folder
+from twisted_kv.admin.backup_folders import GIVEN_UP, ScheduledBackup, find_backups, try_folder
 from twisted_kv.admin.backup_targets import ObjectTarget, Target, parse_target
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.errors import CommandRefused
@@ -35,7 +35,7 @@ SHARD = "shard-0000.jsonl.gz"
 
 def add(folder, revision, day=None, keep=2, cluster=CLUSTER, is_killed=False):
     """Take a regular backup of one shard. Unless the day is given, the clock is right."""
-    backup = RegularBackup(folder, cluster, datetime(2026, 1, day or revision, tzinfo=UTC))
+    backup = ScheduledBackup(folder, cluster, datetime(2026, 1, day or revision, tzinfo=UTC))
     backup.prepare()
     with backup.target.writing() as directory:
         write_backup(directory, [revision], cluster=cluster)
@@ -253,7 +253,7 @@ def test_empty_folders_are_deleted_where_a_storage_has_them(monkeypatch):
 def test_a_directory_is_not_created_but_may_be_empty(tmp_path):
     """Another program may move the backups away, and a host that begins to lead may have its own directory."""
     folder = parse_target(f"file://{tmp_path}/mount")
-    backup = RegularBackup(folder, CLUSTER, datetime.now(UTC))
+    backup = ScheduledBackup(folder, CLUSTER, datetime.now(UTC))
     for attempt in (lambda: try_folder(folder), backup.prepare):
         with pytest.raises(CommandRefused, match="not a directory: create it, or mount it"):
             attempt()
@@ -312,7 +312,7 @@ class FailingWorld:
 
     def back_up(self):
         now = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=self.random.randint(-2, 2))
-        backup = RegularBackup(self.s3.folder, CLUSTER, now)
+        backup = ScheduledBackup(self.s3.folder, CLUSTER, now)
         backup.prepare()
         with backup.target.writing() as directory:
             self.revisions[self.random.randrange(2)] += self.random.randrange(3)

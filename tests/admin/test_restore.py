@@ -225,10 +225,12 @@ def test_restore_into_a_cluster_with_other_groups_and_shards(tmp_path: Path) -> 
         assert new.run(held()) == data
 
 
-def take_backup(cluster: SimulatedCluster, path: Path, is_regular: bool = False) -> Archive:
+def take_backup(cluster: SimulatedCluster, path: Path, is_scheduled: bool = False) -> Archive:
     network = cluster._open_cluster.hub.at(cluster._world.host("administrator"))
     endpoints = cluster._open_cluster.endpoints(0)
-    taking = Backup(network, cluster.clock, Random(1), endpoints, ArchiveWriter(path), 5.0, lambda *_: None, is_regular)
+    taking = Backup(
+        network, cluster.clock, Random(1), endpoints, ArchiveWriter(path), 5.0, lambda *_: None, is_scheduled
+    )
     cluster.run(taking.take(lambda: "2026-01-01T00:00:00Z"))
     return open_archive(path)
 

@@ -158,10 +158,10 @@ def test_no_backup_is_taken_until_each_restore_has_ended(tmp_path: Path) -> None
         assert sorted(configuration.shards[shard_of(key, 4)] for key in marks) == [100, 100, 101, 101]
         [other] = cluster.run(delete_marks(clerk, cluster.run(find_marks(clerk, 5)), ["shop/"], 5))
         with pytest.raises(CommandRefused, match="while a restore of 'web/' is unfinished") as refusal:
-            take_backup(cluster, tmp_path / "b", is_regular=True)
+            take_backup(cluster, tmp_path / "b", is_scheduled=True)
         assert str(refusal.value) == other and not (tmp_path / "b").exists()
         cluster.run(clerk.delete_prefix(other.split()[-1]))
-        assert take_backup(cluster, tmp_path / "b", is_regular=True).manifest.keys == 0
+        assert take_backup(cluster, tmp_path / "b", is_scheduled=True).manifest.keys == 0
 
 
 def test_the_search_for_marks_may_take_longer_than_the_timeout(monkeypatch) -> None:

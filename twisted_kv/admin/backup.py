@@ -85,7 +85,7 @@ class Backup:
         archive: an empty one.
         seconds: timeout of each call, and how long to repeat after a failure.
         on_progress: gets the keys that were read from the servers.
-        is_regular: refuse a store with an unfinished restore, since this backup would be chosen as the newest one.
+        is_scheduled: refuse a store with an unfinished restore, since this backup would be chosen as the newest one.
 
     Attributes:
         has_old_servers: whether a group runs a version that restores only backups of format 1.
@@ -101,7 +101,7 @@ class Backup:
         archive: ArchiveWriter,
         seconds: float,
         on_progress: Progress,
-        is_regular: bool = False,
+        is_scheduled: bool = False,
     ) -> None:
         self._network = network
         self._clock = clock
@@ -111,7 +111,7 @@ class Backup:
         self._archive = archive
         self._seconds = seconds
         self._on_progress = on_progress
-        self._is_regular = is_regular
+        self._is_scheduled = is_scheduled
         self._cluster = self.unfinished_restore = ""
         self._finished: dict[int, ShardEntry] = {}
         self._has_ttl = self._has_unordered_jobs = False
@@ -292,7 +292,7 @@ class Backup:
             values: dict[str, Any] = {row.name: row.value for row in rows}
             if space == _KEY and part is not None:
                 self.unfinished_restore = self.unfinished_restore or find_unfinished_restore(values)
-                if self.unfinished_restore and self._is_regular:
+                if self.unfinished_restore and self._is_scheduled:
                     raise CommandRefused(self.unfinished_restore)
                 self._has_unordered_jobs |= not answer.created and bool(keys_that_offer_jobs(values))
                 self._keys_read += len(values)

@@ -1,4 +1,4 @@
-"""Folders of regular backups: which backup is the newest, and which ones may be deleted.
+"""Folders of scheduled backups: which backup is the newest, and which ones may be deleted.
 
 A folder has a subdirectory for each backup. The time in its name is only for people, since clocks can be wrong. Backups
 are ordered by the revisions of their shards, which never go back in a cluster.
@@ -61,7 +61,7 @@ class StoredBackup(NamedTuple):
     def text(self) -> str:
         """How to name it, with its date and its size."""
         location = self.target.location
-        name = location if is_regular(self.target) else os.path.join(location, MANIFEST)
+        name = location if is_scheduled(self.target) else os.path.join(location, MANIFEST)
         return f"{name} ({self.begun}, {self.keys} keys{'' if self.is_whole else ', lacks files'})"
 
     def includes(self, other: StoredBackup) -> bool:
@@ -70,13 +70,13 @@ class StoredBackup(NamedTuple):
         return is_later and self.cluster == other.cluster
 
 
-def is_regular(target: Target) -> bool:
-    """Return whether a backup has the name of a regular one, by which it is found in its folder."""
+def is_scheduled(target: Target) -> bool:
+    """Return whether a backup has the name of a scheduled one, by which it is found in its folder."""
     return _NAME.fullmatch(os.path.basename(target.location)) is not None
 
 
 def find_backups(folder: Target) -> list[StoredBackup]:
-    """Return the backups in a folder of regular ones, the newest first; none if the target is no such folder.
+    """Return the backups in a folder of scheduled ones, the newest first; none if the target is no such folder.
 
     A backup that was taken into the folder itself is one of them. Users name that one by its manifest.
 
@@ -84,7 +84,7 @@ def find_backups(folder: Target) -> list[StoredBackup]:
         CommandRefused: it is not certain which one is the newest, that one is not whole, or all are manual backups.
     """
     listing = folder.listing() or {}
-    if not _regular_backups(folder, listing):
+    if not _scheduled_backups(folder, listing):
         if not own_files(listing) and (manual := _find_manual_backup(folder, listing)) is not None:
             raise CommandRefused(
                 f"{folder.location} contains manual backups, and only scheduled ones are selected automatically: "
@@ -93,7 +93,7 @@ def find_backups(folder: Target) -> list[StoredBackup]:
         return []
     for _ in range(ATTEMPTS_MAX):
         found, doubts = list[StoredBackup](), list[str]()
-        for target in [*_regular_backups(folder, listing), *[folder] * (MANIFEST in listing)]:
+        for target in [*_scheduled_backups(folder, listing), *[folder] * (MANIFEST in listing)]:
             with _noting(doubts):
                 found += filter(None, [_examine(target)])
         before, listing = listing, folder.listing() or {}
@@ -119,7 +119,7 @@ def find_backups(folder: Target) -> list[StoredBackup]:
 
 
 def try_folder(folder: Target) -> None:
-    """Do with a small file all that regular backups do: write, list, read and delete it."""
+    """Do with a small file all that scheduled backups do: write, list, read and delete it."""
     _require_directory(folder)
     content = secrets.token_hex(4).encode()
     name = f".twisted-kv-{content.decode()}"
@@ -132,7 +132,7 @@ def try_folder(folder: Target) -> None:
         folder.delete(name)
 
 
-class RegularBackup:
+class ScheduledBackup:
     """Adds one backup of a cluster to a folder. Those of other clusters are never deleted.
 
     Attributes:
@@ -184,7 +184,7 @@ class RegularBackup:
         listing: Listing = {}
         with _noting(self.problems):
             listing = self._folder.listing() or {}
-        ours = _regular_backups(self._folder, {name: size for name, size in listing.items() if self._is_ours(name)})
+        ours = _scheduled_backups(self._folder, {name: size for name, size in listing.items() if self._is_ours(name)})
         return [target for target in ours if target.location != self.target.location]
 
     def _delete_if_unfinished(self, target: Target) -> None:
@@ -218,7 +218,7 @@ def _require_directory(folder: Target) -> None:
             raise CommandRefused(f"{folder.location} is not a directory: create it, or mount it")
 
 
-def _regular_backups(folder: Target, listing: Listing) -> list[Target]:
+def _scheduled_backups(folder: Target, listing: Listing) -> list[Target]:
     return [folder.child(name) for name in sorted(listing) if listing[name] is None and _NAME.fullmatch(name)]
 
 

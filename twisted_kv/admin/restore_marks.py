@@ -1,4 +1,4 @@
-"""Keys that exist from the first write of a restore until its last one. No regular backup is taken meanwhile.
+"""Keys that exist from the first write of a restore until its last one. No scheduled backup is taken meanwhile.
 
 They are put by one transaction, one into each group. A backup contains a transaction completely or not at all. So all
 its snapshots are from before the restore, or one of them has a mark, or all are from after the last write.
@@ -34,7 +34,7 @@ SEARCH_SECONDS: Final = 300.0
 
 
 async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequence[str], timeout: float) -> bool:
-    """Mark the restore of some prefixes. Return False if the servers are too old for that, and for regular backups."""
+    """Mark the restore of some prefixes. Return False if the servers are too old for that and scheduled backups."""
     owners, keys = configuration.shards, dict[int, str]()
     for key in (f"{_name_of(prefixes)}{number}" for number in count()):
         keys.setdefault(owners[shard_of(key, len(owners))], key)

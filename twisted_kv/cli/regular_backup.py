@@ -1,4 +1,4 @@
-"""One regular backup, as a child of a controller: ``python -m twisted_kv.cli.regular_backup DIR TARGET CLUSTER KEEP``.
+"""A scheduled backup, run by a controller: ``python -m twisted_kv.cli.regular_backup DIR TARGET CLUSTER KEEP``.
 
 It runs the command ``backup`` on the host in DIR, and then deletes old backups. If KEEP is 0, it only tries the target.
 hosts/backup_process reads its output.
@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from twisted_kv.admin.backup_folders import RegularBackup, try_folder
+from twisted_kv.admin.backup_folders import ScheduledBackup, try_folder
 from twisted_kv.admin.backup_targets import STORAGE_ERRORS, Target, parse_target
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import ExitStatus, error_line, write_error
@@ -47,7 +47,7 @@ def _take(data: str, folder: Target, cluster: str, keep: int) -> None:
         # The usual place of temporary files may be in memory.
         tempfile.tempdir = str(staging)
         threading.Thread(target=_end_with_parent, args=(staging,), daemon=True).start()
-        backup = RegularBackup(folder, cluster, datetime.now(UTC))
+        backup = ScheduledBackup(folder, cluster, datetime.now(UTC))
         backup.prepare()
         try:
             main(["--data", data, "--timeout", str(CALL_SECONDS), "backup", backup.target.location])

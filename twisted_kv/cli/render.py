@@ -16,8 +16,8 @@ from twisted_kv.cluster_status.migration_progress import arriving_shards, format
 from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.cluster_status.problems import warning_lines
 from twisted_kv.cluster_status.redundancy import survived_lines
-from twisted_kv.cluster_status.regular_backups import backup_lines
 from twisted_kv.cluster_status.report import ClusterReport, MemberStatus, to_plain
+from twisted_kv.cluster_status.scheduled_backups import backup_lines
 from twisted_kv.cluster_status.versions import version_lines
 from twisted_kv.consensus.types import Role
 from twisted_kv.entry import Entry

@@ -113,7 +113,7 @@ class PlacementProblem(Struct):
 
 
 class BackupStatus(Struct):
-    """The regular backups of a cluster of hosts (hosts/backup_schedule)."""
+    """The scheduled backups of a cluster of hosts (hosts/backup_schedule)."""
 
     target: str
     interval_seconds: int

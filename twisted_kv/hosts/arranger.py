@@ -1,4 +1,4 @@
-"""Executes the steps of placement at the leader of the controllers, and lets it take the regular backups.
+"""Executes the steps of placement at the leader of the controllers, and lets it take the scheduled backups.
 
 Each round asks the groups, confirms the leadership, derives the steps anew, and executes one. A controller that was
 deposed or paused can still send one outdated step. So each step names the state from which it was derived, and is

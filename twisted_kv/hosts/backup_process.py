@@ -1,4 +1,4 @@
-"""Takes a regular backup in a child process of the controller, so that neither its work nor the storage can block that.
+"""Takes a scheduled backup in a child process, so that neither its work nor the storage can block the controller.
 
 The child (cli/regular_backup) has the environment of the host, and connects with the host's certificate for
 administrators. It ends when its standard input is closed, so it does not outlive a controller that was killed.

@@ -1,4 +1,4 @@
-"""Decides at the leader of the controllers when a regular backup is taken, and records the good ones.
+"""Decides at the leader of the controllers when a scheduled backup is taken, and records the good ones.
 
 The table of hosts has the setting and the last good backup. So a new leader goes on where the last one stopped, and
 takes a backup at once if that one was interrupted. Failures are only in the memory of the leader.
@@ -42,7 +42,7 @@ TakeBackup = Callable[[BackupSettings, str], "Deferred[BackupOutcome]"]
 
 
 class BackupSchedule:
-    """The regular backups of one controller. It has no timer: the arranger calls ``advance`` every few seconds.
+    """The scheduled backups of one controller. It has no timer: the arranger calls ``advance`` every few seconds.
 
     Args:
         wall: returns the seconds since 1970.
@@ -106,7 +106,7 @@ class BackupSchedule:
         return header
 
     def status(self, header: HostsHeader) -> BackupStatus | None:
-        """Return the state of the backups; None if there are no regular ones."""
+        """Return the state of the backups; None if there are no scheduled ones."""
         settings, last = header.backups, header.last_backup
         if not settings:
             return None

@@ -232,7 +232,7 @@ class Overview(Struct, frozen=True):
         broken_links: the names of two hosts that answer, but of which one does not reach the other.
         limited_by_links: gid → how many voters may fail, of the groups in which broken links lower that number.
         level: the feature level of the controllers; 0 from an older version.
-        backups: None if the cluster takes no regular ones.
+        backups: None if the cluster takes no scheduled ones.
     """
 
     cluster: str

@@ -6,8 +6,8 @@ import math
 from collections import Counter
 from collections.abc import Iterator
 
-from twisted_kv.cluster_status.regular_backups import backup_problems
 from twisted_kv.cluster_status.report import PlacementProblem, PlacementStatus
+from twisted_kv.cluster_status.scheduled_backups import backup_problems
 from twisted_kv.hosts.messages import SILENT_SECONDS, ZONES_MIN, HostSummary, Overview, ServerSummary, SupervisorReport
 from twisted_kv.placement.layout import Action, HostState, ObservedGroup, group_text
 from twisted_kv.placement.leaders import Voters

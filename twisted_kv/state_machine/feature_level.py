@@ -66,7 +66,7 @@ EDITS_LEVEL: Final = 2
 DROPPED_HOSTS_LEVEL: Final = 2
 """The table of hosts remembers deleted rows, whose certificates stay revoked."""
 LEADERS_LEVEL: Final = 3
-"""The table of hosts stores where leaders should run, the maintenance of a host, and regular backups."""
+"""The table of hosts stores where leaders should run, the maintenance of a host, and scheduled backups."""
 EVICTION_LEVEL: Final = 3
 """The clock of a group ages its sessions, and the leader evicts them."""
 PIECES_LEVEL: Final = 3

@@ -158,7 +158,7 @@ class BackupSettings(msgspec.Struct, frozen=True):
 
 
 class LastBackup(msgspec.Struct, frozen=True):
-    """The last complete regular backup; ``begun_at`` is in seconds since 1970."""
+    """The last complete scheduled backup; ``begun_at`` is in seconds since 1970."""
 
     location: str
     begun_at: float

@@ -316,7 +316,7 @@ class HostsRequest(msgspec.Struct, frozen=True, array_like=True):
         leader_zone: "": none is preferred.
         no_leaders, allow_leaders: hosts, as in ``host``, for "set".
         maintenance_seconds: 0 ends the maintenance.
-        backup_target, backup_seconds, backup_keep: of the regular backups, for "set"; the target "" ends them.
+        backup_target, backup_seconds, backup_keep: of the scheduled backups, for "set"; the target "" ends them.
     """
 
     action: Literal["list", "token", "revoke", "remove", "keep", "set", "maintain"]

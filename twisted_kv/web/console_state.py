@@ -16,7 +16,6 @@ from twisted_kv.cluster_status.memory import fill_of, fullest_member
 from twisted_kv.cluster_status.poll import StatusSample
 from twisted_kv.cluster_status.problems import Problem, ProblemKind, Severity, problems
 from twisted_kv.cluster_status.redundancy import survival_text, survived_texts
-from twisted_kv.cluster_status.regular_backups import backup_lines
 from twisted_kv.cluster_status.report import (
     ClusterReport,
     GroupName,
@@ -28,6 +27,7 @@ from twisted_kv.cluster_status.report import (
     representative_member,
     to_plain,
 )
+from twisted_kv.cluster_status.scheduled_backups import backup_lines
 from twisted_kv.cluster_status.top import group_line
 from twisted_kv.hosts.messages import Overview
 from twisted_kv.hosts.overview import judge

@@ -22,7 +22,7 @@ from twisted_kv.admin import import_export
 from twisted_kv.admin.atomic_file import write_atomically
 from twisted_kv.admin.backup import Backup, read_users
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
-from twisted_kv.admin.backup_folders import find_backups, is_regular
+from twisted_kv.admin.backup_folders import find_backups, is_scheduled
 from twisted_kv.admin.backup_targets import MANIFEST, parse_target
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
@@ -291,7 +291,7 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
                 archive,
                 options.timeout_seconds,
                 on_progress,
-                is_regular(place),
+                is_scheduled(place),
             )
             manifest = await taking.take(_utc_time)
         write_manifest(manifest, options.as_json)

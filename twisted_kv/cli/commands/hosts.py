@@ -22,8 +22,8 @@ from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, PathParameter, pass_connection_options
 from twisted_kv.cluster_status.problems import Severity, problems, warning_lines, worst_severity
 from twisted_kv.cluster_status.redundancy import survival_text
-from twisted_kv.cluster_status.regular_backups import backup_lines
 from twisted_kv.cluster_status.report import NO_REPORT
+from twisted_kv.cluster_status.scheduled_backups import backup_lines
 from twisted_kv.cluster_status.versions import version_lines
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.credentials import load_security

@@ -1,4 +1,4 @@
-"""Describes the regular backups of a cluster of hosts, for the command line and the console."""
+"""Describes the scheduled backups of a cluster of hosts, for the command line and the console."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ OVERDUE_INTERVALS: Final = 2
 
 
 def backup_lines(report: ClusterReport) -> list[str]:
-    """Return the line about the last good backup; none if the cluster takes no regular ones."""
+    """Return the line about the last good backup; none if the cluster takes no scheduled ones."""
     if report.placement is None or (backups := report.placement.backups) is None:
         return []
     line = f"There is no good backup in {backups.target} yet."
