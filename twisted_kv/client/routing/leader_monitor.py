@@ -82,7 +82,7 @@ class KnownServer:
         self.is_check = False
         self.ask_at = -inf
 
-    def patience(self, seconds: float) -> float:
+    def wait_budget(self, seconds: float) -> float:
         """Return this time limit, or a longer one if the server is distant or slow."""
         return max(seconds, 2 * self.round_trip)
 
@@ -253,7 +253,7 @@ class LeaderMonitor:
         server = route.server
         self.heard_at = self._clock.seconds()
         server.is_down, server.round_trip = False, min(server.round_trip, self.heard_at - sent_at)
-        self._check_at = self.heard_at + server.patience(SUSPECT_SECONDS)
+        self._check_at = self.heard_at + server.wait_budget(SUSPECT_SECONDS)
         if self._report_at != inf or not self.is_confirmed:
             self._report_at, self._reports = inf, 0
             for each in self.servers:
@@ -279,7 +279,7 @@ class LeaderMonitor:
         if server.is_down and is_reached and self.is_confirmed and route.relays_to == NOBODY:
             # Perhaps only the connection has failed. If the process is dead, reconnecting is refused immediately.
             # After a long poll or a long silence, the server is more likely to hang.
-            is_sudden = 0 <= self._clock.seconds() - answer_due < server.patience(SUSPECT_SECONDS)
+            is_sudden = 0 <= self._clock.seconds() - answer_due < server.wait_budget(SUSPECT_SECONDS)
             server.is_candidate = is_sudden and server.failures == 1
         self._drop_route()
         self._try_candidate()
@@ -300,12 +300,12 @@ class LeaderMonitor:
         if route is None:
             next_at = min(self._ask_next(now), self._report_outage(now))
         elif route.server.probe is not None and route.server.is_check:
-            suspected_at = self.heard_at + 2 * route.server.patience(SUSPECT_SECONDS)
+            suspected_at = self.heard_at + 2 * route.server.wait_budget(SUSPECT_SECONDS)
             next_at = self._ask_next(now) if suspected_at <= now else suspected_at
         else:
             due = min(self._answer_due(), self._connections.ping_due(route.server.endpoint))
             silent_since = max(due, self._connections.handshake_due(route.server.endpoint))
-            suspected_at = silent_since + route.server.patience(SUSPECT_SECONDS)
+            suspected_at = silent_since + route.server.wait_budget(SUSPECT_SECONDS)
             next_at = max(suspected_at, self._check_at) + self._extra_seconds
             if next_at <= now:
                 self._check(route.server)
@@ -356,10 +356,10 @@ class LeaderMonitor:
     def _probe(self, server: KnownServer, poll_seconds: float) -> None:
         now = self._clock.seconds()
         self._ask_next_at = (
-            now + (SUSPECT_SECONDS if poll_seconds else server.patience(SUSPECT_SECONDS)) + self._extra_seconds
+            now + (SUSPECT_SECONDS if poll_seconds else server.wait_budget(SUSPECT_SECONDS)) + self._extra_seconds
         )
         transfer_seconds = min(self._bytes_in_flight(server) / SLOW_LINK_BYTES_PER_SECOND, TRANSFER_SECONDS_MAX)
-        timeout = poll_seconds + server.patience(CHECK_SECONDS) + transfer_seconds + self._extra_seconds
+        timeout = poll_seconds + server.wait_budget(CHECK_SECONDS) + transfer_seconds + self._extra_seconds
         server.is_check, server.is_candidate = not poll_seconds, False
         probe = self._network.call(server.endpoint, FIND_LEADER, FIND_LEADERS.encode(FindLeader(poll_seconds)), timeout)
         server.probe = probe

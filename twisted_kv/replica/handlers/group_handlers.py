@@ -21,7 +21,7 @@ from twisted_kv.replica.handlers.base import (
 )
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_writes import CHECKED_AT_ONCE_BYTES, GroupWrites, IGroupMachine, with_locked
-from twisted_kv.replica.handlers.long_work import NeedsPermit, Patience
+from twisted_kv.replica.handlers.long_work import NeedsPermit, WaitBudget
 from twisted_kv.replica.handlers.move_commits import Commit
 from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.handlers.turns import Turns
@@ -217,10 +217,10 @@ class GroupHandlers(GroupWrites):
     def scan(self, body: bytes) -> Deferred[Any]:
         """Handle KV_SCAN: keys and values in key order, a part at a time."""
         query = SCANS.decode(body)
-        return self.with_permit_if_long(query, partial(self.read_part, query), Patience())
+        return self.with_permit_if_long(query, partial(self.read_part, query), WaitBudget())
 
     def with_permit_if_long(
-        self, query: ScanQuery, read: Callable[[bool], Deferred[Any]], patience: Patience
+        self, query: ScanQuery, read: Callable[[bool], Deferred[Any]], budget: WaitBudget
     ) -> Deferred[Any]:
         """Answer a query of KV_SCAN by a function that learns whether it has a permit, and may raise NeedsPermit."""
         if (foreign := self._wrong_cluster(query.cluster)) or not isinstance(query, ReadSteps):
@@ -234,7 +234,7 @@ class GroupHandlers(GroupWrites):
                     return await read(False)
             except NeedsPermit as needed:
                 (keys,) = needed.args
-            if not self._is_leader() or not await self.long_work.begin(caller, name, keys, patience):
+            if not self._is_leader() or not await self.long_work.begin(caller, name, keys, budget):
                 return await (self._refer_to_leader() or self._answer(LOCKED))
             try:
                 return await read(True)

@@ -25,7 +25,7 @@ from twisted_kv.replica.handlers.base import (
 from twisted_kv.replica.handlers.deletion_counts import DeletedKeys, Deletion, may_delete_many
 from twisted_kv.replica.handlers.deletion_log import DeletionLog
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
-from twisted_kv.replica.handlers.long_work import LARGE_VALUE, LongWork, NeedsPermit, Patience, lane_keys
+from twisted_kv.replica.handlers.long_work import LARGE_VALUE, LongWork, NeedsPermit, WaitBudget, lane_keys
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log import proposals
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
@@ -170,7 +170,7 @@ class GroupWrites(Handlers):
         return self.admit_write(command, body, self.submit_write)
 
     def admit_write(
-        self, command: Write, body: bytes, proceed: Proceed, patience: Patience | None = None
+        self, command: Write, body: bytes, proceed: Proceed, budget: WaitBudget | None = None
     ) -> Deferred[Any]:
         """Refuse a batch of writes that must not be logged; otherwise proceed.
 
@@ -199,7 +199,7 @@ class GroupWrites(Handlers):
             done = ensureDeferred(self._write_short(write, sizes, proceed))
         else:
             done = self._check_steps(write, proceed)
-        return done.addErrback(self._on_failed_write, write, proceed, patience)
+        return done.addErrback(self._on_failed_write, write, proceed, budget)
 
     def _size_if_long(self, operation: Operation, caller: Caller | None) -> float:
         """Return the size of an operation in keys if it needs a permit, and 0 if it does not or its ranges decide that.
@@ -249,26 +249,26 @@ class GroupWrites(Handlers):
         _, first = min([(note(self._id_of(operations[index]), size), index) for index, size in sizes.items()])
         return NeedsPermit(sizes[first], operations[first])
 
-    def _on_failed_write(self, failure: Any, write: CheckedWrite, proceed: Proceed, patience: Patience | None) -> Any:
+    def _on_failed_write(self, failure: Any, write: CheckedWrite, proceed: Proceed, budget: WaitBudget | None) -> Any:
         failure.trap(NeedsPermit)
         keys, chosen = failure.value.args
         is_chosen = [operation is chosen for operation in write.command.operations]
         # A large request waits in its first attempt too, since its client would have to send it again.
         seconds = WAIT_SECONDS if len(write.body) > WIRE_PART_BYTES else 0.0
         writing = self._write_long(
-            write.part(is_chosen), keys, proceed, patience or Patience(self._clock.seconds() + seconds)
+            write.part(is_chosen), keys, proceed, budget or WaitBudget(self._clock.seconds() + seconds)
         )
         return ensureDeferred(writing).addCallback(_answer_with_locked, is_chosen)
 
-    def write_again(self, write: CheckedWrite, proceed: Proceed, patience: Patience) -> Deferred[Any]:
+    def write_again(self, write: CheckedWrite, proceed: Proceed, budget: WaitBudget) -> Deferred[Any]:
         """Execute a long operation that has given up its permit, when it has a new one."""
         counted = sum([extent.keys for extent in write.extents.values()])
         keys = self._size_if_long(write.command.operations[0], None) or counted
         if keys == LARGE_VALUE and is_long(counted):
             keys = float(lane_keys())
-        return ensureDeferred(self._write_long(write, keys, proceed, patience))
+        return ensureDeferred(self._write_long(write, keys, proceed, budget))
 
-    async def _write_long(self, write: CheckedWrite, keys: float, proceed: Proceed, patience: Patience) -> Any:
+    async def _write_long(self, write: CheckedWrite, keys: float, proceed: Proceed, budget: WaitBudget) -> Any:
         """Execute one long operation when it has a permit. A transaction keeps that until it is decided.
 
         A repeated operation that has begun needs no permit, since only its result is returned. A large value waits
@@ -281,12 +281,12 @@ class GroupWrites(Handlers):
         if cross_shard.has_begun(id_, write.command.caller):
             return await self._check_steps(write._replace(end_permit=lambda: None, is_large_value=False), proceed)
         if self._turns is not None and self._turns.reserved and _turn_of(operation) in self._turns.reserved:
-            patience = patience._replace(blocks_locks=True)
+            budget = budget._replace(blocks_locks=True)
         since = self.long_work.note_arrival(write.caller, id_, keys)
         if keys == LARGE_VALUE and id_[0] in self._machine.held:
             keys = float(lane_keys())  # for this attempt only: the hold may end long before the lane is free
         try:
-            if not await self.long_work.begin(write.caller, id_, keys, patience, self._is_cross_group(operation)):
+            if not await self.long_work.begin(write.caller, id_, keys, budget, self._is_cross_group(operation)):
                 return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
         except Overloaded as error:
             return ErrorAnswer(self._node, "Overloaded", error.text)
@@ -302,7 +302,7 @@ class GroupWrites(Handlers):
             is_decided = lambda: not self._is_leader() or not cross_shard.are_open([id_])  # noqa: E731
             self._long_polls.wait_until(is_decided, PERMIT_SECONDS_MAX).addCallback(lambda _: end_permit())
         self.long_work.note_arrival(write.caller, id_, keys, since)
-        return await self._write_long(write, keys, proceed, patience)
+        return await self._write_long(write, keys, proceed, budget)
 
     def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
         """Check the steps of transactions, and fill in the extents and deletions."""

@@ -45,7 +45,7 @@ class NeedsPermit(Exception):
     """
 
 
-class Patience(NamedTuple):
+class WaitBudget(NamedTuple):
     """For how long a request can wait.
 
     Attributes:
@@ -89,7 +89,7 @@ class LongWork:
         return since
 
     async def begin(
-        self, caller: Caller | None, name: Hashable, keys: float, patience: Patience, is_cross_group: bool = False
+        self, caller: Caller | None, name: Hashable, keys: float, budget: WaitBudget, is_cross_group: bool = False
     ) -> bool:
         """Wait for a permit, and return whether the request has got one. It must then call ``end``.
 
@@ -101,13 +101,13 @@ class LongWork:
         """
         clock, caller = self._long_polls.clock, caller or self._own
         lane = "keys" if keys != LARGE_VALUE else "cross-group values" if is_cross_group else "values"
-        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys), patience.blocks_locks, lane)
+        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys), budget.blocks_locks, lane)
         caller.permitted_at = min(caller.permitted_at, clock.seconds())
-        latest = request.since + WAITING_SHARE * (patience.deadline - request.since)
+        latest = request.since + WAITING_SHARE * (budget.deadline - request.since)
         self._waiting[request] = None
         self._give_permits()
         try:
-            if request in self._waiting and (seconds := min(patience.until, latest) - clock.seconds()) > 0:
+            if request in self._waiting and (seconds := min(budget.until, latest) - clock.seconds()) > 0:
                 await self._long_polls.wait_until(
                     lambda: request not in self._waiting or not self._is_leader(), seconds
                 )

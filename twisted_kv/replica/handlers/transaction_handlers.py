@@ -19,7 +19,7 @@ from twisted_kv.replica.handlers.group_writes import CheckedWrite, call_of_write
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_parts import CheckedPart, LongParts
-from twisted_kv.replica.handlers.long_work import Patience
+from twisted_kv.replica.handlers.long_work import WaitBudget
 from twisted_kv.replica.handlers.turns import LOCK_SECONDS_LEFT, Turns
 from twisted_kv.replica.log.work_queue import never, run_in_slices
 from twisted_kv.state_machine.commands import (
@@ -123,13 +123,13 @@ class TransactionHandlers(Handlers):
         if request.kind == "scan":
             scan = replace(SCANS.decode(request.body), caller=request.caller)
             queue_scan = partial(self._queue_scan, scan, now + seconds)
-            return self._keys.with_permit_if_long(scan, queue_scan, Patience(now + seconds))
+            return self._keys.with_permit_if_long(scan, queue_scan, WaitBudget(now + seconds))
         write = replace(decode_write(request.body), caller=request.caller)
         # An older Clerk asks to be held for half of its time, up to the limit.
         seconds_left = request.seconds_left or (2 * seconds if seconds < LOCK_POLL_SECONDS else inf)
-        patience = Patience(now + seconds, now + (request.seconds_left or inf))  # a guess must not refuse a call
-        queue_write = partial(self._queue_write, patience, now + seconds_left)
-        return self._keys.admit_write(write, GROUP_COMMANDS.encode(write), queue_write, patience)
+        budget = WaitBudget(now + seconds, now + (request.seconds_left or inf))  # a guess must not refuse a call
+        queue_write = partial(self._queue_write, budget, now + seconds_left)
+        return self._keys.admit_write(write, GROUP_COMMANDS.encode(write), queue_write, budget)
 
     def _queue_scan(self, scan: ScanQuery, until: float, has_permit: bool) -> Deferred[Any]:
         call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))
@@ -137,14 +137,14 @@ class TransactionHandlers(Handlers):
             return self._answer(LOCKED)  # it would keep its permit from others
         return self._queue.run([call], until - self._clock.seconds(), partial(self._keys.read_part, scan, has_permit))
 
-    def _queue_write(self, patience: Patience, deadline: float, write: CheckedWrite) -> Deferred[Any]:
+    def _queue_write(self, budget: WaitBudget, deadline: float, write: CheckedWrite) -> Deferred[Any]:
         calls = [self._exclusive(self._located(call_of_write(each), each.key)) for each in write.command.operations]
-        seconds, seconds_left = [each - self._clock.seconds() for each in (patience.until, deadline)]
+        seconds, seconds_left = [each - self._clock.seconds() for each in (budget.until, deadline)]
         has_given_up, submit = False, partial(self._keys.submit_write, calls=calls)
 
         def execute() -> Deferred[Any]:
             if has_given_up:
-                return self._keys.write_again(write, submit, patience._replace(blocks_locks=calls[0].is_admitted))
+                return self._keys.write_again(write, submit, budget._replace(blocks_locks=calls[0].is_admitted))
             return submit(write)
 
         done = self._turns.hold(calls, seconds, seconds_left, execute)
