@@ -93,7 +93,7 @@ def test_callers_that_insist_on_a_key_of_a_dead_home_keep_no_other_key_from_othe
 @pytest.mark.slow
 @pytest.mark.parametrize("dead", [100, 102])
 def test_transactions_that_wait_for_a_dead_group_leave_room_in_their_home(bank, monkeypatch, dead):
-    monkeypatch.setattr(coordinator, "DOUBTING_MAX", 2)
+    monkeypatch.setattr(coordinator, "SUSPECT_WAITERS_MAX", 2)
     bank.cluster.kill(*bank.cluster.groups[dead])
     keep_calling(bank, lambda: bank.transfer(bank.bob, bank.key_in(dead), timeout=60.0), callers=10)
     bank.cluster.pass_time(5.0)

@@ -452,7 +452,7 @@ def read_keys_one_by_one(monkeypatch):
 
 def lock_keys_for_a_group_that_is_down(monkeypatch):
     """A coordinator forgets that a group is down, and keeps its other locks for long while it waits for that group."""
-    monkeypatch.setattr(coordinator, "DOUBT_SECONDS", 0.0)
+    monkeypatch.setattr(coordinator, "SUSPECT_SECONDS", 0.0)
     monkeypatch.setattr(coordinator, "OTHER_VOTES_SECONDS", 2.0)
     return first_violations("outages")
 

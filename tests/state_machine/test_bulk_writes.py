@@ -11,7 +11,7 @@ from twisted_kv.errors import Reason
 from twisted_kv.state_machine.bulk_writes import BULK_KEYS_MAX, BULK_WRITES, BulkWrite, check_bulk_write
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.commit_commands import LockedPart
-from twisted_kv.state_machine.group.client_requests import _doubtful
+from twisted_kv.state_machine.group.client_requests import _keys_to_check
 from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
@@ -66,8 +66,8 @@ def test_it_waits_for_a_lock_on_any_of_its_keys() -> None:
 
 def test_it_needs_the_right_for_each_of_its_keys() -> None:
     may_write = Users(1, (User("bob", writes=("a",)),)).may_write
-    assert not _doubtful(may_write, "user:bob", keys_written, bulk({"a1": "", "a2": None}))
-    assert "b" in _doubtful(may_write, "user:bob", keys_written, bulk({"a1": "", "b": None, "a2": ""}))
+    assert not _keys_to_check(may_write, "user:bob", keys_written, bulk({"a1": "", "a2": None}))
+    assert "b" in _keys_to_check(may_write, "user:bob", keys_written, bulk({"a1": "", "b": None, "a2": ""}))
 
 
 @pytest.mark.parametrize(

@@ -402,7 +402,7 @@ class LeaderMonitor:
 
     def _on_claim(self, route: LeaderRoute) -> None:
         current = self.route
-        if current is None or current.server is route.server or current.relays_to != NOBODY or self._is_doubted():
+        if current is None or current.server is route.server or current.relays_to != NOBODY or self._is_suspected():
             self._on_alive()
             self._set_route(route, is_confirmed=True)
 
@@ -420,14 +420,14 @@ class LeaderMonitor:
         for each in self.servers:
             if each.endpoint == answer.endpoint and each is not server and each.misfit is None:
                 each.node = answer.leader
-        if self._is_doubted() and self._relay != relay:  # the same hint must not restart checks that have failed
+        if self._is_suspected() and self._relay != relay:  # the same hint must not restart checks that have failed
             self._relay = None
             for each in self._servers_of(answer.leader):
                 self._check(each)
-        if self._is_doubted():
+        if self._is_suspected():
             self._relay, server.ask_at = relay, max(server.ask_at, self._clock.seconds() + CHECK_SECONDS)
 
-    def _is_doubted(self) -> bool:
+    def _is_suspected(self) -> bool:
         route = self.route
         return route is None or not self.is_confirmed or (route.server.probe is not None and route.server.is_check)
 

@@ -73,11 +73,11 @@ OTHER_VOTES_SECONDS = 1.0
 VOTE_SECONDS: Final = 0.2
 """A part stops waiting for a lock so long before the abort. Otherwise a long queue would give each lock to a
 transaction that is aborted before its vote arrives."""
-DOUBT_SECONDS = 30.0
+SUSPECT_SECONDS = 30.0
 """For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
 PROBE_SECONDS: Final = 0.1
-DOUBTING_MAX = LEVEL_3_OPEN_MAX // 2
-"""So many transactions wait for doubted groups. Further ones are aborted, to free their coordinator shards."""
+SUSPECT_WAITERS_MAX = LEVEL_3_OPEN_MAX // 2
+"""So many transactions wait for suspected groups. Further ones are aborted, to free their coordinator shards."""
 OLD_CLIENT_SECONDS: Final = 0.1
 """The assumed time for an abort to reach a client older than 0.4. Newer clients allow for their own latency."""
 SUBSCRIBERS_MAX: Final = 4
@@ -131,8 +131,8 @@ class Coordinator:
         self._votings: dict[TransactionId, Voting] = {}
         self._ages = ages
         self._long_work = long_work
-        self._doubted_until: dict[int, float] = {}
-        self._doubting = 0
+        self._suspected_until: dict[int, float] = {}
+        self._suspect_waiters = 0
         self._reservations = reservations
         self._contention = Contention(gid, machine, sender, clock, self._votings, self._give_up)
         self.on_voted: Callable[[Voted], None] = lambda _: None
@@ -296,9 +296,9 @@ class Coordinator:
         now, gids = self._clock.seconds(), [*groups]
         if is_silent := not self._sender.silent.isdisjoint(gids):
             self._long_work.end(voting.id)
-        doubted = [gid for gid in gids if self._doubted_until.get(gid, 0.0) > now and gid not in voting.probed]
+        suspected = [gid for gid in gids if self._suspected_until.get(gid, 0.0) > now and gid not in voting.probed]
         # To wait for the first group costs others nothing, since the transaction has no lock until that has voted.
-        unprobed = [gid for gid in doubted if voting.holds_keys or gid != gids[0]]
+        unprobed = [gid for gid in suspected if voting.holds_keys or gid != gids[0]]
         if unprobed or is_silent:
             self._contention.queues.leave(voting.id)
         elif voting.locked_key is None and (key := self._contention.queues.longest(voting.written)) is not None:
@@ -307,11 +307,11 @@ class Coordinator:
         is_slow = voting.is_slow_in_order(len(gids))
         asked = unprobed or (gids if is_slow else gids[:1])
         voting.waits_for = {gid: voting.waits_for.get(gid, _SILENT) for gid in asked}
-        is_crowded = bool(doubted) and self._doubting >= DOUBTING_MAX
+        is_crowded = bool(suspected) and self._suspect_waiters >= SUSPECT_WAITERS_MAX
         if (unprobed and voting.holds_keys) or (is_crowded and not self._sender.silent.isdisjoint(asked)):
             await self._abort(voting)
             return
-        self._doubting += bool(doubted)
+        self._suspect_waiters += bool(suspected)
         try:
             if unprobed:
                 await self._probe(voting, {gid: voting.step_for(groups[gid]) for gid in unprobed}, is_crowded)
@@ -321,7 +321,7 @@ class Coordinator:
                 locking = [ensureDeferred(self._lock(voting, gid, groups[gid], is_slow)) for gid in asked]
                 await gather(locking)
         finally:
-            self._doubting -= bool(doubted)
+            self._suspect_waiters -= bool(suspected)
 
     async def _probe(self, voting: Voting, steps: dict[int, LockPart], is_crowded: bool) -> None:
         """Ask groups whether they answer, and whether their parts are free of old locks."""
@@ -428,9 +428,9 @@ class Coordinator:
                 self._long_work.end(id_)
 
     async def _time_out(self, _: TransactionId, voting: Voting) -> None:
-        """Abort a transaction because of the groups for which it waits, and doubt these."""
+        """Abort a transaction because of the groups for which it waits, and suspect these."""
         if voting.waits_for:  # else all have voted
-            self._doubted_until.update(dict.fromkeys(voting.waits_for, self._clock.seconds() + DOUBT_SECONDS))
+            self._suspected_until.update(dict.fromkeys(voting.waits_for, self._clock.seconds() + SUSPECT_SECONDS))
             await self._abort(voting)
 
     async def _abort(self, voting: Voting, text: str = "") -> None:

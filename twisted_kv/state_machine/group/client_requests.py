@@ -355,11 +355,11 @@ class ClientRequests:
 
     def _check_permissions(self, operation: Operation, caller: str) -> Work[ErrorOutcome | None]:
         users = self.group_state.users
-        for key in _doubtful(users.may_write, caller, keys_written, operation):
+        for key in _keys_to_check(users.may_write, caller, keys_written, operation):
             if not users.may_write(caller, key):
                 return ErrorOutcome("NotAuthorized", missing_right_text(caller, "write this key"))
             yield KEY_WORK
-        for key in _doubtful(users.may_read, caller, keys_read, operation):
+        for key in _keys_to_check(users.may_read, caller, keys_read, operation):
             if not users.may_read(caller, key):
                 needs = _NEEDS_TO_READ.get(operation.verb, "read this key")
                 return ErrorOutcome("NotAuthorized", missing_right_text(caller, needs))
@@ -380,7 +380,7 @@ class ClientRequests:
         return WrongGroup(configuration.num if self.group_state.applied.mine else 0, 0)
 
 
-def _doubtful(
+def _keys_to_check(
     may: Callable[[str, str], bool], caller: str, keys_of: Callable[[Operation], Iterable[str]], operation: Operation
 ) -> Iterable[str]:
     """Return the keys of an operation, or none if one right covers them all. A right is a prefix."""
