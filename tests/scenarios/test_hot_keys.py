@@ -15,7 +15,7 @@ from twisted_kv.errors import BadRequest, Conflict, KVError
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import contention
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
-from twisted_kv.state_machine.commit_commands import CROWD_MIN, ReadDecisions
+from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN, ReadDecisions
 from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
@@ -297,11 +297,11 @@ def test_an_older_client_learns_of_the_abort_before_its_timeout(bank, monkeypatc
     ("turns_ahead", "rivals", "arrive", "leave", "succeeds"),
     [
         pytest.param(1, 0, 0.1, 9, True, id="short wait"),
-        pytest.param(4, CROWD_MIN, 0.1, 9, True, id="short wait, many rivals"),
-        pytest.param(19, CROWD_MIN - 1, 0.1, 9, True, id="few rivals"),
-        pytest.param(19, CROWD_MIN, 0.1, 7.55, True, id="the rivals have left"),
-        pytest.param(19, CROWD_MIN, 0.1, 9, False, id="many rivals"),
-        pytest.param(19, CROWD_MIN, 7.56, 9, False, id="the rivals have just arrived"),
+        pytest.param(4, OVERLOAD_MIN, 0.1, 9, True, id="short wait, many rivals"),
+        pytest.param(19, OVERLOAD_MIN - 1, 0.1, 9, True, id="few rivals"),
+        pytest.param(19, OVERLOAD_MIN, 0.1, 7.55, True, id="the rivals have left"),
+        pytest.param(19, OVERLOAD_MIN, 0.1, 9, False, id="many rivals"),
+        pytest.param(19, OVERLOAD_MIN, 7.56, 9, False, id="the rivals have just arrived"),
     ],
 )
 def test_a_function_can_use_its_whole_timeout_except_under_overload(bank, turns_ahead, rivals, arrive, leave, succeeds):

@@ -25,11 +25,11 @@ REDIRECT: Final = "retry it in the shard of the hot key "
 KEY_IS_LOCKED: Final = "other transactions have locked "
 QUEUE_IS_FULL: Final = "too many transactions are waiting for "
 """Clerks look for these three in the text of that refusal. A key follows each of them."""
-CROWD_MIN: Final = 8
+OVERLOAD_MIN: Final = 8
 """With this many contenders, a transaction stops waiting well before its deadline. Otherwise an overloaded key would
 always go to one that has no time left to commit."""
-CROWDED_TURN: Final = Done("crowded")
-"""A turn was granted after a wait, and CROWD_MIN contenders still wait. Clients before 0.4 treat it as Done(True)."""
+OVERLOADED_TURN: Final = Done("crowded")
+"""A turn was granted after a wait, and OVERLOAD_MIN others still wait. Clients before 0.4 treat it as Done(True)."""
 TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 CONTENDED: Final = "Contended"
 SMALL_BYTES_MAX: Final = 256 * KIB
@@ -235,7 +235,7 @@ _Ranges = Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TURN_RA
 class TakeTurn(msgspec.Struct, frozen=True, array_like=True):
     """Ask a leader to delay other writes of some keys for a while (replica/handlers/turns). It is not logged.
 
-    Outcome: Done(whether it had to wait for another turn) or CROWDED_TURN; Done(None) if no turn is given.
+    Outcome: Done(whether it had to wait for another turn) or OVERLOADED_TURN; Done(None) if no turn is given.
     LOCKED or ``contended``: ask again.
 
     Attributes:

@@ -324,7 +324,7 @@ class Attempts:
 
         The oldest call gets the next turn. Under overload, no turn would be of use if it waited until its deadline.
         """
-        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began)) if turn.is_crowded else 0.0
+        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began)) if turn.is_overloaded else 0.0
         return max(self._margin, share, 2.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
 
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
@@ -339,7 +339,7 @@ class Attempts:
             )
         elif turn.has_waited:
             # A commit can be slow under overload, whose signs are a long wait and a long queue.
-            spare = min(self._spare_seconds(turn), SPARE_SHARE * self._waited) if turn.delays_crowd else 0.0
+            spare = min(self._spare_seconds(turn), SPARE_SHARE * self._waited) if turn.delays_many else 0.0
             self._margin = max(self._margin * 2 / 3, spare / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
         attempt.began += waited
         attempt.validated_at += waited

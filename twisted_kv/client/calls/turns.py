@@ -23,7 +23,7 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, KVError
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.commit_commands import (
-    CROWDED_TURN,
+    OVERLOADED_TURN,
     TURN_KEYS_MAX,
     TURN_RANGES_MAX,
     TURNS,
@@ -59,8 +59,8 @@ class Turn:
         has_waited: whether another turn was in the way.
         is_refused: whether a group has given no turn, for example because its leader is too old for that.
         is_late: whether it was refused because others had the turn for as long as it could wait.
-        is_crowded: False if the leader's last report showed that few others are waiting.
-        delays_crowd: whether many others were still waiting when a group granted it.
+        is_overloaded: False if the leader's last report showed that few others are waiting.
+        delays_many: whether many others were still waiting when a group granted it.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, request: TakeTurn, began: float) -> None:
@@ -70,8 +70,8 @@ class Turn:
         self._began = began
         self._taken: dict[LeaderClient, list[str]] = {}
         self.number = request.number
-        self.has_waited = self.is_refused = self.is_late = self.delays_crowd = False
-        self.is_crowded = True
+        self.has_waited = self.is_refused = self.is_late = self.delays_many = False
+        self.is_overloaded = True
 
     async def take(self, wanted: Wanted, deadline: float, margin: Callable[[], float] = lambda: 0.0) -> None:
         """Wait for the turn on further keys, at most until ``margin()`` seconds before the deadline.
@@ -118,10 +118,10 @@ class Turn:
             outcome = answer.outcomes[0] if type(answer) is Outcomes and answer.outcomes else Done()
             self.has_waited |= outcome != Done(False) and outcome != Done()
             if type(outcome) is Done:
-                if outcome == CROWDED_TURN:
-                    self.is_crowded = self.delays_crowd = True
+                if outcome == OVERLOADED_TURN:
+                    self.is_overloaded = self.delays_many = True
                 return outcome.value is not None
-            self.is_crowded = contention_in(outcome) is not None
+            self.is_overloaded = contention_in(outcome) is not None
             if self._clock.seconds() >= deadline - margin():
                 self.is_late = True
                 break

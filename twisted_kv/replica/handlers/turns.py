@@ -27,7 +27,13 @@ from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.state_machine.commands import LOCKED, Done, Outcome
-from twisted_kv.state_machine.commit_commands import CROWD_MIN, CROWDED_TURN, TURN_SECONDS_MAX, TakeTurn, contended
+from twisted_kv.state_machine.commit_commands import (
+    OVERLOAD_MIN,
+    OVERLOADED_TURN,
+    TURN_SECONDS_MAX,
+    TakeTurn,
+    contended,
+)
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 
 TURNS_MAX = POLLS_MAX
@@ -196,14 +202,14 @@ class Turns:
             if not call.is_admitted:
                 self._end([turn])
         if not call.is_admitted:
-            return contended("", CROWD_MIN) if self._is_crowded(turn) else LOCKED
+            return contended("", OVERLOAD_MIN) if self._is_overloaded(turn) else LOCKED
         if not turn.has_ended:
             self._deadlines.add(turn, polls.clock.seconds() + min(request.seconds, TURN_SECONDS_MAX))
         is_old = polls.clock.seconds() - turn.rank[0] > OVERLOAD_SECONDS
-        return CROWDED_TURN if has_waited and is_old and self._is_crowded(turn) else Done(has_waited)
+        return OVERLOADED_TURN if has_waited and is_old and self._is_overloaded(turn) else Done(has_waited)
 
-    def _is_crowded(self, turn: _Turn) -> bool:
-        return len([*islice(filter(turn.excludes, self._waiting), CROWD_MIN)]) == CROWD_MIN
+    def _is_overloaded(self, turn: _Turn) -> bool:
+        return len([*islice(filter(turn.excludes, self._waiting), OVERLOAD_MIN)]) == OVERLOAD_MIN
 
     def end(self, number: int) -> None:
         """End the turns of an attempt."""

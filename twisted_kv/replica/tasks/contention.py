@@ -17,7 +17,7 @@ from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import Voting
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
-from twisted_kv.state_machine.commit_commands import CROWD_MIN, KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT, TransactionId
+from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, OVERLOAD_MIN, QUEUE_IS_FULL, REDIRECT, TransactionId
 from twisted_kv.state_machine.group.cross_shard_transactions import OPEN_MAX
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
@@ -120,7 +120,7 @@ class Contention:
     def _on_deadline(self, voting: Voting) -> None:
         now, key = self._clock.seconds(), voting.locked_key
         writers = max([voting.contenders, *map(self._written.count, voting.shards)])
-        share = 0.0 if writers <= CROWD_MIN else 1.0 if voting.is_queued else 0.5
+        share = 0.0 if writers <= OVERLOAD_MIN else 1.0 if voting.is_queued else 0.5
         if now + ROUNDING_SECONDS < (latest := voting.deadline - share * voting.margin):
             self._deadlines.add(voting, latest)
         elif self._has_time(voting, voting.deadline - now):

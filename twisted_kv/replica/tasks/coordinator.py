@@ -307,14 +307,14 @@ class Coordinator:
         is_slow = voting.is_slow_in_order(len(gids))
         asked = unprobed or (gids if is_slow else gids[:1])
         voting.waits_for = {gid: voting.waits_for.get(gid, _SILENT) for gid in asked}
-        is_crowded = bool(suspected) and self._suspect_waiters >= SUSPECT_WAITERS_MAX
-        if (unprobed and voting.holds_keys) or (is_crowded and not self._sender.silent.isdisjoint(asked)):
+        is_overloaded = bool(suspected) and self._suspect_waiters >= SUSPECT_WAITERS_MAX
+        if (unprobed and voting.holds_keys) or (is_overloaded and not self._sender.silent.isdisjoint(asked)):
             await self._abort(voting)
             return
         self._suspect_waiters += bool(suspected)
         try:
             if unprobed:
-                await self._probe(voting, {gid: voting.step_for(groups[gid]) for gid in unprobed}, is_crowded)
+                await self._probe(voting, {gid: voting.step_for(groups[gid]) for gid in unprobed}, is_overloaded)
             elif len(asked) == 1:
                 await self._lock(voting, asked[0], groups[asked[0]], is_slow)
             else:
@@ -323,7 +323,7 @@ class Coordinator:
         finally:
             self._suspect_waiters -= bool(suspected)
 
-    async def _probe(self, voting: Voting, steps: dict[int, LockPart], is_crowded: bool) -> None:
+    async def _probe(self, voting: Voting, steps: dict[int, LockPart], is_overloaded: bool) -> None:
         """Ask groups whether they answer, and whether their parts are free of old locks."""
         for gid, answer in [(gid, self._sender.send(gid, step, is_probe=True)) for gid, step in steps.items()]:
             outcome = await answer
@@ -336,7 +336,7 @@ class Coordinator:
                 await self._count_vote(voting, outcome.value, is_slow=False)
         if not voting.waits_for:
             voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
-        elif is_crowded:
+        elif is_overloaded:
             await self._time_out(voting.id, voting)
         else:
             await deferLater(self._clock, PROBE_SECONDS + voting.extra_seconds / 10)
