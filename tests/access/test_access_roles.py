@@ -217,7 +217,7 @@ MESSAGES = [
     (protocol.PEER_STEP, step, True),
     (
         protocol.PEER_VERDICT,
-        lambda gid, node: protocol.VERDICT.encode(protocol.MajorityHashes(gid, node, 9, (1, 2), ())),
+        lambda gid, node: protocol.MAJORITY_HASHES.encode(protocol.MajorityHashes(gid, node, 9, (1, 2), ())),
         True,
     ),
     (protocol.SHARD_PULL, lambda gid, node: PULLS.encode(PullRows(0, 1, BEGINNING, 9, True, 300, gid)), False),

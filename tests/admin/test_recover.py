@@ -17,7 +17,7 @@ from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.commands import recover
 from twisted_kv.consensus.types import Restored
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
+from twisted_kv.replica.membership.fencing import EXCLUDED_FACT
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.sqlite_file import SqliteFile

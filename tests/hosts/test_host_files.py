@@ -29,7 +29,7 @@ from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import HostDirectory, InitRequest
 from twisted_kv.hosts.messages import Assignment
 from twisted_kv.hosts.supervisor import HostRecord
-from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
+from twisted_kv.replica.membership.fencing import EXCLUDED_FACT
 from twisted_kv.simulation.runner import campaign
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings, ServerRow
 from twisted_kv.state_machine.members import MEMBERSHIP_FACT, Membership, formed_members

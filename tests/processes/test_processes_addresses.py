@@ -16,7 +16,7 @@ from tests.support.process_harness import (
 )
 from twisted_kv import Clerk
 from twisted_kv.admin.local_cluster import Child, free_ports
-from twisted_kv.replica.membership.verdict import COPIED, GROWN
+from twisted_kv.replica.membership.fencing import COPIED, GROWN
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

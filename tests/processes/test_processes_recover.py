@@ -13,7 +13,7 @@ from tests.support.process_harness import (
     run_command,
     start_writers,
 )
-from twisted_kv.replica.membership.verdict import EXCLUDED, OTHER_RECOVERY
+from twisted_kv.replica.membership.fencing import EXCLUDED, OTHER_RECOVERY
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.storage.directory import open_directory
 

@@ -12,7 +12,7 @@ from tests.replica.founding_explorer import explore
 from tests.replica.member_group import GID, Group
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.replica.membership.admission import WAITING_SECONDS, Admission
-from twisted_kv.replica.membership.verdict import OTHER_GROUP
+from twisted_kv.replica.membership.fencing import OTHER_GROUP
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.members import Membership, formed_members, read_membership

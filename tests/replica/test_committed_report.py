@@ -14,7 +14,7 @@ from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.membership.committed_report import ReportCheck
-from twisted_kv.replica.membership.verdict import StopReason
+from twisted_kv.replica.membership.fencing import StopReason
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration

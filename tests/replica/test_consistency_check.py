@@ -25,7 +25,14 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, O
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT, VERDICT, ErrorAnswer, MajorityHashes
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    MAJORITY_HASHES,
+    PEER_DIGESTS,
+    PEER_VERDICT,
+    ErrorAnswer,
+    MajorityHashes,
+)
 
 GID = 7
 SHARDS = 4
@@ -306,7 +313,7 @@ def test_members_without_an_answer_do_not_prevent_a_comparison(groups: Any) -> N
     group.lead(1)
     group.compare()
     assert group.results(1).keys() == {"same"}
-    verdicts = [VERDICT.decode(body) for body in group.verdicts]
+    verdicts = [MAJORITY_HASHES.decode(body) for body in group.verdicts]
     assert {verdict.agreed for verdict in verdicts} == {(1, 3)}
 
 
@@ -340,7 +347,7 @@ def test_unexpected_verdicts_are_ignored(groups: Any) -> None:
             "agreed": (1, 3),
             "copies": (),
         } | changes
-        member.handlers[PEER_VERDICT](VERDICT.encode(MajorityHashes(**fields)))
+        member.handlers[PEER_VERDICT](MAJORITY_HASHES.encode(MajorityHashes(**fields)))
 
     def request_hash() -> None:
         member.machine.content_hashes.advance(10_000)

@@ -6,8 +6,8 @@ from twisted.internet.defer import ensureDeferred, succeed
 
 from tests.replica.test_recovery import recover_from
 from twisted_kv.errors import StartRefused
+from twisted_kv.replica.membership.fencing import OTHER_RECOVERY
 from twisted_kv.replica.membership.lost_servers import check_recovery, lost_endpoints
-from twisted_kv.replica.membership.verdict import OTHER_RECOVERY
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 

@@ -8,7 +8,7 @@ from twisted.internet.defer import fail, succeed
 from tests.replica.changing_group import ChangingGroup
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.errors import StartRefused, Unavailable
-from twisted_kv.replica.membership.verdict import COPIED
+from twisted_kv.replica.membership.fencing import COPIED
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
 from twisted_kv.state_machine.members import Membership

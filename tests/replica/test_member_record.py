@@ -5,8 +5,8 @@ from twisted.internet.defer import ensureDeferred
 
 from tests.replica.changing_group import ChangingGroup
 from twisted_kv.errors import StartRefused
+from twisted_kv.replica.membership.fencing import OUTDATED_FACT
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.replica.membership.verdict import OUTDATED_FACT
 from twisted_kv.state_machine.members import read_membership
 
 

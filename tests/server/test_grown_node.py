@@ -7,8 +7,8 @@ from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import StartRefused
+from twisted_kv.replica.membership.fencing import GROWN, refusal_of
 from twisted_kv.replica.membership.handshakes import Handshakes
-from twisted_kv.replica.membership.verdict import GROWN, refusal_of
 from twisted_kv.server.node import stop_if_grown
 from twisted_kv.state_machine.members import GroupMember, Membership, formed_members
 from twisted_kv.transport.protocol import HELLO, Hello

@@ -67,6 +67,7 @@ RENAMED: dict[str, str] = {
     "twisted_kv.machines.register:Position": "twisted_kv.state_machine.group.group_state:AppliedConfiguration",
     "twisted_kv.transport.wire": "twisted_kv.transport.protocol",
     "twisted_kv.transport.wire:Rejected": "twisted_kv.transport.protocol:ErrorAnswer",
+    "twisted_kv.transport.wire:VERDICT": "twisted_kv.transport.protocol:MAJORITY_HASHES",
     "twisted_kv.transport.wire:Step": "twisted_kv.transport.protocol:PeerStep",
     "twisted_kv.transport.wire:Verdict": "twisted_kv.transport.protocol:MajorityHashes",
     "twisted_kv.web.metrics": "twisted_kv.web.metric_definitions",

@@ -325,8 +325,8 @@ def _step_sender(body: bytes) -> tuple[str, str]:
 
 
 def _verdict_sender(body: bytes) -> tuple[str, str]:
-    verdict = protocol.VERDICT.decode(body)
-    return _server_name(verdict.gid, verdict.sender)
+    majority = protocol.MAJORITY_HASHES.decode(body)
+    return _server_name(majority.gid, majority.sender)
 
 
 def _announcement_sender(body: bytes) -> tuple[str, str]:

@@ -13,8 +13,8 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.replica.membership.fencing import EXCLUDED_FACT
 from twisted_kv.replica.membership.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
-from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA, LOG
 

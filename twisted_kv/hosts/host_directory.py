@@ -28,8 +28,8 @@ from twisted_kv.codec import Malformed
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.hosts.supervisor import HostRecord
+from twisted_kv.replica.membership.fencing import EXCLUDED_FACT
 from twisted_kv.replica.membership.member_record import CLUSTER
-from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS, read_membership
 from twisted_kv.storage.directory import delete_directory, lock_directory, open_directory, refuse_world_writable

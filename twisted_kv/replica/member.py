@@ -311,7 +311,7 @@ class Member:
             and self.record.members.is_other_recovery(asking.members)
         ):
             # Also while this one starts: of two that start together, at least one is refused
-            # (replica/membership/verdict).
+            # (replica/membership/fencing).
             answer = self.handshakes.own(membership=self.record.membership)
         return succeed(HELLO.encode(answer))
 

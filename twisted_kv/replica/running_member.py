@@ -30,11 +30,11 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.space_reclaimer import SpaceReclaimer
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
+from twisted_kv.replica.membership.fencing import OUTDATED, OUTDATED_FACT, StopReason
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_changes import MemberChanges
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.pair import Pair
-from twisted_kv.replica.membership.verdict import OUTDATED, OUTDATED_FACT, StopReason
 from twisted_kv.replica.tasks.expiry_clock import ExpiryClock
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.replica.tasks.reconciler import ClaimState, Reconciler, Tasks
@@ -212,10 +212,10 @@ class RunningMember:
                 self._watched.add((node, endpoint))
                 self._parts.network.watch(endpoint, partial(self.replica.step, PeerUnreachable(node)))
 
-    def _stop_for_good(self, verdict: StopReason) -> None:
+    def _stop_for_good(self, stop_reason: StopReason) -> None:
         self.stop()
         self.replica.stop()
-        ensureDeferred(self._record.stop_for_good(verdict)).addErrback(self.on_failed)
+        ensureDeferred(self._record.stop_for_good(stop_reason)).addErrback(self.on_failed)
 
     # ── notifications of the replica (ready_loop) ──────────────────────────────────────────────────
 

@@ -30,9 +30,9 @@ from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import Handler
+from twisted_kv.replica.membership.fencing import Moment, refusal_of
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.replica.membership.verdict import Moment, refusal_of
 from twisted_kv.script_api import ScriptFunction
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.controller import make_arranger
@@ -261,8 +261,10 @@ def stop_if_grown(
     """
 
     async def check(endpoint: str) -> None:
-        if verdict := handshakes.judge(Moment.NODE, {endpoint: await handshakes.ask(endpoint)}):  # only answers count
-            await record.stop_for_good(verdict)
+        if stop_reason := handshakes.judge(
+            Moment.NODE, {endpoint: await handshakes.ask(endpoint)}
+        ):  # only answers count
+            await record.stop_for_good(stop_reason)
 
     def handle(body: bytes) -> Deferred[bytes]:
         with suppress(Malformed):

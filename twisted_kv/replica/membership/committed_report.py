@@ -23,7 +23,7 @@ from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.member_parts import AskControllers
-from twisted_kv.replica.membership.verdict import ABANDONED
+from twisted_kv.replica.membership.fencing import ABANDONED
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
@@ -110,8 +110,8 @@ class ReportCheck:
                 raise StartRefused(ABANDONED)
             # No other member could tell the only voter where it has moved.
             expected = answer.configuration.groups.get(parts.gid, ())
-            if len(self._record.members.voters) == 1 and (verdict := await self._handshakes.find_copy(expected)):
-                raise StartRefused(verdict.message)
+            if len(self._record.members.voters) == 1 and (stop_reason := await self._handshakes.find_copy(expected)):
+                raise StartRefused(stop_reason.message)
             term, index = answer.committed
             return Position(index, term) if answer.claimed_by in ("", identity) else Position()
         for endpoint in sorted({*parts.peers.values(), *self._record.listed.values()}):

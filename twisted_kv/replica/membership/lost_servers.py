@@ -10,9 +10,9 @@ import msgspec
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.fencing import Moment, refusal_of
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.replica.membership.verdict import Moment, refusal_of
 
 LOST_FACT: Final = "lost"
 """Name of the fact with the endpoints of the servers without which a group was recovered, as far as they were known."""
@@ -40,7 +40,7 @@ async def check_recovery(parts: MemberParts, record: MemberRecord, handshakes: H
         raise StartRefused(refusal)
     is_first = log.identity().get(CHECKED_FACT) != members.identity
     answers = dict(zip(lost, await handshakes.ask_all(lost), strict=True))
-    if verdict := handshakes.judge(Moment.RECOVERED_FIRST_START if is_first else Moment.RECOVERED_START, answers):
-        await record.stop_for_good(verdict)
+    if stop_reason := handshakes.judge(Moment.RECOVERED_FIRST_START if is_first else Moment.RECOVERED_START, answers):
+        await record.stop_for_good(stop_reason)
     if is_first:
         await parts.log_disk.run(partial(log.bind, {CHECKED_FACT: members.identity}))

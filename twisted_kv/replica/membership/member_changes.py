@@ -22,11 +22,11 @@ from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.committed_report import READ_SECONDS
 from twisted_kv.replica.membership.epochs import Epochs
+from twisted_kv.replica.membership.fencing import Moment, StopReason
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.lost_servers import lost_endpoints
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.replica.membership.verdict import Moment, StopReason
 from twisted_kv.replica.recent_commits import CAUGHT_UP_SECONDS
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
@@ -101,8 +101,8 @@ class MemberChanges:
         """Ask a member, and use its record if that is later. Return its answer."""
         hello = await self._handshakes.ask(endpoint)
         if hello is not None and hello.membership is not None and not self._stopped:
-            if verdict := self._handshakes.judge(Moment.RUNNING, {endpoint: hello}):
-                self._stop_server(verdict)
+            if stop_reason := self._handshakes.judge(Moment.RUNNING, {endpoint: hello}):
+                self._stop_server(stop_reason)
             elif self._record.members.relation_of(hello.membership.members) is Relation.SAME:
                 self._epochs.learn(hello.membership)
         return hello
@@ -142,11 +142,11 @@ class MemberChanges:
         endpoints = dict.fromkeys([further, *others])
         answers = await gather([ensureDeferred(self.ask(each)) for each in endpoints])
         other_group = self._handshakes.judge(Moment.PEERS, dict(zip(endpoints, answers, strict=True)))
-        verdict = await self._handshakes.find_copy([self._record.members.endpoints.get(self._parts.node, "")])
+        stop_reason = await self._handshakes.find_copy([self._record.members.endpoints.get(self._parts.node, "")])
         if other_group and not await self._may_have_claim():
-            verdict = other_group
-        if verdict and not self._stopped:
-            self._stop_server(verdict)
+            stop_reason = other_group
+        if stop_reason and not self._stopped:
+            self._stop_server(stop_reason)
 
     async def _may_have_claim(self) -> bool:
         """Return whether the controllers may count on the data of this group. Then it yields to no other one."""

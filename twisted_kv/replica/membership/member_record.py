@@ -21,7 +21,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.log_writer import SAVE_RETRY_SECONDS
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.replica.membership.verdict import StopReason, refusal_of
+from twisted_kv.replica.membership.fencing import StopReason, refusal_of
 from twisted_kv.state_machine.members import REMOVED_FACT, Members, Membership, read_membership
 from twisted_kv.transport.protocol import Phase
 
@@ -143,10 +143,10 @@ class MemberRecord:
         with suppress(Exception):
             await self._parts.log_disk.run(partial(self._parts.directory.log.bind, facts))
 
-    async def stop_for_good(self, verdict: StopReason) -> NoReturn:
+    async def stop_for_good(self, stop_reason: StopReason) -> NoReturn:
         """Save the facts of the reason, and raise StartRefused."""
-        await self.mark(verdict.facts)
-        raise StartRefused(verdict.message)
+        await self.mark(stop_reason.facts)
+        raise StartRefused(stop_reason.message)
 
     def _facts(self, membership: Membership) -> Mapping[str, str]:
         return membership.facts | ({} if self.is_in(membership.members) else {REMOVED_FACT: "yes"})

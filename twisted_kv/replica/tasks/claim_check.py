@@ -13,7 +13,7 @@ from typing import Final
 from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.membership.verdict import ABANDONED, EXCLUDED
+from twisted_kv.replica.membership.fencing import ABANDONED, EXCLUDED
 from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady
 from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry

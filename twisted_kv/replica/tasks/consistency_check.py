@@ -35,9 +35,9 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import (
     ANSWERS,
     DIGESTS_REQUEST,
+    MAJORITY_HASHES,
     PEER_DIGESTS,
     PEER_VERDICT,
-    VERDICT,
     CopyDigest,
     Digests,
     DigestsRequest,
@@ -103,13 +103,13 @@ def compare(answers: Mapping[NodeID, Digests], voters: frozenset[NodeID]) -> Com
     return Comparison("undecided", (), tuple(sorted(answers)))
 
 
-def must_stop(verdict: MajorityHashes, own: tuple[CopyDigest, ...], node: NodeID, voters: frozenset[NodeID]) -> bool:
+def must_stop(majority: MajorityHashes, own: tuple[CopyDigest, ...], node: NodeID, voters: frozenset[NodeID]) -> bool:
     """Return whether a member must stop, because its own hashes differ from those of a majority.
 
     Args:
-        own: the member's hashes as of the entry that the verdict names.
+        own: the member's hashes as of the entry that ``majority`` names.
     """
-    return node not in verdict.agreed and is_quorum(verdict.agreed, voters) and own != verdict.copies
+    return node not in majority.agreed and is_quorum(majority.agreed, voters) and own != majority.copies
 
 
 def differing_shards(own: tuple[CopyDigest, ...], others: tuple[CopyDigest, ...]) -> tuple[int, ...]:
@@ -175,7 +175,7 @@ class ConsistencyCheck(Handlers):
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
-        return {PEER_VERDICT: self._handler(PEER_VERDICT, self.verdict)}
+        return {PEER_VERDICT: self._handler(PEER_VERDICT, self.on_majority_hashes)}
 
     def start(self, replica: Replica, voters: frozenset[NodeID]) -> None:
         """Start, once the group has formed."""
@@ -221,10 +221,10 @@ class ConsistencyCheck(Handlers):
         if not self._stopped:
             _log.failure("A comparison broke", failure, event="comparison_broke", **self._log_fields)
 
-    def _on_compared(self, verdict: MajorityHashes | None) -> None:
+    def _on_compared(self, majority: MajorityHashes | None) -> None:
         self._running = None
-        if verdict is not None:
-            self._check_own(verdict)
+        if majority is not None:
+            self._check_own(majority)
         self._wait(self._seconds)
 
     async def compare(self) -> MajorityHashes | None:
@@ -236,14 +236,14 @@ class ConsistencyCheck(Handlers):
         if not finding.agreed:
             return None
         assert self._running_replica is not None
-        verdict = MajorityHashes(
+        majority = MajorityHashes(
             self._gid, self._node, at, finding.agreed, finding.copies, self._running_replica.identity
         )
         for node, endpoint in self._peers.items():
             if node in comparable and node != self._node:
-                call = self._network.call(endpoint, PEER_VERDICT, VERDICT.encode(verdict), ANSWER_SECONDS)
+                call = self._network.call(endpoint, PEER_VERDICT, MAJORITY_HASHES.encode(majority), ANSWER_SECONDS)
                 call.addErrback(_ignore)
-        return verdict
+        return majority
 
     def _log_result(self, at: int, finding: Comparison) -> None:
         differ = list(finding.differ)
@@ -310,24 +310,24 @@ class ConsistencyCheck(Handlers):
 
     # ── every member ───────────────────────────────────────────────────────────────────────────────
 
-    def verdict(self, body: bytes) -> Deferred[Any]:
+    def on_majority_hashes(self, body: bytes) -> Deferred[Any]:
         """Handle PEER_VERDICT."""
-        verdict = VERDICT.decode(body)
-        if verdict.gid != self._gid or verdict.sender not in self._peers:
+        majority = MAJORITY_HASHES.decode(body)
+        if majority.gid != self._gid or majority.sender not in self._peers:
             return self._reject(f"this is a server of group {self._gid}, and nobody here is asked by that one")
-        if self._running_replica is not None and verdict.identity not in ("", self._running_replica.identity):
+        if self._running_replica is not None and majority.identity not in ("", self._running_replica.identity):
             return self._reject(f"this is a server of another group {self._gid}")
-        self._check_own(verdict)
+        self._check_own(majority)
         return self._answer(Done(True))
 
-    def _check_own(self, verdict: MajorityHashes) -> None:
-        own = self._own_hashes(verdict.at)
+    def _check_own(self, majority: MajorityHashes) -> None:
+        own = self._own_hashes(majority.at)
         if own is None or self._stopped:
             return
         # Hash all keys again next time: hashes that are only updated with each write would miss damaged memory.
         self._machine.content_hashes.forget()
-        if must_stop(verdict, own, self._node, self._voters):
-            self._fail(Failure(DataDiffers(_message(verdict, own))))
+        if must_stop(majority, own, self._node, self._voters):
+            self._fail(Failure(DataDiffers(_message(majority, own))))
 
     def _own_hashes(self, at: int) -> tuple[CopyDigest, ...] | None:
         """Return the hashes of this member as of an entry; None if they are not known."""
@@ -343,13 +343,13 @@ def _ignore(failure: Failure) -> None:
     failure.trap(NotSent, LostAnswer, Malformed)
 
 
-def _message(verdict: MajorityHashes, own: tuple[CopyDigest, ...]) -> str:
+def _message(majority: MajorityHashes, own: tuple[CopyDigest, ...]) -> str:
     """Return the error message of a member that must stop."""
-    shards = differing_shards(own, verdict.copies)
+    shards = differing_shards(own, majority.copies)
     named = ", ".join(map(str, shards[:8])) + (" and others" if len(shards) > 8 else "")
     return (
         "the data of this server differs from the majority of its group (members "
-        f"{', '.join(map(str, verdict.agreed))}, after entry {verdict.at}): shards {named}. {START_AGAIN_ADVICE}. If "
+        f"{', '.join(map(str, majority.agreed))}, after entry {majority.at}): shards {named}. {START_AGAIN_ADVICE}. If "
         "it stops with this error again, move its directory away, and start it with an empty one; it then receives the "
         "data from the other members. But if those members were started with older copies of their directories, only "
         "this directory is complete: keep it"

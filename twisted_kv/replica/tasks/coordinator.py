@@ -380,11 +380,11 @@ class Coordinator:
 
     async def _on_contention(self, voting: Voting, key: str, contenders: int) -> None:
         voting.locked_key, voting.contenders = key, contenders
-        verdict = self._contention.resolve(voting, key, contenders)
-        if isinstance(verdict, str):
-            await self._abort(voting, verdict)
-        elif verdict is not None:
-            await self._wait_in_queue(voting, self._sender.gid_of(voting.shards[key]), verdict)
+        resolution = self._contention.resolve(voting, key, contenders)
+        if isinstance(resolution, str):
+            await self._abort(voting, resolution)
+        elif resolution is not None:
+            await self._wait_in_queue(voting, self._sender.gid_of(voting.shards[key]), resolution)
 
     async def _wait_in_queue(self, voting: Voting, gid: int, at_front: Deferred[None]) -> None:
         began = self._clock.seconds()

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from twisted_kv.replica.membership import verdict
-from twisted_kv.replica.membership.verdict import Evidence, Moment, StopReason, must_stop, refusal_of
+from twisted_kv.replica.membership import fencing
+from twisted_kv.replica.membership.fencing import Evidence, Moment, StopReason, must_stop, refusal_of
 from twisted_kv.state_machine.members import GroupMember, Membership, formed_members
 from twisted_kv.transport.protocol import Hello
 
@@ -33,34 +33,34 @@ SITUATIONS = {
     "a copy runs": (
         FIRST,
         {"e1": replace(OWN, started_at=2.0)},
-        {Moment.OWN_ADDRESS: StopReason(verdict.COPIED.format("e1"))},
+        {Moment.OWN_ADDRESS: StopReason(fencing.COPIED.format("e1"))},
     ),
     "recovered without it": (
         FIRST,
         answers(e2=OTHER_RECOVERY),
         {
-            Moment.RUNNING: StopReason(verdict.EXCLUDED, {"excluded": "rival"}),
-            Moment.NODE: StopReason(verdict.GROWN.format("e2"), {"grown": "e2"}),
+            Moment.RUNNING: StopReason(fencing.EXCLUDED, {"excluded": "rival"}),
+            Moment.NODE: StopReason(fencing.GROWN.format("e2"), {"grown": "e2"}),
         },
     ),
-    "a later epoch": (FIRST, answers(e2=GROWN), {Moment.NODE: StopReason(verdict.GROWN.format("e2"), {"grown": "e2"})}),
+    "a later epoch": (FIRST, answers(e2=GROWN), {Moment.NODE: StopReason(fencing.GROWN.format("e2"), {"grown": "e2"})}),
     "an unrelated minority": (FIRST, answers(e2=UNRELATED, e3=FIRST), {}),
     "unrelated servers that are no voters": (FIRST, answers(e2=UNRELATED, e4=UNRELATED), {}),
     "an unrelated majority": (
         FIRST,
         answers(e2=UNRELATED, e3=UNRELATED),
-        {Moment.PEERS: StopReason(verdict.OTHER_GROUP)},
+        {Moment.PEERS: StopReason(fencing.OTHER_GROUP)},
     ),
     "a lost minority": (RECOVERED, answers(e2=FIRST), {}),
     "a lost majority": (
         RECOVERED,
         answers(e2=FIRST, e3=FIRST),
-        {Moment.RECOVERED_FIRST_START: StopReason(verdict.NOT_LOST.format("2, 3"), {"refused": "recovered"})},
+        {Moment.RECOVERED_FIRST_START: StopReason(fencing.NOT_LOST.format("2, 3"), {"refused": "recovered"})},
     ),
     "recovered twice": (
         RECOVERED,
         answers(e2=OTHER_RECOVERY),
-        dict.fromkeys(AT_STARTS, StopReason(verdict.OTHER_RECOVERY.format("e2"))),
+        dict.fromkeys(AT_STARTS, StopReason(fencing.OTHER_RECOVERY.format("e2"))),
     ),
 }
 
@@ -77,12 +77,12 @@ def test_a_server_stops_only_at_the_moments_of_its_rule(situation):
     ("facts", "is_node", "expected"),
     [
         ({}, True, None),
-        ({"outdated": "12"}, False, verdict.OUTDATED.format(12)),
-        ({"excluded": "later"}, False, verdict.EXCLUDED),
+        ({"outdated": "12"}, False, fencing.OUTDATED.format(12)),
+        ({"excluded": "later"}, False, fencing.EXCLUDED),
         ({"excluded": ""}, False, None),
-        ({"refused": "own"}, False, verdict.REFUSED_BEFORE),
+        ({"refused": "own"}, False, fencing.REFUSED_BEFORE),
         ({"refused": "an earlier recovery"}, False, None),
-        ({"grown": "e2"}, True, verdict.GROWN.format("e2")),
+        ({"grown": "e2"}, True, fencing.GROWN.format("e2")),
         ({"grown": "e2"}, False, None),
     ],
 )
