@@ -59,7 +59,7 @@ class Member:
         at, commands = self.rows
         self.applied, self.log = at, list(commands)
         self.reads: dict[int, int] = {}
-        self.standings: list[Any] = []
+        self.soft_states: list[Any] = []
         self.held: Ready | None = None
         self.up = True
         random = Random(self.node + 10 * self.group.boots)
@@ -91,8 +91,8 @@ class Member:
             self.group.applied(entry)
         for read in ready.reads:
             self.reads[read.token] = read.index
-        if ready.standing is not None:
-            self.standings.append(ready.standing)
+        if ready.soft_state is not None:
+            self.soft_states.append(ready.soft_state)
         self.core.advance(ready)
         if ready.fetch is not None:
             self.fetch(ready.fetch.peer, ready.fetch.index)
@@ -299,13 +299,13 @@ def a_lost_leadership_is_reported(make: Make) -> None:
     """The caller then fails waiting commands and reads."""
     group = Group(make)
     old = group.put(b"a")
-    assert old.standings[-1].role is Role.LEADER and old.standings[-1].leader == old.node
+    assert old.soft_states[-1].role is Role.LEADER and old.soft_states[-1].leader == old.node
     group.apart = {old.node}
     group.put(b"b")
     group.apart = set()
     group.put(b"c")
-    assert old.standings[-1].role is not Role.LEADER
-    assert old.standings[-1].leader == group.leaders()[0].node
+    assert old.soft_states[-1].role is not Role.LEADER
+    assert old.soft_states[-1].leader == group.leaders()[0].node
 
 
 def acknowledged_commands_survive_a_crash_of_all_members(make: Make) -> None:

@@ -138,9 +138,9 @@ class Transcript:
         core = self._node(node)
         while (ready := core.ready()) is not None:
             write = self.lines.append
-            if ready.standing is not None:
-                standing = ready.standing
-                write(f"  {node} is {standing.role.value} in term {standing.term}, leader {standing.leader}")
+            if ready.soft_state is not None:
+                soft_state = ready.soft_state
+                write(f"  {node} is {soft_state.role.value} in term {soft_state.term}, leader {soft_state.leader}")
             for message in ready.early:
                 write(f"  {node} sends early to {message.to}: {message_text(message)}")
             if ready.hard_state is not None:

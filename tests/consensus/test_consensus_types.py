@@ -18,7 +18,7 @@ def test_term_vote_cut_and_entries_must_be_saved(ready):
     [
         Ready(),
         Ready(committed=(Entry(1, 1),)),
-        Ready(standing=SoftState(Role.FOLLOWER, 1, 2)),
+        Ready(soft_state=SoftState(Role.FOLLOWER, 1, 2)),
         Ready(fetch=SnapshotSource(1, 2, 3)),
     ],
 )

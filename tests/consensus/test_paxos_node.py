@@ -22,7 +22,7 @@ from twisted_kv.errors import StartRefused
 def test_a_change_of_role_ballot_or_leader_is_reported_once():
     node = Node()
     node.lead()
-    assert [ready.standing for ready in node.readies if ready.standing] == [
+    assert [ready.soft_state for ready in node.readies if ready.soft_state] == [
         SoftState(Role.FOLLOWER, 0, NOBODY),
         SoftState(Role.CANDIDATE, 0, NOBODY),
         SoftState(Role.CANDIDATE, 1001, NOBODY),

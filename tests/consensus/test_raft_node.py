@@ -28,7 +28,7 @@ def test_no_ready_without_work():
 def test_a_change_of_role_term_or_leader_is_reported_once():
     node = Node()
     node.lead()
-    reported = [ready.standing for ready in node.readies if ready.standing]
+    reported = [ready.soft_state for ready in node.readies if ready.soft_state]
     assert reported == [
         SoftState(Role.FOLLOWER, 0, NOBODY),
         SoftState(Role.CANDIDATE, 0, NOBODY),
@@ -74,7 +74,7 @@ def test_messages_during_a_save_are_part_of_the_next_ready():
 
 
 def test_commands_that_are_not_in_the_log_are_lost_with_the_leadership():
-    """The caller fails them when ``Ready.standing`` reports the change."""
+    """The caller fails them when ``Ready.soft_state`` reports the change."""
     node = Node()
     node.lead()
     node.core.propose(b"a")

@@ -49,7 +49,7 @@ class OneGroup:
     """
 
     is_leader, is_replacing_state = True, False
-    standing = SoftState(Role.LEADER, 1, 1)
+    soft_state = SoftState(Role.LEADER, 1, 1)
 
     def __init__(self, clock: Clock, history: HistoryLimits) -> None:
         self.clock = clock

@@ -33,7 +33,7 @@ class FakeReplica(WorksAtOnce):
     """Records commands, queries and calls to the leader; returns what the test has set."""
 
     def __init__(self):
-        self.standing = SoftState(Role.LEADER, 1, 2)
+        self.soft_state = SoftState(Role.LEADER, 1, 2)
         self.is_leader = True
         self.is_replacing_state = False
         self.level = 1

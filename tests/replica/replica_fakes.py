@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import CoreStatus, NotLeader, Ready, Role, SoftState, Ticket
 from twisted_kv.state_machine.slices import returning
 
-LEADING = Ready(standing=SoftState(Role.LEADER, 1, 1))
+LEADING = Ready(soft_state=SoftState(Role.LEADER, 1, 1))
 
 
 class ScriptedCore:
@@ -161,8 +161,8 @@ class RecordingListener:
     def on_released(self):
         self.events.append(("released", None))
 
-    def on_soft_state(self, standing):
-        self.events.append(("soft state", standing.role))
+    def on_soft_state(self, soft_state):
+        self.events.append(("soft state", soft_state.role))
 
     def on_fetch_requested(self, source):
         self.events.append(("fetch", source.peer))

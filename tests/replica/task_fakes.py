@@ -31,7 +31,7 @@ class FakeLeader(WorksAtOnce):
     is_leader = True
     applied = 5
     members = Members(identity="me")
-    standing = SoftState(Role.LEADER, 1, 1)
+    soft_state = SoftState(Role.LEADER, 1, 1)
 
     def __init__(self):
         self.submitted = []

@@ -48,7 +48,7 @@ class Group:
     def __init__(self, directory: ReplicaDirectory) -> None:
         self.directory = directory
         self.applied = 1
-        self.standing = SoftState(Role.LEADER, 1, 1)
+        self.soft_state = SoftState(Role.LEADER, 1, 1)
         self.reads: list[Deferred[Any]] = []
         self.refuses: Exception | None = None
         self.full = False
@@ -121,7 +121,7 @@ def test_a_snapshot_expires(env: Any) -> None:
 def test_only_a_leader_makes_snapshots(env: Any) -> None:
     group, handlers, _ = env
     answer = request_snapshot(handlers)
-    group.standing = SoftState(Role.FOLLOWER, 2, 3)
+    group.soft_state = SoftState(Role.FOLLOWER, 2, 3)
     group.reads[0].errback(ReadAbandoned(3))
     assert decoded(answer) == NotLeading(2, 3)
     group.refuses = NotLeader(3)

@@ -61,7 +61,7 @@ def test_requests_for_the_next_configuration_are_counted(replica):
         float,
     ).handlers
     replica.answer = replica.held = ConfigurationAnswer("C", Configuration(num=1), "")
-    replica.standing = SoftState(Role.LEADER, 1, 1)
+    replica.soft_state = SoftState(Role.LEADER, 1, 1)
     handlers["ctl_next"](CONFIGURATION_QUERIES.encode(QueryConfiguration(1)))
     handlers["ctl_next"](b"nonsense")
     handlers["ctl_next"](CONFIGURATION_QUERIES.encode(QueryConfiguration(2)))
@@ -102,7 +102,7 @@ def test_the_answer_of_another_cluster_at_the_address_of_the_leader_is_not_passe
 
 def test_nothing_is_forwarded_to_a_leader_that_was_removed(controller, replica):
     """A controller that missed the change names it until it has begun the new epoch."""
-    replica.standing, replica.error = SoftState(Role.FOLLOWER, 1, 3), NotLeader(3)
+    replica.soft_state, replica.error = SoftState(Role.FOLLOWER, 1, 3), NotLeader(3)
     assert decoded(controller["ctl_query"](QUERY)) == NotLeading(1, 3)
 
 
@@ -157,7 +157,7 @@ def test_a_long_poll_ends_with_the_newest_configuration(replica):
 
 def test_long_polls_end_when_there_is_no_leader(replica):
     request = ConfigurationRequest(replica)
-    replica.standing, replica.error = SoftState(Role.CANDIDATE, 2, NOBODY), NotLeader(NOBODY)
+    replica.soft_state, replica.error = SoftState(Role.CANDIDATE, 2, NOBODY), NotLeader(NOBODY)
     request.waits.check()
     assert decoded(request.answered) == NotLeading(1, NOBODY)
 

@@ -22,7 +22,7 @@ class Follower(FakeReplica):
 
     def __init__(self):
         super().__init__()
-        self.standing = SoftState(Role.FOLLOWER, 1, 2)
+        self.soft_state = SoftState(Role.FOLLOWER, 1, 2)
         self.calls = []
         self.read_indexes = []
         self.page = None
@@ -116,10 +116,10 @@ def test_a_follower_that_stops_meanwhile_refers_to_the_leader(env):
 
 def test_only_a_follower_with_a_known_leader_can_read(env):
     assert env.reads.can_read()
-    for standing in (SoftState(Role.LEARNER, 1, 2), SoftState(Role.FOLLOWER, 1, 0), SoftState(Role.LEADER, 1, 1)):
-        env.replica.standing = standing
+    for soft_state in (SoftState(Role.LEARNER, 1, 2), SoftState(Role.FOLLOWER, 1, 0), SoftState(Role.LEADER, 1, 1)):
+        env.replica.soft_state = soft_state
         assert not env.reads.can_read()
-    env.replica.standing, env.replica.is_replacing_state = SoftState(Role.FOLLOWER, 1, 2), True
+    env.replica.soft_state, env.replica.is_replacing_state = SoftState(Role.FOLLOWER, 1, 2), True
     assert not env.reads.can_read()
     env.replica = None
     assert not env.reads.can_read()

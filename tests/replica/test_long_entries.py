@@ -78,7 +78,7 @@ def test_the_leader_stays_and_commits_further_entries(deleting):
     now = deleting.replica.status()
     assert (now.term, now.commit, now.applied) == (before.term, before.commit + 1, before.applied) and not later
     deleting.wait_until(lambda: later)
-    assert deleting.results and deleting.replica.is_leader and deleting.replica.standing.term == before.term
+    assert deleting.results and deleting.replica.is_leader and deleting.replica.soft_state.term == before.term
 
 
 @pytest.mark.slow

@@ -140,7 +140,7 @@ def test_requests_fail_when_leadership_is_lost(env):
     """Hazards 15, 22; scenario 18: the outcome of a command is then unknown."""
     env.lead()
     written, read = env.replica.submit(b"a"), env.replica.read("q")
-    env.core.readys.append(Ready(standing=SoftState(Role.FOLLOWER, 2, 3)))
+    env.core.readys.append(Ready(soft_state=SoftState(Role.FOLLOWER, 2, 3)))
     turn(env.clock)
     assert env.failure_of(written).check(LeadershipLost)
     assert env.failure_of(read).check(ReadAbandoned)
@@ -240,7 +240,7 @@ def test_failed_commands_are_counted(env):
     for command in (b"a", b"b"):
         env.replica.submit(command).addErrback(lambda _: None)
     env.core.readys.append(Ready(committed=(Entry(1, 9, (b"other",)),)))
-    env.core.readys.append(Ready(standing=SoftState(Role.FOLLOWER, 2, 3)))
+    env.core.readys.append(Ready(soft_state=SoftState(Role.FOLLOWER, 2, 3)))
     turn(env.clock)
     assert (env.counts.overwritten, env.counts.abandoned) == (1, 1)
 
@@ -254,7 +254,7 @@ def test_elections_and_leader_changes_are_counted(env):
         (Role.CANDIDATE, 3, 0),
         (Role.FOLLOWER, 3, 2),
     ):
-        env.core.readys.append(Ready(standing=SoftState(role, term, leader)))
+        env.core.readys.append(Ready(soft_state=SoftState(role, term, leader)))
     env.replica.wake()
     turn(env.clock)
     assert (env.counts.elections, env.counts.leader_changes) == (1, 2)
@@ -331,7 +331,7 @@ def test_a_deposed_leader_does_not_keep_reads_until_it_has_caught_up(env):
     env.lead()
     waiting = env.replica.read("q")
     env.core.readys.append(Ready(reads=(ReadIndex(env.core.reads[-1], 9),)))
-    env.core.readys.append(Ready(standing=SoftState(role=Role.FOLLOWER, term=2, leader=2)))
+    env.core.readys.append(Ready(soft_state=SoftState(role=Role.FOLLOWER, term=2, leader=2)))
     turn(env.clock)
     assert env.failure_of(waiting).check(ReadAbandoned)
 
@@ -349,7 +349,7 @@ def test_an_exception_in_apply_stops_the_replica(env, logged_errors):
 
 
 def test_not_leader_contains_the_leader(env):
-    env.core.readys.append(Ready(standing=SoftState(Role.FOLLOWER, 2, 3)))
+    env.core.readys.append(Ready(soft_state=SoftState(Role.FOLLOWER, 2, 3)))
     env.replica.wake()
     turn(env.clock)
     with pytest.raises(NotLeader) as caught:

@@ -41,7 +41,7 @@ class Leader(FakeLeader):
 
 @pytest.mark.parametrize(
     ("change", "reports"),
-    [({}, [(1, 5)]), ({"is_leader": False}, []), ({"standing": SoftState(Role.LEADER, 2, 2)}, [])],
+    [({}, [(1, 5)]), ({"is_leader": False}, []), ({"soft_state": SoftState(Role.LEADER, 2, 2)}, [])],
 )
 def test_only_a_leader_reports(change, reports):
     """A read shows that it still leads, and has committed an entry of its own term."""

@@ -37,7 +37,7 @@ def test_a_running_member_names_the_last_entry_that_it_has_applied(make_group):
     follower = group.members[next(node for node in group.members if node != group.leader())]
     hello = HELLO.encode(Hello("group", GID, 2, "x", "raft", "member"))
     reported = HELLO.decode(follower.handlers[PEER_HELLO](hello).result).reported
-    assert reported == (follower.replica.applied, follower.replica.standing.term) > (1, 1)
+    assert reported == (follower.replica.applied, follower.replica.soft_state.term) > (1, 1)
 
 
 def test_a_recovered_group_does_not_name_its_members_before_it_has_its_claim(make_group):

@@ -40,7 +40,7 @@ class FakeReplica:
 
     def __init__(self, events, applied, term):
         self.applied = applied
-        self.standing = SoftState(Role.FOLLOWER, term, 2)
+        self.soft_state = SoftState(Role.FOLLOWER, term, 2)
         self.events = events
 
     def begin_replacing(self):

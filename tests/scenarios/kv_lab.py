@@ -130,7 +130,7 @@ class KvLab(SimulatedLabCluster):
     def newest_term(self) -> int:
         """Return the highest term of any server."""
         replicas = [self._cluster.replica(self.server(node)) for node in self.nodes]
-        return max(replica.standing.term for replica in replicas if replica is not None)
+        return max(replica.soft_state.term for replica in replicas if replica is not None)
 
     def core_and_state_machine(self, node: int) -> tuple[Any, Any]:
         """Return both of a running server, without the wrappers that check the core."""

@@ -178,7 +178,7 @@ class SocketCluster(ClerkFactory):
     def leader(self, gid: int) -> NodeID | None:
         """Return the node that considers itself leader in the highest term."""
         leading = [
-            (server.member.replica.standing.term, node)
+            (server.member.replica.soft_state.term, node)
             for (other, node), server in self._servers.items()
             if other == gid and server.member.replica is not None and server.member.replica.is_leader
         ]

@@ -521,9 +521,9 @@ def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(co
         clerk, inner = cluster.clerk(), cluster._open_cluster
         cluster.run(clerk.put_many({"{a}1": "", "{a}2": ""}))
         cluster.pass_time(0.3)
-        standings = [inner.replica(name).standing for name in cluster.groups[100]]
+        soft_states = [inner.replica(name).soft_state for name in cluster.groups[100]]
         for name in cluster.groups[100]:
             disk = inner.disks(name)[0]
             disk.seconds, disk.bytes_per_second = (0.001, 0.001), (4 << 20) / 1.2
         cluster.run(clerk.put_many(dict.fromkeys(["{a}1", "{a}2"], bytes(2 << 20)), atomic=True))
-        assert [inner.replica(name).standing for name in cluster.groups[100]] == standings
+        assert [inner.replica(name).soft_state for name in cluster.groups[100]] == soft_states

@@ -48,7 +48,7 @@ def test_a_refusal_is_final_only_when_all_committed_users_are_known(new_seed: in
 
 
 class LeadingReplica:
-    standing = SoftState(Role.LEADER, 1, 1)
+    soft_state = SoftState(Role.LEADER, 1, 1)
     is_replacing_state = False
 
     def status(self) -> Any:

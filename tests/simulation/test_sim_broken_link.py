@@ -266,7 +266,7 @@ def test_a_follower_that_cannot_reach_its_leader_disturbs_nobody(
     setup = Setup(tmp_path, True, consensus)
     replica = setup.cluster.replica(setup.leader)
     assert replica is not None
-    term = replica.standing.term
+    term = replica.soft_state.term
     if directions != "from the leader":
         setup.hub.cut(setup.followers[0], setup.leader)
     if directions != "to the leader":
@@ -276,7 +276,7 @@ def test_a_follower_that_cannot_reach_its_leader_disturbs_nobody(
     setup.result(setup.clerk.put(setup.key, "v"), 4)
     setup.hub.heal()
     setup.world.run_for(5)
-    assert replica.is_leader and replica.standing.term == term
+    assert replica.is_leader and replica.soft_state.term == term
     setup.close()
 
 

@@ -157,14 +157,14 @@ def test_a_leader_that_is_stopped_hands_over_without_failed_calls(harness: Clust
     """No client has to wait for an election."""
     harness.wait(harness.clerk.put("k", "v"))
     leader = harness.cluster.leader(100)
-    term = harness.cluster.replica(leader).standing.term
+    term = harness.cluster.replica(leader).soft_state.term
     harness.cluster.terminate(leader)
     assert "has got SIGTERM" in harness.cluster.unfinished_work()
     began = harness.world.clock.seconds()
     assert harness.world.run_until(lambda: leader in harness.cluster.dead, 1)
     assert harness.wait(harness.clerk.put("k", "w", timeout=1)) is None
     assert harness.world.clock.seconds() - began < 0.4, "an election timeout would be longer"
-    assert harness.cluster.replica(harness.cluster.leader(100)).standing.term == term + 1
+    assert harness.cluster.replica(harness.cluster.leader(100)).soft_state.term == term + 1
     harness.world.run_for(SUPERVISOR_SECONDS + 0.1)
     assert harness.cluster.dead == []
 

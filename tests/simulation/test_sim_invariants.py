@@ -31,7 +31,7 @@ def watched(checker, *readys, name="a", gid=1, applied=0):
 
 
 def leads(term):
-    return Ready(standing=SoftState(Role.LEADER, term, 1))
+    return Ready(soft_state=SoftState(Role.LEADER, term, 1))
 
 
 def applies(*entries):

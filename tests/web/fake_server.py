@@ -25,7 +25,7 @@ CONTROLLERS = ("tcp:k:1", "tcp:l:1")
 class Replica:
     """Leader in a group of three; both peers answer, and one lags."""
 
-    standing = SoftState(Role.LEADER, 4, 1)
+    soft_state = SoftState(Role.LEADER, 4, 1)
     applied = 90
     is_leader = True
     disk_full = False

@@ -54,7 +54,7 @@ def test_every_check_has_a_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("facts", "check", "text"),
     [
-        ({"standing": SoftState(Role.FOLLOWER, 7, NOBODY)}, "leader", "term 7"),
+        ({"soft_state": SoftState(Role.FOLLOWER, 7, NOBODY)}, "leader", "term 7"),
         ({"commit": 90 + BEHIND_ENTRIES_MAX + 1}, "applied", "1001 entries"),
         ({"disk_full": True, "disk_stalled": True}, "disk", "full"),
         ({"disk_stalled": True}, "disk", "does not finish"),
@@ -67,7 +67,7 @@ def test_checks_of_a_running_replica(tmp_path: Path, facts: dict[str, Any], chec
 
 
 def test_a_follower_that_is_a_little_behind_is_ready(tmp_path: Path) -> None:
-    follower = Replica(standing=SoftState(Role.FOLLOWER, 7, 3), is_leader=False, commit=90 + BEHIND_ENTRIES_MAX)
+    follower = Replica(soft_state=SoftState(Role.FOLLOWER, 7, 3), is_leader=False, commit=90 + BEHIND_ENTRIES_MAX)
     assert wrong(controller_view(tmp_path, follower)) == {}
 
 
@@ -83,7 +83,7 @@ def test_a_member_that_has_not_caught_up_with_its_leader_is_not_ready(
     def status() -> Any:
         return SimpleNamespace(commit=90, applied=90, behind=behind)
 
-    found = wrong(controller_view(tmp_path, Replica(standing=SoftState(Role.FOLLOWER, 7, 3), status=status)))
+    found = wrong(controller_view(tmp_path, Replica(soft_state=SoftState(Role.FOLLOWER, 7, 3), status=status)))
     assert found.keys() == ({"applied"} if text else set())
     assert (text or "") in found.get("applied", "")
 

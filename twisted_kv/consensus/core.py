@@ -122,7 +122,7 @@ class Core(Generic[S]):
         state.confirmed_reads, state.new_fetch, state.lost_index = [], None, 0
         self._reported = soft_state or self._reported
         self._outstanding = Ready(
-            standing=soft_state,
+            soft_state=soft_state,
             hard_state=hard_state,
             cut=cut,
             entries=entries,

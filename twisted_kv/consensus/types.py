@@ -160,7 +160,7 @@ class Ready(msgspec.Struct, frozen=True):
     """Work for the caller, in this order: send ``early``, save, send ``messages``, apply, answer reads.
 
     Attributes:
-        standing: set if role, term or leader changed. After the loss of a leadership, the caller must fail the
+        soft_state: set if role, term or leader changed. After the loss of a leadership, the caller must fail the
             proposals and reads that wait.
         hard_state: to save; None if unchanged.
         cut: delete all saved entries from this index on, before ``entries`` are saved; None: delete nothing.
@@ -174,7 +174,7 @@ class Ready(msgspec.Struct, frozen=True):
             was reset to an earlier state, and it must stop.
     """
 
-    standing: SoftState | None = None
+    soft_state: SoftState | None = None
     hard_state: HardState | None = None
     cut: int | None = None
     entries: tuple[Entry, ...] = ()

@@ -349,4 +349,4 @@ class Member:
 
     def _term(self) -> int:
         """Return the current term; 0 for Paxos, where a chosen value stays chosen in every ballot."""
-        return self.replica.standing.term if self.parts.consensus == "raft" and self.replica is not None else 0
+        return self.replica.soft_state.term if self.parts.consensus == "raft" and self.replica is not None else 0

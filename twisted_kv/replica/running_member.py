@@ -239,9 +239,9 @@ class RunningMember:
         if self._expiry_clock is not None and self._expiry_clock.is_running:
             self._expiry_clock.check()
 
-    def on_soft_state(self, standing: SoftState) -> None:
+    def on_soft_state(self, soft_state: SoftState) -> None:
         self._role_since = self._parts.clock.seconds()
-        if self._led_since is None and standing.leader != NOBODY:
+        if self._led_since is None and soft_state.leader != NOBODY:
             self._led_since = self._role_since
         if self._raiser is not None and self._is_new:
             self._raiser.on_role_change()

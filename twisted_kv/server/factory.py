@@ -250,9 +250,9 @@ class UserTable:
 
     def _is_current(self) -> bool:
         replica, machine = self._member.replica, self._member.machine
-        if replica is None or replica.standing.leader == NOBODY:
+        if replica is None or replica.soft_state.leader == NOBODY:
             return False
-        term = replica.standing.term
+        term = replica.soft_state.term
         if term != self._current_in_term and not replica.is_replacing_state and replica.status().up_to_date:
             # A group gets the table when it joins.
             has_table = not isinstance(machine, GroupMachine) or machine.configuration.num > 0

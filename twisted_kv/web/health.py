@@ -78,8 +78,8 @@ def _checks(view: MemberView, status: MemberStatus, probes: Probes) -> Iterator[
 
 
 def _leader(replica: Replica) -> str | None:
-    standing = replica.standing
-    return f"no leader is known in term {standing.term}" if standing.leader == NOBODY else None
+    soft_state = replica.soft_state
+    return f"no leader is known in term {soft_state.term}" if soft_state.leader == NOBODY else None
 
 
 def _applied(is_late: bool, replica: Replica) -> str | None:

@@ -206,10 +206,10 @@ def _size(path: Path) -> int:
 
 
 def _of_replica(replica: Replica) -> Values:
-    core, standing = replica.status(), replica.standing
-    yield "has_leader", (), standing.leader != NOBODY
+    core, soft_state = replica.status(), replica.soft_state
+    yield "has_leader", (), soft_state.leader != NOBODY
     yield "is_leader", (), replica.is_leader
-    yield "term", (), standing.term
+    yield "term", (), soft_state.term
     yield "entries_committed_total", (), core.commit
     yield "entries_applied_total", (), replica.applied
     yield "proposals_pending", (), replica.commands_waiting

@@ -104,4 +104,4 @@ class BackupPauses(Handlers):
     def _term(self) -> int:
         replica = self._replica()
         assert replica is not None
-        return replica.standing.term
+        return replica.soft_state.term

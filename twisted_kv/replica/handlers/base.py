@@ -64,7 +64,7 @@ class IRequestReplica(Protocol):
     def members(self) -> Members: ...
 
     @property
-    def standing(self) -> SoftState: ...
+    def soft_state(self) -> SoftState: ...
 
     @property
     def is_leader(self) -> bool: ...
@@ -224,7 +224,7 @@ class Handlers:
         try:
             done = replica.submit(command, caller or CALLER.get(), hold, keys)
         except NotLeader:
-            return self._answer(NotLeading(self._node, replica.standing.leader))
+            return self._answer(NotLeading(self._node, replica.soft_state.leader))
         except Overloaded:
             return self._answer(self._on_overloaded(Failure()))
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
@@ -241,7 +241,7 @@ class Handlers:
         try:
             done = replica.read(query)
         except NotLeader:
-            return self._answer(NotLeading(self._node, replica.standing.leader))
+            return self._answer(NotLeading(self._node, replica.soft_state.leader))
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
 
     def _run(self, work: Work[Any], conflicts: Conflicts = always) -> Deferred[Any]:
@@ -254,9 +254,9 @@ class Handlers:
     def _on_failed(self, failure: Failure, replica: IRequestReplica) -> Any:
         """Return the answer to a request that was accepted, and then failed."""
         if failure.check(LeadershipLost):
-            return Unsettled(self._node, replica.standing.leader)
+            return Unsettled(self._node, replica.soft_state.leader)
         if failure.check(ReadAbandoned, Overwritten):
-            return NotLeading(self._node, replica.standing.leader)
+            return NotLeading(self._node, replica.soft_state.leader)
         return self._on_overloaded(failure)
 
     def _refuse_if_overloaded(self, size: int) -> Deferred[Any] | None:
@@ -286,7 +286,7 @@ class Handlers:
         replica = self._replica()
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
-        return None if replica.is_leader else self._answer(NotLeading(self._node, replica.standing.leader))
+        return None if replica.is_leader else self._answer(NotLeading(self._node, replica.soft_state.leader))
 
     def _reject_level(self) -> Deferred[Any]:
         """Answer a request that needs a higher feature level."""

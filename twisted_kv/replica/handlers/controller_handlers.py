@@ -172,7 +172,7 @@ class ControllerHandlers(Handlers):
 
     def _is_replaced(self, leader: int) -> bool:
         replica = self._replica()
-        return replica is not None and replica.standing.leader not in (leader, NOBODY)
+        return replica is not None and replica.soft_state.leader not in (leader, NOBODY)
 
     def _on_forwarded(self, forwarded: bytes, answer: bytes) -> bytes:
         """Return the leader's answer, unless a controller of another cluster has its address now."""
@@ -208,7 +208,7 @@ class ControllerHandlers(Handlers):
     async def _find_harm(self, replica: IRequestReplica, command: AdminCommand) -> ErrorAnswer | Busy | None:
         """Return the refusal of a change that would harm a group."""
         not_yet, reports = Busy(self._node, WAIT_SECONDS, leads=True), self._reports
-        reports.lead(replica.standing.term)
+        reports.lead(replica.soft_state.term)
         if command.claimant:
             runs = reports.is_running(command.disclaimed)
             return not_yet if runs is None else ErrorAnswer(self._node, "BadRequest", MAJORITY_RUNS) if runs else None
@@ -272,7 +272,7 @@ class ControllerHandlers(Handlers):
 
         def is_ready() -> bool:
             replica = self._replica()
-            if replica is None or replica.standing.leader == NOBODY:
+            if replica is None or replica.soft_state.leader == NOBODY:
                 return True
             newest: ConfigurationAnswer = replica.query(msgspec.structs.replace(query, num=-1))
             has_changed = query.controllers is not None and replica.members.told_num > query.controllers
@@ -295,7 +295,7 @@ class ControllerHandlers(Handlers):
             if answer.lacks_arrival:
                 arrival = CONTROLLER_COMMANDS.encode(Arrive(query.gid, query.num, query.level))
                 return self._submit(arrival, lambda _: self._query_with_users(query))
-            self._reports.lead(replica.standing.term)
+            self._reports.lead(replica.soft_state.term)
             self._reports.add(query, answer)
         return self._with_controllers(answer)
 

@@ -62,7 +62,7 @@ class FollowerReads(Handlers):
         replica = self._replica()
         if replica is None or replica.is_replacing_state:
             return False
-        return replica.standing.role is Role.FOLLOWER and replica.standing.leader in self._peers
+        return replica.soft_state.role is Role.FOLLOWER and replica.soft_state.leader in self._peers
 
     async def read(self, query: Any) -> Any:
         """Return the answer of the state machine to a query, or NotLeading if the leader must be asked."""
@@ -72,7 +72,7 @@ class FollowerReads(Handlers):
                 return await replica.read_at(index, query).addTimeout(APPLY_SECONDS, self._clock)
             except (NotLeader, ReadAbandoned, TimeoutError):
                 pass
-        return NotLeading(self._node, 0 if replica is None else replica.standing.leader)
+        return NotLeading(self._node, 0 if replica is None else replica.soft_state.leader)
 
     def _confirmed_index(self) -> Deferred[int | None]:
         """Fire with an index that the leader has confirmed since this call; None: it has not.
@@ -100,7 +100,7 @@ class FollowerReads(Handlers):
 
     async def _ask_leader(self) -> int | None:
         replica = self._replica()
-        endpoint = None if replica is None else self._peers.get(replica.standing.leader)
+        endpoint = None if replica is None else self._peers.get(replica.soft_state.leader)
         if replica is None or endpoint is None:
             return None
         body = INDEX_REQUESTS.encode(IndexRequest(self._gid, replica.identity))

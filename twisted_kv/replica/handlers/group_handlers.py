@@ -376,7 +376,7 @@ class GroupHandlers(GroupWrites):
         if replica is None:
             return Busy(self._node, NOT_READY_SECONDS)
         if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
-            return NotLeading(self._node, replica.standing.leader)
+            return NotLeading(self._node, replica.soft_state.leader)
         return (yield from replica.query_in_slices(query))
 
     def drop(self, body: bytes) -> Deferred[Any]:

@@ -65,7 +65,7 @@ class LeaderFinder:
         replica = self._replica()
         if replica is None or self._long_polls.is_closed:
             return NOBODY
-        leader = replica.standing.leader
+        leader = replica.soft_state.leader
         # While another epoch begins, the last leader may no longer be a member.
         return leader if (replica.is_leader if leader == self._parts.node else leader in self._parts.peers) else NOBODY
 

@@ -74,7 +74,7 @@ class WatchHandlers(Handlers):
         if page is not None:
             return page
         replica = self._replica()
-        return NotLeading(self._node, 0 if replica is None else replica.standing.leader)
+        return NotLeading(self._node, 0 if replica is None else replica.soft_state.leader)
 
     def _run_job(self, work: Work[Any]) -> Deferred[Any]:
         replica = self._replica()

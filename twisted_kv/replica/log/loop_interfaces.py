@@ -21,7 +21,7 @@ class IReplicaListener(Protocol):
     def on_released(self) -> None:
         """The shards of a long command are no longer held, and its changes are complete."""
 
-    def on_soft_state(self, standing: SoftState) -> None:
+    def on_soft_state(self, soft_state: SoftState) -> None:
         """Role, term or leader changed."""
 
     def on_fetch_requested(self, source: SnapshotSource) -> None:

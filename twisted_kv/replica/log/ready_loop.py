@@ -102,7 +102,7 @@ class Replica:
         self._commands = PendingCommands(parts.stats)
         self._proposals: Proposals = Proposals(parts, self._propose, self._commands, self._on_released)
         self._reads = PendingReads()
-        self._standing = SoftState(Role.FOLLOWER, 0, NOBODY)
+        self._soft_state = SoftState(Role.FOLLOWER, 0, NOBODY)
         self._applied = applied
         self._next_run: IDelayedCall | None = None
         self._ticks: Periodic = Periodic(parts.clock, TICK_SECONDS, self._tick)
@@ -124,9 +124,9 @@ class Replica:
         return self.members.identity
 
     @property
-    def standing(self) -> SoftState:
+    def soft_state(self) -> SoftState:
         """Role, term and leader as the core last reported them."""
-        return self._standing
+        return self._soft_state
 
     @property
     def applied(self) -> int:
@@ -141,7 +141,7 @@ class Replica:
     @property
     def is_leader(self) -> bool:
         """Whether this replica is leader, as far as it knows, and its disk keeps up."""
-        return self._standing.role is Role.LEADER and self._takes_requests
+        return self._soft_state.role is Role.LEADER and self._takes_requests
 
     @property
     def has_epoch_ended(self) -> bool:
@@ -239,7 +239,7 @@ class Replica:
             NotLeader, Overloaded: nothing was appended.
         """
         if not self.is_leader:
-            raise NotLeader(self._standing.leader)
+            raise NotLeader(self._soft_state.leader)
         if caller is not None and caller is not BEGUN_WORK:
             self.throttle_write(len(command))
         return self._proposals.submit(command, caller, hold, keys)
@@ -389,13 +389,13 @@ class Replica:
     async def leave_epoch(self) -> None:
         """As ``end_epoch``, but the next one may be long in coming: report that there is no leader."""
         await self.end_epoch()
-        self._on_soft_state(SoftState(Role.FOLLOWER, self._standing.term, NOBODY))
+        self._on_soft_state(SoftState(Role.FOLLOWER, self._soft_state.term, NOBODY))
 
     def start_epoch(self, core: IConsensus, messenger: IMessenger) -> None:
         """Continue with another core."""
-        campaigns = self._standing.role is Role.LEADER
+        campaigns = self._soft_state.role is Role.LEADER
         self._core, self._messenger = core, messenger
-        self._on_soft_state(SoftState(Role.FOLLOWER, self._standing.term, NOBODY))
+        self._on_soft_state(SoftState(Role.FOLLOWER, self._soft_state.term, NOBODY))
         self._enter(Phase.RUNNING)
         if campaigns:
             # The others have no leader either, and would wait for their timeouts.
@@ -447,12 +447,12 @@ class Replica:
         if ready.lost_index:
             self._listener.on_directory_outdated(ready.lost_index)
             return
-        if ready.standing is not None:
-            self._on_soft_state(ready.standing)
+        if ready.soft_state is not None:
+            self._on_soft_state(ready.soft_state)
         self._messenger.send(ready.early)
         # Under load, nearly every answer of a leader would otherwise wait for one more save. A follower saves first,
         # since its leader waits for that.
-        is_awaited = bool(ready.committed or ready.reads) and self._standing.role is Role.LEADER
+        is_awaited = bool(ready.committed or ready.reads) and self._soft_state.role is Role.LEADER
         self._was_applied_first = is_awaited and ready.can_apply_first
         if self._was_applied_first:
             self._apply_and_read(ready)
@@ -609,28 +609,28 @@ class Replica:
 
     # ── role, clock and errors ─────────────────────────────────────────────────────────────────────
 
-    def _on_soft_state(self, standing: SoftState) -> None:
+    def _on_soft_state(self, soft_state: SoftState) -> None:
         _log.info(
             "Standing: {role} in term {term}, leader {leader}",
             event="role_changed",
             **self._log_fields,
-            role=standing.role.value,
-            term=standing.term,
-            leader=standing.leader,
+            role=soft_state.role.value,
+            term=soft_state.term,
+            leader=soft_state.leader,
         )
-        counts, before = self._stats, self._standing
-        if standing.role is Role.CANDIDATE and before.role is not Role.CANDIDATE:
+        counts, before = self._stats, self._soft_state
+        if soft_state.role is Role.CANDIDATE and before.role is not Role.CANDIDATE:
             counts.elections += 1
-        if standing.leader not in (NOBODY, before.leader):
+        if soft_state.leader not in (NOBODY, before.leader):
             counts.leader_changes += 1
-        self._standing = standing
-        if standing.role is not Role.LEADER:
-            self._commands.abandon(standing.leader)
-            self._reads.abandon(standing.leader)
+        self._soft_state = soft_state
+        if soft_state.role is not Role.LEADER:
+            self._commands.abandon(soft_state.leader)
+            self._reads.abandon(soft_state.leader)
             if before.role is Role.LEADER:
                 # It may have many entries left to apply, so its confirmed reads are retried at the next leader too.
                 self._reads.fail_all()
-        self._listener.on_soft_state(standing)
+        self._listener.on_soft_state(soft_state)
 
     def _tick(self) -> None:
         self._writer.check()

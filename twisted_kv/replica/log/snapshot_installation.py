@@ -230,7 +230,7 @@ class SnapshotInstaller:
         return self._network.call(endpoint, PEER_ROWS, ROWS_REQUEST.encode(request), ROWS_TIMEOUT_SECONDS)
 
     def _check_term(self, answer: RowsAnswer) -> None:
-        known = self._replica.standing.term
+        known = self._replica.soft_state.term
         if is_of_later_term(known, answer.term, answer.sender_term):
             raise SnapshotUnusable(
                 f"they are of term {max(answer.term, answer.sender_term)}, and {known} is known here"

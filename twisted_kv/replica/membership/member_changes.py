@@ -113,15 +113,15 @@ class MemberChanges:
         if self._lost and now >= self._tells_lost_at and self._may_act():
             self._tells_lost_at = now + LOST_SECONDS
             self._handshakes.ask_all(each for each in self._lost if each not in self._parts.peers.values())
-        if replica.standing.leader != NOBODY:
+        if replica.soft_state.leader != NOBODY:
             self._parts.commits.applied = replica.applied
             self._parts.commits.add(now, replica.status().known_commit, CAUGHT_UP_SECONDS + self._parts.extra_seconds)
         if replica.is_leader:
             self._lead()
-        elif replica.standing.leader != NOBODY:
+        elif replica.soft_state.leader != NOBODY:
             self._silent_since.clear()
         # A learner keeps its leader when that is silent, since it cannot elect another one.
-        if replica.standing.leader != NOBODY and replica.status().silent_ticks * TICK_SECONDS < LEADERLESS_SECONDS:
+        if replica.soft_state.leader != NOBODY and replica.status().silent_ticks * TICK_SECONDS < LEADERLESS_SECONDS:
             self._led_at = now
         elif now - self._led_at >= LEADERLESS_SECONDS:
             self._led_at = now

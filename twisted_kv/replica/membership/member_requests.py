@@ -94,7 +94,7 @@ class MemberRequests(Handlers):
         if (request.action, request.node, request.num) == ("lead", self._node, None):
             self._chosen_at = self._parts.clock.seconds()
         if replica is None or not replica.is_leader:
-            return NotLeading(self._node, NOBODY if replica is None else replica.standing.leader)
+            return NotLeading(self._node, NOBODY if replica is None else replica.soft_state.leader)
         members = replica.members
         if request.identity not in ("", members.identity, *members.former_identities):
             return NotLeading(self._node, NOBODY)
@@ -263,4 +263,4 @@ class MemberRequests(Handlers):
                 return refused
             # Who leads the next epoch must have the entry that begins it.
             await replica.transfer_leadership()
-        return NotLeading(self._node, replica.standing.leader)
+        return NotLeading(self._node, replica.soft_state.leader)

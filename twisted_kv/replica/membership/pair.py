@@ -82,7 +82,7 @@ class Pair:
             await deferLater(parts.clock, TICK_SECONDS)
             ticks -= 1
             # The leader's last message and the loss of its connection can fall into the same tick.
-            had_leader, has_leader = has_leader, self._replica.standing.leader != NOBODY
+            had_leader, has_leader = has_leader, self._replica.soft_state.leader != NOBODY
             if heard != self._epochs.heard:
                 heard, self._problem = self._epochs.heard, ""
                 ticks = parts.election_ticks * (1 if has_leader or had_leader else TIMEOUTS_WITHOUT_LEADER)

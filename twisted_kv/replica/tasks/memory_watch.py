@@ -92,7 +92,7 @@ class MemoryWatch:
         """Forget what this member has planned or demanded under another leader, or as one."""
         self._memory.demanded_bytes, self._memory.group = 0, self._memory.own
         self._memory.disk_spare_bytes = UNLIMITED
-        if self._replica.standing.leader:
+        if self._replica.soft_state.leader:
             self._memory.refused_bytes = 0
         self._expected, self._waiting = {}, {}
 

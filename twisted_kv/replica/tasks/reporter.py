@@ -78,9 +78,9 @@ class Reporter:
 
     async def _find_committed(self) -> tuple[int, int]:
         """Return (term, index) of an entry that this leader has just committed; (0, 0) if it leads no longer."""
-        replica, term = self._replica, self._replica.standing.term
+        replica, term = self._replica, self._replica.soft_state.term
         await replica.read(Read(()))  # it has committed an entry of its own term, and applied all before it
-        return (term, replica.applied) if replica.is_leader and replica.standing.term == term else (0, 0)
+        return (term, replica.applied) if replica.is_leader and replica.soft_state.term == term else (0, 0)
 
     async def _watch(self) -> None:
         behind: set[tuple[int, NodeID, int]] = set()

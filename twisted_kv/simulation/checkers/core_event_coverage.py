@@ -71,8 +71,8 @@ class CoreCoverage:
 
     def on_ready(self, ready: Ready) -> None:
         self._reads -= len(ready.reads)
-        if ready.standing is not None:
-            self._on_soft_state(ready.standing)
+        if ready.soft_state is not None:
+            self._on_soft_state(ready.soft_state)
         self.on_save(ready)
         for message in ready.early:
             self.on_send(message)
@@ -109,13 +109,13 @@ class CoreCoverage:
         if handed:
             self._transferred_term = term
 
-    def _on_soft_state(self, standing: SoftState) -> None:
+    def _on_soft_state(self, soft_state: SoftState) -> None:
         coverage = self._coverage
-        if standing.role is Role.LEADER:
+        if soft_state.role is Role.LEADER:
             self._is_leader = True
-            self._terms_led.add(standing.term)
-            coverage.on_leader(self._gid, standing.term, self._name)
-            if self._transferred_term == standing.term:
+            self._terms_led.add(soft_state.term)
+            coverage.on_leader(self._gid, soft_state.term, self._name)
+            if self._transferred_term == soft_state.term:
                 coverage.reach("leadership handed over")
         elif self._is_leader:
             self._is_leader = False

@@ -202,8 +202,8 @@ class InvariantChecker:
         if name in self.excluded:
             return
         self.check_core(gid, core, name, epoch)
-        if ready.standing is not None and ready.standing.role is Role.LEADER:
-            self.on_leader(gid, ready.standing.term, name, epoch)
+        if ready.soft_state is not None and ready.soft_state.role is Role.LEADER:
+            self.on_leader(gid, ready.soft_state.term, name, epoch)
         for entry in ready.committed:
             if entry.index != applied + 1:
                 self.add_violation(STATE_MACHINE_SAFETY, f"{name} commits {entry.index} after {applied}")

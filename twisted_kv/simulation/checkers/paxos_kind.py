@@ -188,7 +188,7 @@ class PaxosCoverage(CoreCoverage):
         return bool(self._state.commit < self._state.role.barrier)
 
     def on_save(self, ready: Ready) -> None:
-        if ready.standing is not None and self._is_leader:
+        if ready.soft_state is not None and self._is_leader:
             self._on_phase_1_done(ready.entries)
         elif self._is_leader:
             self._proposed.update((entry.index, _content_checksum(entry)) for entry in ready.entries if entry.commands)

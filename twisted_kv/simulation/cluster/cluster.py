@@ -261,8 +261,8 @@ class Cluster(ReplaceableMembers):
         leader = None if specs[0].key in self.self_changing else self.leader(specs[0].key)
         if leader is None or any(spec.name not in self._running or spec.name in self.checker.wiped for spec in specs):
             return False
-        standings = [replica.standing for spec in specs if (replica := self.replica(spec.name)) is not None]
-        if leader == name or {standing.leader for standing in standings} != {self._by_name[leader].node}:
+        soft_states = [replica.soft_state for spec in specs if (replica := self.replica(spec.name)) is not None]
+        if leader == name or {soft_state.leader for soft_state in soft_states} != {self._by_name[leader].node}:
             return False
         logs = {spec.name: self._running[spec.name].directory.read_log() for spec in specs}
         log = logs.pop(name)

@@ -142,8 +142,8 @@ class ClusterState:
         best: tuple[int, str] | None = None
         for name in self.groups[gid] if members is None else members:
             replica = self.replica(name)
-            if replica is not None and replica.is_leader and (best is None or replica.standing.term > best[0]):
-                best = (replica.standing.term, name)
+            if replica is not None and replica.is_leader and (best is None or replica.soft_state.term > best[0]):
+                best = (replica.soft_state.term, name)
         return best[1] if best is not None else None
 
     def newest_configuration(self) -> Configuration:

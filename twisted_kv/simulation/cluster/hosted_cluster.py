@@ -100,7 +100,7 @@ class HostedCluster:
     def leader(self, gid: int) -> tuple[SimulatedMachine, SimulatedMember] | None:
         """Return the member that leads in the highest term, as far as the members know."""
         replicas = [(each, each[1].member.replica) for each in self.children(gid)]
-        leading = [(replica.standing.term, each) for each, replica in replicas if replica and replica.is_leader]
+        leading = [(replica.soft_state.term, each) for each, replica in replicas if replica and replica.is_leader]
         return max(leading, key=lambda found: found[0])[1] if leading else None
 
     def record_of(self, gid: int) -> Members:

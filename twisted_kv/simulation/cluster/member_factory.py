@@ -207,7 +207,7 @@ class MemberFactory:
         observed = ObservedMember(self._checker, self._coverage, spec.key, spec.node, spec.name)
 
         def term() -> int:
-            return member.replica.standing.term if member.replica is not None else 0
+            return member.replica.soft_state.term if member.replica is not None else 0
 
         network = self._options.knobs.wrap_network(ObservedNetwork(self._hub.at(host), observed, term))
         if spec.name in self.power_fails_at_start:

@@ -364,7 +364,7 @@ class RecoveryPhase:
         for gid in self.all_members():
             name = self._cluster.leader(gid)
             replica = self._cluster.replica(name) if name is not None else None
-            terms[gid] = (name, replica.standing.term if replica is not None else 0)
+            terms[gid] = (name, replica.soft_state.term if replica is not None else 0)
         return terms
 
     def _wait_until(self, predicate: Callable[[], Any], checker: str, problem: str) -> None:

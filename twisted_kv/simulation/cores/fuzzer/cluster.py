@@ -222,9 +222,9 @@ class CoreMember:
                 return
             if ready.lost_index:
                 raise DiskOutdated(f"{self.name} has acknowledged entry {ready.lost_index}")
-            if ready.standing is not None:
-                self.soft_state = ready.standing
-                if ready.standing.role is not Role.LEADER:
+            if ready.soft_state is not None:
+                self.soft_state = ready.soft_state
+                if ready.soft_state.role is not Role.LEADER:
                     self._forget_requests()
             self._send(ready.early)
             self.saving, self._saving_ticks = ready, 0
