@@ -223,7 +223,7 @@ def test_queues_are_found_by_their_keys(cluster: SimulatedCluster, clerk: Any) -
 
 def test_a_worker_with_a_limit_finds_a_job_although_the_idle_one_is_dead(cluster: SimulatedCluster, clerk: Any) -> None:
     dead = cluster.clerk()
-    cluster.run(dead.queue("q", ttl=30)._make_turn(inf).acquire())
+    cluster.run(dead.queue("q", ttl=30)._make_idle_lock(inf).acquire())
     cluster.kill(dead.name)
     waiting = clerk.queue("q").next(wait=2)
     cluster.pass_time(1)
