@@ -44,7 +44,7 @@ class Port(Target):
         self.servers = Servers(seed)
         self.connections: dict[tuple[int, int], HostileClient] = {}
         self._factories = {port: self.servers.reactor.listeners[port] for port in (CONTROLLER_PORT, *GROUP_PORTS)}
-        hellos = [self.servers.members(port)[0].greetings.own() for port in GROUP_PORTS]
+        hellos = [self.servers.members(port)[0].handshakes.own() for port in GROUP_PORTS]
         self._incarnations = {str(hello.node): hello.incarnation for hello in hellos}
         self._fed = 0
         self._digests: dict[int, tuple[tuple[int, int], ...]] = {}
