@@ -85,7 +85,7 @@ CONFIGURATION_POLL_SECONDS: Final = 2.0
 # Long poll: a server that knows no leader holds a client's probe for at most this long.
 LEADER_POLL_SECONDS: Final = 5.0
 # Long poll: a follower holds a probe that names its current leader for at most this long.
-LEADER_CHANGE_HELD_SECONDS: Final = 45.0
+LEADER_CHANGE_POLL_SECONDS: Final = 45.0
 
 # The leader holds a request that waits for a lock, or for the decision of a transaction, at most so long. That is
 # longer than a transaction keeps its locks, so the request does not lose its place in the queue.

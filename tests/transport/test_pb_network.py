@@ -23,9 +23,9 @@ from twisted_kv.errors import KeyTooLong, StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport.broker import LIMITS
 from twisted_kv.transport.connection import TIMEOUTS
-from twisted_kv.transport.held_polls import POLLS_MAX, HeldPolls
 from twisted_kv.transport.network import PBNetwork
-from twisted_kv.transport.protocol import HELD_SECONDS, KV_WAIT, KV_WATCH
+from twisted_kv.transport.pending_polls import POLLS_MAX, PendingPolls
+from twisted_kv.transport.protocol import KV_WAIT, KV_WATCH, POLL_SECONDS
 
 
 async def error_of(deferred):
@@ -373,7 +373,7 @@ async def test_all_calls_end_when_the_server_stops():
 )
 @reactor_test()
 async def test_long_polls_do_not_use_up_the_limits_of_other_calls(monkeypatch, verb, count, size, is_canceled):
-    monkeypatch.setitem(HELD_SECONDS, verb, 600.0)
+    monkeypatch.setitem(POLL_SECONDS, verb, 600.0)
     held = []
     handlers = {"echo": echo, verb: lambda body: held.append(Deferred()) or held[-1]}
     async with LoopbackServer(handlers) as served:
@@ -394,7 +394,7 @@ async def test_long_polls_do_not_use_up_the_limits_of_other_calls(monkeypatch, v
 
 def test_a_poll_counts_until_its_answer_or_if_canceled_until_its_time_is_up():
     clock = MemoryReactorClock()
-    held = HeldPolls(clock)
+    held = PendingPolls(clock)
     polls = [held.add(Deferred(), 1, WATCH_POLL_SECONDS).addErrback(lambda _: None) for _ in range(POLLS_MAX)]
     polls[0].cancel()
     assert held.is_full()

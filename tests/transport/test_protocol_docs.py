@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.programs import ROOT
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
-from twisted_kv.constants import KIB, LEADER_CHANGE_HELD_SECONDS, LEADER_POLL_SECONDS, WIRE_PART_BYTES
+from twisted_kv.constants import KIB, LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS, WIRE_PART_BYTES
 from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.transport import chunks, protocol
 from twisted_kv.transport.connection import TIMEOUTS
@@ -75,7 +75,7 @@ def test_the_timing_on_the_architecture_page():
         f"{TIMEOUTS.connect:g} s for the TCP connect",
         f"{TIMEOUTS.handshake_max:g} s for each TLS handshake or login step",
         f"stalls for {TIMEOUTS.handshake:g} s",
-        f"probe for up to {LEADER_CHANGE_HELD_SECONDS:g} s",
+        f"probe for up to {LEADER_CHANGE_POLL_SECONDS:g} s",
         f"a ping after {TIMEOUTS.ping_after:g} s and is closed {TIMEOUTS.ping:g} s later",
     ):
         assert text in page

@@ -30,7 +30,7 @@ from twisted.spread import pb
 
 from twisted_kv.constants import (
     CALL_TIMEOUT_SECONDS,
-    LEADER_CHANGE_HELD_SECONDS,
+    LEADER_CHANGE_POLL_SECONDS,
     OUTBOX_BYTES_MAX,
     WAITING_SHARE,
     WIRE_BODY_BYTES_MAX,
@@ -56,7 +56,7 @@ TIMEOUTS: Final = Timeouts()
 FURTHER_ATTEMPTS_MAX: Final = 3
 """The handshakes that one stalled handshake may cause. Each adds to the load of a server that is only overloaded."""
 assert FURTHER_ATTEMPTS_MAX * TIMEOUTS.handshake < CALL_TIMEOUT_SECONDS, "a call must outlast stuck handshakes"
-assert TIMEOUTS.idle > LEADER_CHANGE_HELD_SECONDS, "a held probe does not keep its connection open"
+assert TIMEOUTS.idle > LEADER_CHANGE_POLL_SECONDS, "a held probe does not keep its connection open"
 
 CHECK_SECONDS: Final = 0.5
 """The interval of pings during a large request. Other pings may be this early, which saves a wake-up."""

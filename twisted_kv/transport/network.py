@@ -2,7 +2,7 @@
 
 All requests to an endpoint share one connection, except that the messages of consensus have another one. So the calls
 that a server makes for its clients cannot use up the limits of the connection on which its group depends.
-For the same reason, thousands of long polls overflow into further connections (held_polls).
+For the same reason, thousands of long polls overflow into further connections (pending_polls).
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunct
 from twisted_kv.transport.endpoints import IServerTls, ITlsClient, client_endpoint, server_endpoint
 from twisted_kv.transport.forwarded_node import ForwardedNode
 from twisted_kv.transport.handshake import Login, Timeouts
-from twisted_kv.transport.held_polls import POLL_BYTES_MIN, HeldPolls
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
-from twisted_kv.transport.protocol import CONSENSUS_VERBS, CTL_QUERY, HELD_SECONDS, KV_WAIT, KV_WATCH
+from twisted_kv.transport.pending_polls import POLL_BYTES_MIN, PendingPolls
+from twisted_kv.transport.protocol import CONSENSUS_VERBS, CTL_QUERY, KV_WAIT, KV_WATCH, POLL_SECONDS
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
 
@@ -75,7 +75,7 @@ class PBNetwork:
         self._logger = RateLimitedLogger(reactor)
         # The keys are the endpoint, and the number of the connection.
         self._connections: dict[tuple[str, int], Connection] = {}
-        self._held_polls: dict[Connection, HeldPolls] = {}
+        self._pending_polls: dict[Connection, PendingPolls] = {}
         self._watchers: dict[str, list[Callable[[], None]]] = {}
         self._retiring: set[Connection] = set()
         self._node = ForwardedNode()
@@ -201,9 +201,9 @@ class PBNetwork:
         number = _MAIN
         while True:
             link = self._connection(endpoint, verb, number)
-            held = self._held_polls.get(link) or self._held_polls.setdefault(link, HeldPolls(self._reactor))
-            if not held.is_full():
-                return held.add(link.call(verb, body, timeout, seconds_max), len(body), HELD_SECONDS[verb])
+            polls = self._pending_polls.get(link) or self._pending_polls.setdefault(link, PendingPolls(self._reactor))
+            if not polls.is_full():
+                return polls.add(link.call(verb, body, timeout, seconds_max), len(body), POLL_SECONDS[verb])
             number = max(number, _CONSENSUS) + 1
 
     def _connection(self, endpoint: str, verb: str, number: int = _MAIN) -> Connection:
@@ -247,6 +247,6 @@ class PBNetwork:
     def _on_idle(self, link: Connection) -> None:
         """An idle connection was closed; the next use of its endpoint makes a new one."""
         self._connections = {key: other for key, other in self._connections.items() if other is not link}
-        self._held_polls.pop(link, None)
+        self._pending_polls.pop(link, None)
         self._retiring.add(link)
         link.close().addCallback(lambda _: self._retiring.discard(link))

@@ -166,7 +166,7 @@ RELAYED_VERBS: Final = frozenset(
 CONSENSUS_VERBS: Final = frozenset({PEER_HELLO, PEER_STEP, PEER_ROWS, PEER_INDEX})
 """They have a connection of their own (transport/network)."""
 
-HELD_SECONDS: Final[Mapping[str, float]] = {
+POLL_SECONDS: Final[Mapping[str, float]] = {
     CTL_NEXT: CONFIGURATION_POLL_SECONDS,
     HOST_REPORT: CONFIGURATION_POLL_SECONDS,
     KV_WATCH: WATCH_POLL_SECONDS,

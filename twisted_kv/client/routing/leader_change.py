@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.routing.failed_attempts import decode_answer
 from twisted_kv.client.routing.leader_monitor import ROUND_TRIP_SECONDS_MAX, KnownServer, LeaderMonitor
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import LEADER_CHANGE_HELD_SECONDS
+from twisted_kv.constants import LEADER_CHANGE_POLL_SECONDS
 from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import LEADER_CHANGE
 from twisted_kv.scheduling.tasks import Timer
@@ -96,8 +96,8 @@ class LeaderChangeProbe:
             self._follower = min(followers, key=lambda each: each.is_down)
         elif self._failures:
             self._follower = followers[(followers.index(self._follower) + 1) % len(followers)]
-        body = FIND_LEADERS.encode(FindLeader(LEADER_CHANGE_HELD_SECONDS, self._reported))
-        seconds = LEADER_CHANGE_HELD_SECONDS + ROUND_TRIP_SECONDS_MAX
+        body = FIND_LEADERS.encode(FindLeader(LEADER_CHANGE_POLL_SECONDS, self._reported))
+        seconds = LEADER_CHANGE_POLL_SECONDS + ROUND_TRIP_SECONDS_MAX
         self._probe = self._network.call(self._follower.endpoint, FIND_LEADER, body, seconds)
         self._probe.addBoth(self._on_ended, self._follower.endpoint, self._clock.seconds())
 

@@ -48,10 +48,10 @@ from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.outcomes import WrongGroup
 from twisted_kv.transport.protocol import (
-    HELD_SECONDS,
     IAM,
     KV_WAIT,
     KV_WATCH,
+    POLL_SECONDS,
     RELAY,
     RELAYS,
     SHARD_LOCK,
@@ -73,7 +73,7 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 ADDED_ENDPOINTS_MAX: Final = 16
 """Beyond this, added servers that are no longer listed are forgotten, oldest first. Each would slow down a search."""
 _LONG_POLL_SECONDS: Final = {
-    verb: seconds for verb, seconds in HELD_SECONDS.items() if verb not in (KV_WAIT, SHARD_LOCK)
+    verb: seconds for verb, seconds in POLL_SECONDS.items() if verb not in (KV_WAIT, SHARD_LOCK)
 }
 """Silence is normal for this long. Waits for locks are monitored, since their transactions would be aborted first."""
 

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import LEADER_CHANGE_HELD_SECONDS, LEADER_POLL_SECONDS
+from twisted_kv.constants import LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.replica.log.ready_loop import Replica
@@ -79,7 +79,7 @@ class LeaderFinder:
         seconds, is_known = probe.seconds or 0.0, NOBODY != probe.known == self.leader()
         if seconds > 0 and is_known and len(self._until_change.waiting) < POLLS_MAX:
             self._report_change()
-            self._until_change.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_CHANGE_HELD_SECONDS))
+            self._until_change.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_CHANGE_POLL_SECONDS))
             return answer
         if seconds > 0 and len(self._polls.waiting) < POLLS_MAX:
             self._polls.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_POLL_SECONDS))

@@ -19,9 +19,9 @@ from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSen
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import (
     ANSWERS,
-    HELD_SECONDS,
     KV_WATCH,
     PEER_RELAY,
+    POLL_SECONDS,
     RELAY,
     RELAYED_VERBS,
     RELAYS,
@@ -89,7 +89,7 @@ class RelayHandlers:
     async def _call(self, endpoint: str, request: Relay, encoded: bytes) -> bytes:
         verb, body = (request.verb, request.body) if request.sender is None else (PEER_RELAY, encoded)
         # The leader may hold the request also after its caller has given up, so it is counted until then.
-        seconds = min(max(request.seconds, HELD_SECONDS.get(request.verb, 0.0) + MARGIN_SECONDS), CALL_SECONDS_MAX)
+        seconds = min(max(request.seconds, POLL_SECONDS.get(request.verb, 0.0) + MARGIN_SECONDS), CALL_SECONDS_MAX)
         self._calls += 1
         self._bytes += len(encoded)
         try:

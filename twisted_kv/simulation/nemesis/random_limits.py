@@ -43,7 +43,7 @@ from twisted_kv.state_machine.shards import shard
 from twisted_kv.state_machine.slices import SLICE_WORK, STEP_WORK
 from twisted_kv.storage import run_table
 from twisted_kv.transport import chunks
-from twisted_kv.transport.protocol import HELD_SECONDS, KV_WATCH, PEER_ROWS, ROWS_REQUEST, SHARD_PULL
+from twisted_kv.transport.protocol import KV_WATCH, PEER_ROWS, POLL_SECONDS, ROWS_REQUEST, SHARD_PULL
 
 WATCH_POLL_SECONDS: Final = 2.0
 """Real servers hold the request of a watch for longer. The simulated network loses some without a word, which the
@@ -116,7 +116,7 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.object(history, "HISTORY_BYTES_MAX", self.history_bytes))
             stack.enter_context(patch.object(watch_polls, "HISTORY_KEPT_SECONDS", self.history_seconds))
             stack.enter_context(patch.object(watch_polls, "WATCH_POLL_SECONDS", WATCH_POLL_SECONDS))
-            stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_POLL_SECONDS}))
+            stack.enter_context(patch.dict(POLL_SECONDS, {KV_WATCH: WATCH_POLL_SECONDS}))
             stack.enter_context(patch.object(work_queue, "SLICE_WORK", self.slice_work))
             stack.enter_context(patch.object(slices, "LARGER_STEP_WORK", self.slice_work // 32))
             if self.sessions_max != SESSIONS_PER_SHARD_MAX:

@@ -23,7 +23,7 @@ POLL_BYTES_MIN: Final = 2 * KIB
 assert LIMITS.call_bytes_max // 8 >= POLLS_MAX * POLL_BYTES_MIN, "large writes need the rest"
 
 
-class HeldPolls:
+class PendingPolls:
     """The polls of one connection."""
 
     def __init__(self, clock: IReactorTime) -> None:
