@@ -27,7 +27,7 @@ from twisted_kv.transport.chunks import (
     Answers,
     MemoryBudget,
     Uploads,
-    UploadTurns,
+    UploadSlots,
     part_count,
 )
 from twisted_kv.transport.transfers import Window, fetch_parts
@@ -201,8 +201,8 @@ class Parts(Target):
     # ── the model ──────────────────────────────────────────────────────────────────────────────────
 
     def _end(self) -> tuple[Uploads, Answers]:
-        turns = UploadTurns(self._reserve, self._clock)
-        return Uploads(self._reserve, self._clock, turns), Answers(self._reserve, self._clock)
+        slots = UploadSlots(self._reserve, self._clock)
+        return Uploads(self._reserve, self._clock, slots), Answers(self._reserve, self._clock)
 
     def _check_model(self) -> None:
         held = sum(size for size, _ in self._taken) + sum(map(len, self._kept.values()))

@@ -61,7 +61,7 @@ PLAIN_DATA = ("get", *OPERATION_NAMES.values(), "status")
 PLAIN = (*PLAIN_DATA, "join", "leave", "move", "readdress", "query")
 TRANSFERS = (
     chunks.PART,
-    chunks.TURN,
+    chunks.SLOT,
     chunks.URGENT,
     chunks.WHOLE,
     chunks.CANCEL,
@@ -207,7 +207,7 @@ class InputGenerator:
         elif name == chunks.WHOLE:
             arguments = (one_of(random, (*CLIENT_BODIES, "put", "x")), upload)
         else:
-            arguments = (upload, index)[: 2 if name in (chunks.FETCH, chunks.TURN, chunks.URGENT) else 1]
+            arguments = (upload, index)[: 2 if name in (chunks.FETCH, chunks.SLOT, chunks.URGENT) else 1]
         if random.random() < 0.1:
             arguments = (*arguments[:-1], self.values.anything())
         try:

@@ -14,7 +14,7 @@ from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.memory.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.scheduling.callers import Share
-from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads, UploadTurns
+from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads, UploadSlots
 
 
 def test_a_buffer_may_have_a_quarter_of_what_is_free_and_always_a_little(free_memory):
@@ -38,7 +38,7 @@ def test_commands_wait_for_the_log_only_while_memory_is_free(free_memory):
 def test_only_as_many_uploads_begin_as_can_finish(free_memory):
     free_memory(0)
     memory, clock = MemoryBudget(), Clock()
-    uploads, count, begun = Uploads(memory, clock, UploadTurns(memory, clock)), 2 * MIB // PART_BYTES, []
+    uploads, count, begun = Uploads(memory, clock, UploadSlots(memory, clock)), 2 * MIB // PART_BYTES, []
     with pytest.raises(Overloaded):
         for upload in range(20):
             uploads.part(upload, 0, count, bytes(PART_BYTES))

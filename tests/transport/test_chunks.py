@@ -8,14 +8,14 @@ from twisted_kv.errors import BadRequest, OutcomeUnknown, Overloaded
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import (
     ARRIVING_BYTES_MAX,
+    SLOT_SECONDS,
     TRANSFER_BYTES_MAX,
     TRANSFER_IDLE_SECONDS,
-    TURN_SECONDS,
     UNFINISHED_MAX,
     Answers,
     MemoryBudget,
     Uploads,
-    UploadTurns,
+    UploadSlots,
     part_count,
 )
 
@@ -24,7 +24,7 @@ PART = WIRE_PART_BYTES
 
 def uploads(memory=None, clock=None):
     memory, clock = memory or MemoryBudget(), clock or Clock()
-    return Uploads(memory, clock, UploadTurns(memory, clock))
+    return Uploads(memory, clock, UploadSlots(memory, clock))
 
 
 def test_a_body_is_complete_with_its_last_part_and_is_taken_once():
@@ -178,8 +178,8 @@ def test_uploads_begin_in_turn_and_a_slow_one_does_not_hold_up_the_others():
     clock, begun = Clock(), []
     receiver = uploads(clock=clock)
     for upload in range(5):
-        turn = receiver.wait_for_turn(upload, ARRIVING_BYTES_MAX // 2)
-        turn.addCallbacks(lambda _, upload=upload: begun.append(upload), lambda failure: begun.append(failure.type))
+        slot = receiver.wait_for_slot(upload, ARRIVING_BYTES_MAX // 2)
+        slot.addCallbacks(lambda _, upload=upload: begun.append(upload), lambda failure: begun.append(failure.type))
     with pytest.raises(Overloaded):
         receiver.part(5, 0, 3, bytes(PART))
     receiver.part(6, 0, 2, bytes(PART))
@@ -187,7 +187,7 @@ def test_uploads_begin_in_turn_and_a_slow_one_does_not_hold_up_the_others():
     receiver.cancel(3)
     receiver.cancel(0)
     assert begun == [0, 1, Overloaded, 2]
-    clock.advance(TURN_SECONDS)
+    clock.advance(SLOT_SECONDS)
     receiver.expire()
     assert begun == [0, 1, Overloaded, 2, 4]
 
@@ -197,16 +197,16 @@ def test_a_turn_lasts_until_its_request_was_executed():
     receiver = uploads()
     for index in range(3):
         receiver.part(1, index, 3, bytes(PART))
-    (_, release), turn = receiver.take(1), receiver.wait_for_turn(2, ARRIVING_BYTES_MAX - PART)
-    assert not turn.called
+    (_, release), slot = receiver.take(1), receiver.wait_for_slot(2, ARRIVING_BYTES_MAX - PART)
+    assert not slot.called
     release()
-    assert turn.called
+    assert slot.called
 
 
 def test_clients_can_take_neither_the_turn_nor_the_memory_of_a_message_of_consensus():
     memory, clock = MemoryBudget(3 * PART), Clock()
-    turns = UploadTurns(memory, clock)
-    client, member = Uploads(memory, clock, turns), Uploads(memory, clock, turns)
+    slots = UploadSlots(memory, clock)
+    client, member = Uploads(memory, clock, slots), Uploads(memory, clock, slots)
     member.is_consensus = True
     for receiver in (client, member):
         for index in range(3):
@@ -220,17 +220,17 @@ def test_an_upload_waits_until_an_executed_request_has_freed_its_memory():
     receiver = uploads(MemoryBudget(4 * PART))
     for index in range(3):
         receiver.part(1, index, 3, bytes(PART))
-    (_, release), turn = receiver.take(1), receiver.wait_for_turn(2, 3 * PART)
-    assert not turn.called
+    (_, release), slot = receiver.take(1), receiver.wait_for_slot(2, 3 * PART)
+    assert not slot.called
     release()
-    assert turn.called
+    assert slot.called
 
 
 @pytest.mark.parametrize(("upload", "size"), [(1, 1), (2, 0), (2, WIRE_BODY_BYTES_MAX + 1)])
 def test_a_turn_is_only_for_a_new_upload_of_a_valid_size(upload, size):
     receiver = uploads()
-    receiver.wait_for_turn(1, 1)
+    receiver.wait_for_slot(1, 1)
     with pytest.raises(BadRequest):
-        receiver.wait_for_turn(upload, size)
+        receiver.wait_for_slot(upload, size)
     with pytest.raises(BadRequest):
         receiver.take(1)

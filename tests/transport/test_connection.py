@@ -950,7 +950,7 @@ def test_a_server_that_has_refused_gets_the_usual_time_for_its_next_answer(refus
         return fail(Overloaded()) if refuses("request") else deferLater(env.clock, 0.8, ANSWERS.encode, EXECUTED)
 
     monkeypatch.setattr(request_memory, "exceeds", lambda *_: refuses("part"))
-    monkeypatch.setattr(Uploads, "wait_for_turn", lambda *_: fail(Overloaded()))
+    monkeypatch.setattr(Uploads, "wait_for_slot", lambda *_: fail(Overloaded()))
     env = connected(handlers={"write": write})
     fired = write_with_retries(env, WIRE_PART_BYTES + 1)
     env.advance(5)

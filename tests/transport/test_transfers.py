@@ -113,15 +113,15 @@ def test_an_urgent_request_waits_for_its_turn_at_an_older_server():
     fired(upload_parts(root.window, 5, b"x" * 9 * PART, PART, is_urgent=True))
     root.waiting[0].errback(Overloaded("no room"))
     root.waiting[-1].errback(BadRequest(f"{Reason.UNKNOWN_NAME.value} {chunks.URGENT}"))
-    assert root.called[-2:] == [(chunks.URGENT, 5, 9 * PART), (chunks.TURN, 5, 9 * PART)]
+    assert root.called[-2:] == [(chunks.URGENT, 5, 9 * PART), (chunks.SLOT, 5, 9 * PART)]
 
 
 def test_an_older_server_without_room_refuses_a_request():
     root = Root()
     _, got = fired(upload_parts(root.window, 5, b"x" * 9 * PART, PART))
     root.waiting[0].errback(Overloaded("no room"))
-    assert root.called[-1] == (chunks.TURN, 5, 9 * PART)
-    root.waiting[-1].errback(BadRequest(f"{Reason.UNKNOWN_NAME.value} {chunks.TURN}"))
+    assert root.called[-1] == (chunks.SLOT, 5, 9 * PART)
+    root.waiting[-1].errback(BadRequest(f"{Reason.UNKNOWN_NAME.value} {chunks.SLOT}"))
     assert type(got[0].value) is NotSent and got[0].value.is_connected and "no room" in str(got[0].value)
 
 

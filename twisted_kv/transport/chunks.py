@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
 
 PART: Final = "wire_part"  # upload, index, count, bytes → None
-TURN: Final = "wire_turn"  # upload, size → None
+SLOT: Final = "wire_turn"  # upload, size → None
 URGENT: Final = "wire_urgent"  # upload, size → None
 WHOLE: Final = "wire_whole"  # verb, upload → what the verb answers
 CANCEL: Final = "wire_cancel"  # upload, one way
@@ -47,8 +47,8 @@ TRANSFER_IDLE_SECONDS: Final = 30.0
 TRANSFER_BYTES_MAX: Final = 6 * WIRE_BODY_BYTES_MAX
 """Of all unfinished transfers at a server. Beyond it, a request waits, and an answer gets OutcomeUnknown."""
 ARRIVING_BYTES_MAX: Final = 16 * MIB
-"""The size of the large requests whose turn it is. A turn lasts from the first part until the answer."""
-TURN_SECONDS: Final = 2.0
+"""The size of the large requests that have a slot. A slot lasts from the first part until the answer."""
+SLOT_SECONDS: Final = 2.0
 """A slow request goes on after so long, but the next one does not wait for it any more."""
 PART_BYTES = WIRE_PART_BYTES
 """Largest size of a part. This is no constant: some simulated runs use small parts."""
@@ -96,34 +96,34 @@ class MemoryBudget:
 
 
 class _Upload:
-    """``expected``: its size, about. ``turn``: fires when it may begin. ``is_awaited``: its caller waits for that."""
+    """``expected``: its size, about. ``slot``: fires when it may begin. ``is_awaited``: its caller waits for that."""
 
     def __init__(self, expected: int, now: float) -> None:
         self.expected = expected
         self.count = self.size = 0
         self.pieces: list[bytes] = []
         self.touched_at = now
-        self.turn: Deferred[None] = Deferred()
+        self.slot: Deferred[None] = Deferred()
         self.is_awaited = False
 
 
-class UploadTurns:
+class UploadSlots:
     """Lets the large uploads of all connections of a server begin in the order of their arrival."""
 
     def __init__(self, reserve: MemoryBudget, clock: IReactorTime) -> None:
         self._reserve = reserve
         self._clock = clock
-        self._ends_of_turns: dict[_Upload, float] = {}
+        self._slot_ends: dict[_Upload, float] = {}
         self._waiting: dict[_Upload, None] = {}
 
     def add(self, upload: _Upload) -> None:
-        """Fire the turn of an upload, now or later."""
+        """Give an upload a slot, now or later."""
         self._waiting[upload] = None
         self.advance()
 
     def remove(self, upload: _Upload) -> None:
-        """End the turn of an upload, or its waiting."""
-        self._ends_of_turns.pop(upload, None)
+        """Free the slot of an upload, or end its wait."""
+        self._slot_ends.pop(upload, None)
         self._waiting.pop(upload, None)
         self.advance()
 
@@ -131,33 +131,33 @@ class UploadTurns:
         """Let further uploads begin, as far as there is room."""
         while self._waiting:
             upload, now = next(iter(self._waiting)), self._clock.seconds()
-            present = [each for each, end in self._ends_of_turns.items() if now < end]
+            present = [each for each, end in self._slot_ends.items() if now < end]
             if present and sum([each.expected for each in present]) + upload.expected > ARRIVING_BYTES_MAX:
                 return
             missing = sum([max(0, each.expected - each.size) for each in present])
             if (missing or self._reserve.used) and not self._reserve.has_room(missing + upload.expected):
                 return
             del self._waiting[upload]
-            self._ends_of_turns[upload], upload.touched_at = now + TURN_SECONDS, now
-            upload.turn.callback(None)
+            self._slot_ends[upload], upload.touched_at = now + SLOT_SECONDS, now
+            upload.slot.callback(None)
 
 
 class Uploads:
     """Unfinished large requests of one connection.
 
     Attributes:
-        is_consensus: whether the connection carries consensus. Its uploads then wait for no turn, and have room even
+        is_consensus: whether the connection carries consensus. Its uploads then wait for no slot, and have room even
             if clients have used all of it.
     """
 
-    def __init__(self, reserve: MemoryBudget, clock: IReactorTime, turns: UploadTurns) -> None:
+    def __init__(self, reserve: MemoryBudget, clock: IReactorTime, slots: UploadSlots) -> None:
         self._reserve = reserve
         self._clock = clock
-        self._turns = turns
+        self._slots = slots
         self._unfinished: dict[int, _Upload] = {}
         self.is_consensus = False
 
-    def wait_for_turn(self, upload: int, size: int, is_urgent: bool = False) -> Deferred[None]:
+    def wait_for_slot(self, upload: int, size: int, is_urgent: bool = False) -> Deferred[None]:
         """Fire when an upload of this size may begin; fail with Overloaded if that takes TRANSFER_IDLE_SECONDS.
 
         An urgent one may begin at once.
@@ -170,16 +170,16 @@ class Uploads:
             raise BadRequest("a turn for a request that has begun, or of a wrong size")
         unfinished = self._begin(upload, size, is_urgent)
         unfinished.is_awaited = True
-        return unfinished.turn
+        return unfinished.slot
 
     def _begin(self, upload: int, size: int, is_urgent: bool = False) -> _Upload:
         if len(self._unfinished) >= UNFINISHED_MAX:
             raise Overloaded("too many large requests at once on one connection")
         unfinished = self._unfinished[upload] = _Upload(size, self._clock.seconds())
         if size > 2 * PART_BYTES and not self.is_consensus and not is_urgent:
-            self._turns.add(unfinished)
+            self._slots.add(unfinished)
         else:
-            unfinished.turn.callback(None)
+            unfinished.slot.callback(None)
         return unfinished
 
     def part(self, upload: int, index: int, count: int, piece: bytes) -> None:
@@ -187,7 +187,7 @@ class Uploads:
 
         Raises:
             BadRequest: it is not the next one, or exceeds a limit; the upload is discarded.
-            Overloaded: there is not enough memory, or it is not its turn; the upload is discarded.
+            Overloaded: there is not enough memory, or it has no slot; the upload is discarded.
         """
         unfinished = self._unfinished.get(upload)
         if unfinished is None and index == 0:
@@ -196,7 +196,7 @@ class Uploads:
             raise BadRequest("a part of an unknown request")
         unfinished.count = unfinished.count or count
         try:
-            if not unfinished.turn.called:
+            if not unfinished.slot.called:
                 raise Overloaded("no room for more large bodies")
             if not (index == len(unfinished.pieces) < count == unfinished.count <= PARTS_MAX):
                 raise BadRequest("a part out of order, or of too many")
@@ -211,7 +211,7 @@ class Uploads:
         unfinished.touched_at = self._clock.seconds()
 
     def take(self, upload: int) -> tuple[bytes, Callable[[], None]]:
-        """Return the complete request, and a function that frees its bytes and ends its turn when it was executed.
+        """Return the complete request, and a function that frees its bytes and its slot when it was executed.
 
         Raises:
             BadRequest: the upload is unknown, expired or incomplete.
@@ -225,22 +225,22 @@ class Uploads:
 
     def _release(self, upload: _Upload) -> None:
         self._reserve.release(upload.size)
-        self._turns.remove(upload)
+        self._slots.remove(upload)
 
     def cancel(self, upload: int) -> None:
         """Discard an upload."""
         unfinished = self._unfinished.pop(upload, None)
         if unfinished is not None:
             self._release(unfinished)
-            if unfinished.is_awaited and not unfinished.turn.called:
-                unfinished.turn.errback(Overloaded("no room for more large bodies"))
+            if unfinished.is_awaited and not unfinished.slot.called:
+                unfinished.slot.errback(Overloaded("no room for more large bodies"))
 
     def expire(self) -> None:
         """Discard transfers without progress for TRANSFER_IDLE_SECONDS."""
         before = self._clock.seconds() - TRANSFER_IDLE_SECONDS
         for upload in [key for key, unfinished in self._unfinished.items() if unfinished.touched_at < before]:
             self.cancel(upload)
-        self._turns.advance()
+        self._slots.advance()
 
     def clear(self) -> None:
         """Discard all uploads."""

@@ -259,7 +259,7 @@ class Connection:
         return await root.callRemote(verb, body, late=self._on_late_answer)
 
     async def _upload(self, verb: str, body: bytes, latest: float = inf) -> int:
-        """Upload a body in parts, and return its number. If its turn comes after ``latest``, it times out unsent."""
+        """Upload a body in parts, and return its number. If it gets a slot after ``latest``, it times out unsent."""
         self._uploads = upload = self._uploads + 1
         window, is_late = self._upload_window, lambda: self._clock.seconds() > latest
         if not await upload_parts(window, upload, body, window.part_bytes(), is_late, is_urgent=verb == SHARD_LOCK):

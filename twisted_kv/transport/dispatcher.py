@@ -18,7 +18,7 @@ from twisted_kv.errors import BadRequest, KVError, NotAuthorized, OutcomeUnknown
 from twisted_kv.interfaces import Handler
 from twisted_kv.scheduling.callers import Caller
 from twisted_kv.transport import chunks
-from twisted_kv.transport.chunks import Answers, MemoryBudget, Uploads, UploadTurns
+from twisted_kv.transport.chunks import Answers, MemoryBudget, Uploads, UploadSlots
 from twisted_kv.transport.jelly import Jelly, PlainValue, from_jelly, to_jelly
 from twisted_kv.transport.protocol import PEER_STEP, SHARD_LOCK
 from twisted_kv.transport.rate_limited_log import escape, short_name
@@ -97,7 +97,7 @@ class Dispatcher(pb.Root):
         self._clock = clock
         self._authenticate = authenticate
         self.reserve = reserve or MemoryBudget()
-        self._turns = UploadTurns(self.reserve, clock)
+        self._slots = UploadSlots(self.reserve, clock)
 
     @property
     def requires_authentication(self) -> bool:
@@ -105,7 +105,7 @@ class Dispatcher(pb.Root):
         return self._authenticate is not None
 
     def rootObject(self, broker: Any) -> ConnectionRoot:
-        uploads, answers = Uploads(self.reserve, self._clock, self._turns), Answers(self.reserve, self._clock)
+        uploads, answers = Uploads(self.reserve, self._clock, self._slots), Answers(self.reserve, self._clock)
         return ConnectionRoot(self._open_access if self._authenticate is None else None, uploads, answers)
 
     def start(self, root: ConnectionRoot, connection: ClientConnection) -> None:
@@ -130,7 +130,7 @@ class ConnectionRoot(pb.Referenceable):
         self._answers = answers
         self._transfers: dict[str, tuple[tuple[type, ...], Callable[..., Any]]] = {
             chunks.PART: ((int, int, int, bytes), uploads.part),
-            chunks.TURN: ((int, int), self._wait_for_turn),
+            chunks.SLOT: ((int, int), self._wait_for_slot),
             chunks.URGENT: ((int, int), self._begin_urgent),
             chunks.WHOLE: ((str, int), self._execute_upload),
             chunks.CANCEL: ((int,), uploads.cancel),
@@ -194,13 +194,13 @@ class ConnectionRoot(pb.Referenceable):
         result = act(*arguments)
         return result if isinstance(result, Deferred) else to_jelly(result)
 
-    def _wait_for_turn(self, upload: int, size: int) -> Deferred[Jelly]:
-        return self._uploads.wait_for_turn(upload, size).addCallback(to_jelly)
+    def _wait_for_slot(self, upload: int, size: int) -> Deferred[Jelly]:
+        return self._uploads.wait_for_slot(upload, size).addCallback(to_jelly)
 
     def _begin_urgent(self, upload: int, size: int) -> Deferred[Jelly]:
         """Let an upload begin before those that wait, if its caller is allowed to send SHARD_LOCK."""
         is_urgent = self.permissions is not None and self.permissions.handler(SHARD_LOCK) is not None
-        return self._uploads.wait_for_turn(upload, size, is_urgent).addCallback(to_jelly)
+        return self._uploads.wait_for_slot(upload, size, is_urgent).addCallback(to_jelly)
 
     def _execute_upload(self, verb: str, upload: int) -> Deferred[Jelly]:
         assert self.permissions is not None, "no call is read before the protocol version is agreed"

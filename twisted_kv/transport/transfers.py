@@ -19,7 +19,7 @@ from twisted_kv.constants import KIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import chunks
-from twisted_kv.transport.chunks import CANCEL, FETCH, FORGET, PART, PING, TURN, URGENT
+from twisted_kv.transport.chunks import CANCEL, FETCH, FORGET, PART, PING, SLOT, URGENT
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
@@ -158,7 +158,7 @@ async def upload_parts(
         try:
             await window.transfer(send_part, len(body), part_bytes)
         except Overloaded as refusal:
-            await _wait_for_turn(window, upload, len(body), is_urgent).addErrback(_keep_refusal, refusal)
+            await _wait_for_slot(window, upload, len(body), is_urgent).addErrback(_keep_refusal, refusal)
             if is_late():
                 window.call(CANCEL, upload, pbanswer=False)
                 return False
@@ -172,18 +172,18 @@ async def upload_parts(
     return True
 
 
-def _wait_for_turn(window: Window, upload: int, size: int, is_urgent: bool) -> Deferred[Any]:
+def _wait_for_slot(window: Window, upload: int, size: int, is_urgent: bool) -> Deferred[Any]:
     """At an older server, which does not know URGENT, an urgent request waits like any other."""
 
     def wait(failure: Failure) -> Deferred[Any]:
         failure.trap(BadRequest)
-        return window.call(TURN, upload, size)
+        return window.call(SLOT, upload, size)
 
-    return window.call(URGENT, upload, size).addErrback(wait) if is_urgent else window.call(TURN, upload, size)
+    return window.call(URGENT, upload, size).addErrback(wait) if is_urgent else window.call(SLOT, upload, size)
 
 
 def _keep_refusal(failure: Failure, refusal: Overloaded) -> None:
-    """Raise the refusal of a part in place of that of TURN, which an older server does not know."""
+    """Raise the refusal of a part in place of that of SLOT, which an older server does not know."""
     failure.trap(KVError)
     raise refusal
 
