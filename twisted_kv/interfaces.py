@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from twisted_kv.consensus.types import Entry, HardState, Ready, Restored, Ticket
     from twisted_kv.state_machine.parted_dict import UnchangedRows
-    from twisted_kv.state_machine.rows import Batch, Changes, Place, Row, RowKey
+    from twisted_kv.state_machine.rows import Batch, Changes, Row, RowKey, SpaceKey
     from twisted_kv.state_machine.runs import Run
     from twisted_kv.state_machine.slices import Work
 
@@ -170,7 +170,7 @@ class IStateMachine(Protocol):
     def load(self, batches: Iterable[Batch]) -> None:
         """Add the next rows after ``clear``. They come in key order, each once, and none is a deletion."""
 
-    def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
+    def unchanged_keys(self) -> Mapping[SpaceKey, UnchangedRows]:
         """Return the keys that ``take_changes`` would not return, by (shard, num, space) of their rows."""
 
     def clear(self) -> None:
@@ -258,19 +258,19 @@ class IDataStore(Protocol):
     def batches(self) -> Iterator[Batch]:
         """Yield the present rows in key order, to load them. Outdated and deleted ones are left out."""
 
-    def checkpoint(self, fresh: bool = False, key_counts: Mapping[Place, int] = {}) -> ICheckpoint:
+    def checkpoint(self, fresh: bool = False, key_counts: Mapping[SpaceKey, int] = {}) -> ICheckpoint:
         """Begin the only write transaction.
 
         Args:
             fresh: delete every row first, to install a snapshot.
-            key_counts: place → number of unchanged keys that can be written again.
+            key_counts: space → number of unchanged keys that can be written again.
         """
 
-    def maintenance(self, key_counts: Mapping[Place, int]) -> IMaintenance | None:
+    def maintenance(self, key_counts: Mapping[SpaceKey, int]) -> IMaintenance | None:
         """Return what has to be done after a checkpoint; None if nothing.
 
         Args:
-            key_counts: place → number of unchanged keys.
+            key_counts: space → number of unchanged keys.
         """
 
     def compaction(self, copies: Collection[tuple[int, int]]) -> IMaintenance:
@@ -286,8 +286,8 @@ class ICheckpoint(Protocol):
     """A write transaction that may take many reactor turns."""
 
     @property
-    def replaced(self) -> Sequence[Place]:
-        """The places whose stored keys the commit deletes, so that the unchanged ones must be written again."""
+    def replaced(self) -> Sequence[SpaceKey]:
+        """The spaces whose stored keys the commit deletes, so that the unchanged ones must be written again."""
 
     def write(self, batches: Sequence[Batch], unchanged: bool = False) -> None:
         """Insert or replace rows; a row with the value None is deleted. Each key may be written once.

@@ -22,7 +22,7 @@ from twisted_kv.consensus.types import Entry, HardState, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.members import Membership, formed_members
-from twisted_kv.state_machine.rows import Batch, Place, Row
+from twisted_kv.state_machine.rows import Batch, Row, SpaceKey
 from twisted_kv.state_machine.runs import Run, decode_run
 from twisted_kv.storage import directory, run_table, sqlite_file
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
@@ -102,7 +102,7 @@ class MarkedData:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._data, name)
 
-    def checkpoint(self, fresh: bool = False, key_counts: Mapping[Place, int] = {}) -> MarkedCheckpoint:
+    def checkpoint(self, fresh: bool = False, key_counts: Mapping[SpaceKey, int] = {}) -> MarkedCheckpoint:
         return MarkedCheckpoint(self._data.checkpoint(fresh, key_counts), fresh, self._recorder)
 
 

@@ -287,7 +287,9 @@ class Checkpoints:
         checkpoint = await run(partial(self._data_store.checkpoint, key_counts=count_keys(keys)))
         try:
             # The state may change meanwhile: what changes is written again, as it is after this.
-            unchanged = (Batch(*place, rows).parts() for place in checkpoint.replaced for rows in keys[place])
+            unchanged = (
+                Batch(*space_key, rows).parts() for space_key in checkpoint.replaced for rows in keys[space_key]
+            )
             for batches in slices(chain.from_iterable(unchanged), self._pace):
                 await run(partial(checkpoint.write, batches, unchanged=True))
                 await self._next_iteration()
@@ -439,7 +441,7 @@ def merge(older: Changes, newer: Changes) -> Changes:
 
 def count_keys(tables: Mapping[tuple[int, int, str], Sized]) -> Mapping[tuple[int, int, str], int]:
     """Return the number of rows of each table."""
-    return {place: len(rows) for place, rows in tables.items()}
+    return {space_key: len(rows) for space_key, rows in tables.items()}
 
 
 def slices(source: Iterable[Batch], pace: Callable[[], int] = lambda: 1) -> Iterator[list[Batch]]:

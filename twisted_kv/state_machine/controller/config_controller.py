@@ -63,7 +63,7 @@ from twisted_kv.state_machine.group.older_commands import (
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.parted_dict import UnchangedRows
-from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Value
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, SpaceKey, Value
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.slices import Work, returning
 from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
@@ -197,7 +197,7 @@ class ControllerMachine:
                 assert value is not None, "deleted rows are left out"
                 self._load(batch.space, name, value)
 
-    def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
+    def unchanged_keys(self) -> Mapping[SpaceKey, UnchangedRows]:
         return {}
 
     def clear(self) -> None:

@@ -59,7 +59,7 @@ from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
-from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Rows
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Rows, SpaceKey
 from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Pulling, is_frozen
 from twisted_kv.state_machine.shards.shard_table import ContentHashes, LocalShard, ShardTable
@@ -181,7 +181,7 @@ class GroupMachine:
         return self._moves.tasks()
 
     def take_changes(self) -> Changes:
-        spaces: dict[Place, Rows] = {**self.group_state.take_changes()}
+        spaces: dict[SpaceKey, Rows] = {**self.group_state.take_changes()}
         return Changes(self.shard_table.take_changes(spaces), ChangedRows(spaces))
 
     def load(self, batches: Iterable[Batch]) -> None:
@@ -199,7 +199,7 @@ class GroupMachine:
                     self.shard_table.load(row, row.value)
         self._moves.forget_tasks()
 
-    def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
+    def unchanged_keys(self) -> Mapping[SpaceKey, UnchangedRows]:
         return {(copy.shard, copy.rows_num, KEY_SPACE): copy.contents.keys.unchanged for copy in self.shard_table}
 
     def clear(self) -> None:

@@ -15,7 +15,7 @@ import msgspec
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_order import KeyOrder
-from twisted_kv.state_machine.rows import RECOVERY_BITS, Batch, Place, Row, Rows, Value
+from twisted_kv.state_machine.rows import RECOVERY_BITS, Batch, Row, Rows, SpaceKey, Value
 from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, ContentHash
 from twisted_kv.state_machine.shards.migration import (
     COPY_ROWS,
@@ -170,7 +170,7 @@ class ShardTable:
         if type(copy.state) in SERVED_STATES:
             self._serve(copy)
 
-    def take_changes(self, spaces: dict[Place, Rows]) -> list[tuple[int, int]]:
+    def take_changes(self, spaces: dict[SpaceKey, Rows]) -> list[tuple[int, int]]:
         """Add all changed rows to ``spaces``. Returns (shard, rows_num) of the deleted copies."""
         for copies in self._by_shard.values():
             for copy in copies:
@@ -288,7 +288,7 @@ class LocalShard:
         self.contents.number_changes_after(first)
         self._export = None
 
-    def take_changes(self, spaces: dict[Place, Rows]) -> None:
+    def take_changes(self, spaces: dict[SpaceKey, Rows]) -> None:
         """Add the rows that changed since the last call."""
         shard, num = self.shard, self.rows_num
         for space, rows in self.contents.take_changes().items():
