@@ -92,7 +92,7 @@ class IConsensus(Protocol):
         """
 
     def propose(self, command: bytes) -> Ticket:
-        """Append a command to the log; commands of one reactor turn share entries.
+        """Append a command to the log; commands of one reactor iteration share entries.
 
         Returns:
             the (term, index, position) of the command if it is committed.
@@ -283,7 +283,7 @@ class IDataStore(Protocol):
 
 
 class ICheckpoint(Protocol):
-    """A write transaction that may take many reactor turns."""
+    """A write transaction that may take many reactor iterations."""
 
     @property
     def replaced(self) -> Sequence[SpaceKey]:

@@ -49,8 +49,8 @@ class Timeouts(NamedTuple):
 
 
 TICKS: Final = 6
-"""Time limits are counted in this many ticks. Each step takes several reactor turns, and a process without CPU time
-could otherwise give up before it has even tried."""
+"""Time limits are counted in this many ticks. Each step takes several reactor iterations, and a process without CPU
+time could otherwise give up before it has even tried."""
 NO_HANDSHAKE: Final = "the server sent no handshake"
 NO_LOGIN: Final = "the server did not answer the login"
 
