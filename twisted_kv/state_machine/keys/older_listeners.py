@@ -1,4 +1,4 @@
-"""Keeps the Redis listeners of commit 087eefe5 from erasing the consumer groups of a stream.
+"""Keeps Redis listeners older than version 0.2.0 from erasing the consumer groups of a stream.
 
 They know only the first tree of a stream (redis_values/stored_keys), and store it alone after each change. No feature
 level covers them, since a listener can run where the group has no member. So the group refuses such a put. A newer
