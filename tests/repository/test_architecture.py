@@ -96,10 +96,7 @@ ENTRY_POINTS = (
 
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_exit", "_getframe", "_xoptions", "_get_running_loop"}
 """Documented names that begin with an underscore."""
-OF_SORTEDCONTAINERS = {
-    f"twisted_kv.state_machine.{module}": {"_lists"}
-    for module in ("keys.creation_order", "keys.key_order", "large_dict")
-}
+OF_SORTEDCONTAINERS = {"twisted_kv.state_machine.large_dict": {"_lists"}}
 
 
 def module_name(path: Path) -> str:

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from twisted_kv.state_machine.keys import key_order
 from twisted_kv.state_machine.keys.key_order import CHANGES_MIN, RUN_KEYS, STEP_KEYS, KeyOrder
+from twisted_kv.state_machine.large_dict import sublists_of
 
 KEYS = st.sampled_from(["", "a", "ab", "b", "é", "\ud7ff", "\ue000", "\U0010ffff", "z"])
 
@@ -88,7 +89,7 @@ def test_the_keys_of_a_large_order_are_left_out_of_garbage_collections(monkeypat
     order, connection = KeyOrder([names], names.__contains__), KeyOrder([], bool)
     connection.itself, closed = connection, ref(connection)
     assert [*order.range("", None)] == names
-    assert not any(map(gc.is_tracked, order._sorted._lists[:-1]))
+    assert not any(map(gc.is_tracked, sublists_of(order._sorted)[:-1]))
     sorted_keys = ref(order._sorted)
     del order, connection
     assert sorted_keys() is None

@@ -11,7 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine import large_dict
-from twisted_kv.state_machine.large_dict import LARGE_KEYS, LargeDict, free_some, store_hashes, with_room
+from twisted_kv.state_machine.large_dict import (
+    LARGE_KEYS,
+    LargeDict,
+    free_some,
+    large_sorted_list,
+    store_hashes,
+    sublists_of,
+    with_room,
+)
 
 KEYS = st.text("abc", max_size=3)
 
@@ -37,6 +45,19 @@ def test_it_is_updated_as_a_dict_is(updates, order):
             expected.update(items)
             mapping.update(items)
     assert [*mapping.items()] == [*expected.items()] == [(key, mapping[key]) for key in expected]
+
+
+def test_sortedcontainers_stores_the_items_in_its_private_sublists():
+    """If this fails with a new version of the library, large sorted lists would be freed in one long pause."""
+    items = large_sorted_list()
+    items.update(range(5000))
+    items.add(5000)
+    assert [item for sublist in sublists_of(items) for item in sublist] == [*range(5001)]
+    sizes = [len(sublist) for sublist in sublists_of(items)]
+    assert max(sizes) <= 2000
+    large_dict._discarded.clear()
+    del items
+    assert [len(sublist) for sublist in large_dict._discarded] == sizes
 
 
 def test_it_grows_and_is_freed_in_parts(monkeypatch):

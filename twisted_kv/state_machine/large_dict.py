@@ -70,6 +70,15 @@ def large_sorted_list() -> Any:
     return made
 
 
+def sublists_of(sorted_list: Any) -> list[list[Any]]:
+    """Return the lists in which a SortedList stores its items. The caller must not change them.
+
+    Only this module uses the private attribute. Because of it, pyproject.toml limits the version of sortedcontainers.
+    """
+    sublists: list[list[Any]] = sorted_list._lists
+    return sublists
+
+
 class LargeDict(MutableMapping[str, V]):
     """A mapping in the order of insertion, as a dict is. No key can be deleted.
 

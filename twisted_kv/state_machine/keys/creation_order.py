@@ -17,7 +17,7 @@ from sortedcontainers import SortedList
 
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.records import numbers_of
-from twisted_kv.state_machine.large_dict import discard
+from twisted_kv.state_machine.large_dict import discard, sublists_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 
@@ -134,7 +134,7 @@ class CreationOrders:
     def _remove(self, positions: slice) -> None:
         for index in self._indexes[positions]:
             self.key_count -= len(index.order)
-            discard(index.order._lists)
+            discard(sublists_of(index.order))
         del self.starts[positions], self._indexes[positions]
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from twisted_kv.memory.heap import hide_from_collector
-from twisted_kv.state_machine.large_dict import Parts, large_sorted_list
+from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, sublists_of
 from twisted_kv.state_machine.rows import merge_names, sort_names
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
 
@@ -113,7 +113,7 @@ class KeyOrder:
             self._sorted.update(names)
             if len(self._sorted) // HIDDEN_KEYS > hidden:
                 hidden += 1
-                hide_from_collector(self._sorted._lists)
+                hide_from_collector(sublists_of(self._sorted))
             yield len(names) * 2 * KEY_WORK
 
     def _carry_out(self, key: str) -> None:
