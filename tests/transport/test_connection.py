@@ -314,7 +314,7 @@ def test_a_call_without_an_answer_in_time_is_a_lost_answer():
     assert fired == [b"x"]
 
 
-def test_hazard_s6_a_connection_without_input_is_aborted():
+def test_a_connection_without_input_is_aborted():
     """Hazard S6: TCP alone would take minutes to detect a half-open connection."""
     env = connected()
     env.connection.send("step", b"lost")
