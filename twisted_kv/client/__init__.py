@@ -1,5 +1,5 @@
 """The client library, with calls that return Deferreds. ``adapters`` builds the public clients on it.
 
-Begin with ``clerk``, the client for keys; ``controller_clerk`` is the client for administration. A call is built in
-``calls`` or ``coordination``, collected with others in ``batching``, and sent to a leader by ``routing``.
+Start with ``clerk``, the client for keys; ``controller_clerk`` is the administration client. A call is built in
+``calls`` or ``coordination``, batched with others in ``batching``, and sent to a leader by ``routing``.
 """

@@ -1,4 +1,4 @@
-"""Checks the arguments of an administrator's calls before anything is sent; raises BadRequest or WrongType."""
+"""Validates the arguments of administration calls before anything is sent, raising BadRequest or WrongType."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from twisted_kv.state_machine.controller_commands import Join, Leave, Move
 from twisted_kv.state_machine.users import prefixes
 
 Groups = Mapping[int, Sequence[str]]
-"""gid → Twisted client endpoint strings of its servers."""
+"""Maps each gid to the Twisted client endpoint strings of the group's servers."""
 
 
 def join_command(
     groups: Groups, identities: Mapping[int, str], check_endpoint: Callable[[str], object] = lambda _: None
 ) -> Join:
-    """Return the command of a join. Raises BadRequest or WrongType if the arguments are invalid."""
+    """Return a Join command. Raises BadRequest or WrongType if the arguments are invalid."""
     listed = sorted(
         (checked_integer("gid", gid), checked_endpoints(servers, check_endpoint)) for gid, servers in _items(groups)
     )
@@ -24,17 +24,17 @@ def join_command(
 
 
 def leave_command(gids: Iterable[int]) -> Leave:
-    """Return the command of a leave, as ``join_command``."""
+    """Return a Leave command. Raises BadRequest or WrongType if the arguments are invalid."""
     return Leave(_integers(gids))
 
 
 def move_command(shard: int, gid: int) -> Move:
-    """Return the command of a move, as ``join_command``."""
+    """Return a Move command. Raises BadRequest or WrongType if the arguments are invalid."""
     return Move(checked_integer("shard", shard), checked_integer("gid", gid))
 
 
 def checked_endpoints(endpoints: Any, check_endpoint: Callable[[str], object]) -> tuple[str, ...]:
-    """Return the endpoints of a group."""
+    """Validate and return a group's endpoints."""
     texts = checked_strings(endpoints)
     try:
         for text in texts:
@@ -57,7 +57,7 @@ def _integers(gids: Any) -> tuple[int, ...]:
 
 
 def checked_integer(what: str, number: Any) -> int:
-    """Return a number of 64 bits; ``what`` names it in the error."""
+    """Validate and return a 64-bit integer. ``what`` names it in the error message."""
     if not isinstance(number, int) or isinstance(number, bool):
         raise WrongType(f"a {what} must be a whole number, not {type(number).__name__}")
     if not -(2**63) <= number < 2**63:
@@ -68,19 +68,19 @@ def checked_integer(what: str, number: Any) -> int:
 def checked_strings(
     given: Any, plural: str = "the servers of a group", singular: str = "an endpoint"
 ) -> tuple[str, ...]:
-    """Return a sequence of strings."""
+    """Validate and return a sequence of strings."""
     if isinstance(given, str | bytes) or not isinstance(given, Iterable):
         raise WrongType(f"{plural} must be a sequence of strings, not {type(given).__name__}")
     return tuple(checked_string(singular, text) for text in given)
 
 
 def checked_prefixes(given: Any) -> tuple[str, ...]:
-    """Return the prefixes of a right."""
+    """Validate and return the key prefixes of a permission."""
     return tuple(prefixes(checked_strings(given, "prefixes", "a prefix")))
 
 
 def checked_string(what: str, text: Any) -> str:
-    """Return a string; ``what`` names it in the error."""
+    """Validate and return a string. ``what`` names it in the error message."""
     if not isinstance(text, str):
         raise WrongType(f"{what} must be a string, not {type(text).__name__}")
     return text

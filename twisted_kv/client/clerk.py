@@ -1,6 +1,6 @@
-"""The Clerk: the calls on one key (calls/key_calls), those on many keys, and those with which programs coordinate.
+"""The Clerk, which adds multi-key calls and coordination primitives to the basic calls (calls/key_calls).
 
-The calls on many keys begin together, so each group gets them in one request. With ``atomic`` they are one transaction.
+Multi-key calls are batched into a few requests per group (calls/bulk). With ``atomic``, they are one transaction.
 """
 
 from __future__ import annotations
@@ -59,17 +59,17 @@ _BUFFERS: Final = (bytearray, memoryview)
 
 
 class Clerk(KeyCalls):
-    """Client of one cluster; any number of calls can be in flight.
+    """A client of one cluster. Any number of calls can be in flight.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, at least one.
-        random: source of session ids and retry delays. Seed it from the system except in a simulation: two Clerks with
-            the same ids would get each other's results.
-        network: is not closed by this object.
-        caller: user on whose behalf a server calls (state_machine/users); servers replace it in requests of clients.
-        own_cluster: returns the cluster of the server that calls, if it knows it; then no other one is used.
+        controllers: the Twisted client endpoint strings of one or more controllers.
+        random: the source of session IDs and retry delays. Seed it from the system except in a simulation: two Clerks
+            with the same IDs would get each other's results.
+        network: the network to use. This object does not close it.
+        caller: the user on whose behalf a server calls (state_machine/users). Servers overwrite it in client requests.
+        own_cluster: returns the calling server's cluster ID, if it is known. No other cluster is then used.
 
-    A subclass may override every method, also in the compiled build: the methods call each other through ``self``.
+    A subclass may override every method, even in the compiled build: the methods call each other through ``self``.
 
     Every call returns a Deferred. If it is cancelled, the call is not sent again, but an attempt that was already sent
     may still take effect, once. Every call can fail with
@@ -77,14 +77,14 @@ class Clerk(KeyCalls):
     - BadRequest or a subclass: the request is invalid; nothing happened;
     - OutcomeUnknown (never a get): the write took effect once or never, or will later;
     - Unavailable, Overloaded: it did not and will not take effect;
-    - Closed: the same, since this Clerk was closed;
-    - NotAuthorized: the user lacks the right; nothing happened.
+    - Closed: likewise, because this Clerk was closed;
+    - NotAuthorized: the user does not have permission; nothing happened.
     """
 
     _log_system: ClassVar[str] = "twisted_kv.client.clerk.Clerk"
 
     _overrides_keep_arguments = False
-    """Whether the methods of a subclass accept only the keys and values that those of this class do."""
+    """Whether a subclass's methods accept only the keys and values that this class accepts."""
 
     def __init__(
         self,
@@ -111,12 +111,12 @@ class Clerk(KeyCalls):
 
     @cached_property
     def caller(self) -> str:
-        """The user on whose behalf a server calls; "" for a client."""
+        """The user on whose behalf a server calls, or "" for a client."""
         return self._router.caller
 
     @property
     def cluster(self) -> str:
-        """The id of the cluster; "" until it is known."""
+        """The cluster's ID, or "" until it is known."""
         return self._router.cluster
 
     @property
@@ -271,7 +271,7 @@ class Clerk(KeyCalls):
         return ensureDeferred(self._transaction(put_again, timeout, key))
 
     def _overrides(self, name: str) -> bool:
-        """Return whether a program has replaced a method. The calls on many keys must then use it for each key."""
+        """Return whether a method is overridden, in which case multi-key calls must call it for each key."""
         return getattr(getattr(self, name), "__func__", None) is not getattr(KeyCalls, name)
 
     async def _get_many(self, keys: Iterable[str], atomic: bool, timeout: float | None) -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""Administration client: sends changes of the configuration to the controllers.
+"""The administration client, which sends configuration changes to the controllers.
 
 Each change has a session and a sequence number that stay the same in every retry, so the controllers execute it once.
-Invalid arguments are refused before anything is sent; whether a change is possible is decided by the controllers.
+Invalid arguments are rejected before anything is sent. The controllers decide whether a change is possible.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class Owner(NamedTuple):
 
 
 class NewClaim(NamedTuple):
-    """Whose claim of a gid a change deletes, and which group gets it (AdminCommand)."""
+    """The gid claim that a change revokes, and the group that takes it over (see AdminCommand)."""
 
     disclaimed: str = ""
     claimant: str = ""
@@ -100,15 +100,15 @@ class NewClaim(NamedTuple):
 
 
 class ControllerClerk:
-    """Administration client of one cluster; calls in flight are independent changes.
+    """An administration client of one cluster. Concurrent calls are independent changes.
 
     Args:
-        controllers: Twisted client endpoint strings of controllers, at least one.
-        random: source of session ids and retry delays; seed it from the system except in a simulation.
-        network: is not closed by this object.
+        controllers: the Twisted client endpoint strings of one or more controllers.
+        random: the source of session IDs and retry delays. Seed it from the system except in a simulation.
+        network: the network to use. This object does not close it.
         check_endpoint: raises ValueError for an invalid endpoint string.
-        caller: user on whose behalf a server calls (state_machine/users); servers replace it in requests of clients.
-        own_cluster: returns the cluster of the server that calls, if it knows it; then no other one is used.
+        caller: the user on whose behalf a server calls (state_machine/users). Servers overwrite it in client requests.
+        own_cluster: returns the calling server's cluster ID, if it is known. No other cluster is then used.
 
     Changes fire with the Configuration that they created, or with the newest one if there was nothing to change. Every
     call can fail with
@@ -119,7 +119,7 @@ class ControllerClerk:
     - NotAuthorized: nothing was changed.
 
     Attributes:
-        timeout: of calls for which none is given, in seconds.
+        timeout: the default timeout for calls, in seconds.
     """
 
     timeout: float = CALL_TIMEOUT_SECONDS
@@ -327,7 +327,7 @@ class ControllerClerk:
             if isinstance(answer, Configured):
                 return answer.configuration
             if isinstance(answer, ErrorOutcome):
-                # Servers do not store these two refusals as results: an earlier attempt may still be executed.
+                # Servers do not store these two errors as results, so an earlier attempt may still be executed.
                 if maybe_executed and answer.error in ("Overloaded", "Unavailable"):
                     raise outcome_unknown(answer.text)
                 raise by_name(answer.error, answer.text)
@@ -338,7 +338,7 @@ class ControllerClerk:
                 raise outcome_unknown("the controllers no longer know the session")
 
     async def _session_number(self, session: AdminSession, deadline: float) -> int:
-        """Return the number of the session; opens it if necessary. Concurrent calls get the same number."""
+        """Return the session's number, opening the session if necessary. Concurrent calls get the same number."""
         if not session.number:
             await self._find_cluster(deadline)
             body = ENROLL.encode(OpenAdminSession(session.nonce, self._cluster))
@@ -365,7 +365,7 @@ class ControllerClerk:
         return answer
 
     async def _find_cluster(self, deadline: float) -> None:
-        """From here on requests name the cluster: an endpoint may belong to another one by mistake."""
+        """Find the cluster ID to include in requests, because an endpoint may belong to another cluster by mistake."""
         self._cluster = self._cluster or self._own_cluster() or await self.leader_client.find_cluster(deadline)
 
     async def _owner(self, gid: int, claimed_by: Collection[str], timeout: float | None) -> Owner:
@@ -430,7 +430,7 @@ class ControllerClerk:
 
 
 def record_restored_cluster(clerk: ControllerClerk, origin: str, timeout: float) -> Deferred[Configuration]:
-    """Store that a backup of the cluster with this id was restored, so that its running Clerks follow."""
+    """Record that a backup of the cluster ``origin`` was restored here, so that its running Clerks switch over."""
     return clerk._change(lambda: RecordRestore(origin), timeout)
 
 
@@ -445,12 +445,12 @@ async def query_group(clerk: ControllerClerk, num: int, gid: int, timeout: float
 
 
 def exchange_shards(clerk: ControllerClerk, shards: Sequence[int], num: int, timeout: float) -> Deferred[Configuration]:
-    """Give each of two shards to the group of the other one, if configuration ``num`` is still the newest."""
+    """Swap the groups of two shards, if configuration ``num`` is still the newest."""
     return clerk._change(lambda: Exchange(shards[0], shards[1], num), timeout)
 
 
 async def claim_of(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> str:
-    """Return the identity of the group that has claimed a present or former membership; "" if none has."""
+    """Return the identity of the group that claimed a current or previous membership, or "" if none did."""
     return (await query_group(clerk, member.joined, member.gid, timeout)).claimed_by
 
 
@@ -470,13 +470,13 @@ def rotate_secret(clerk: ControllerClerk, change: RotateSecret, timeout: float) 
 
 
 def redirect(clerk: ControllerClerk, controllers: Sequence[str]) -> None:
-    """Let a client use other controllers from now on, and their cluster. This is for the tests of applications."""
+    """Switch a client to other controllers and their cluster. This is for application tests."""
     clerk.leader_client.replace_endpoints(controllers)
     clerk._cluster, clerk._session = "", AdminSession(draw_nonce(clerk._random))
 
 
 class AdminSession:
-    """Session of an administrator. The number of changes in flight is not limited, unlike for a Clerk."""
+    """An administrator's session. Unlike a Clerk's session, it does not limit the number of changes in flight."""
 
     def __init__(self, nonce: bytes) -> None:
         self.nonce = nonce
@@ -485,7 +485,7 @@ class AdminSession:
         self._in_flight: set[int] = set()
 
     def begin(self) -> tuple[int, int]:
-        """Return the sequence number of a new change, and the floor."""
+        """Return a new change's sequence number, and the lowest sequence number in flight."""
         sequence = self._next
         self._next += 1
         self._in_flight.add(sequence)

@@ -1,4 +1,4 @@
-"""Work that many callers need at the same time, and one of them does."""
+"""Work that one caller does on behalf of many concurrent callers."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from twisted_kv.errors import Unavailable
 
 
 class SharedWork:
-    """Lets the first caller work, and the others wait.
+    """Lets the first caller do the work while the others wait.
 
-    Unlike a DeferredLock it does not resume each caller within the one before: a hundred of them exceed the depth of
-    Python's stack.
+    Unlike a DeferredLock, it does not resume each caller from within the previous one, because a hundred nested callers
+    would overflow Python's stack.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -23,10 +23,10 @@ class SharedWork:
         self._is_working = self._is_waking = False
 
     async def run(self, is_done: Callable[[], bool], work: Callable[[], Awaitable[None]], deadline: float) -> None:
-        """Return when ``is_done`` holds. If the work of one caller fails, it gets the error, and the next one works.
+        """Return once ``is_done`` is true. If a caller's work fails, that caller gets the error and the next one tries.
 
         Raises:
-            Unavailable: the work of others was not done before the deadline.
+            Unavailable: another caller's work did not finish before the deadline.
         """
         while not is_done():
             if self._is_working:
@@ -41,14 +41,14 @@ class SharedWork:
             try:
                 await work()
             except GeneratorExit:
-                self._waiting.clear()  # Python deletes what nobody refers to any more, also those who wait
+                self._waiting.clear()  # this coroutine is being garbage-collected, and so are the waiters
                 raise
             finally:
                 self._is_working = False
                 self._wake()
 
     def _wake(self) -> None:
-        """Resume one after the other, until one of them works."""
+        """Resume the waiters one at a time, until one of them starts working."""
         if self._is_waking:
             return
         self._is_waking = True

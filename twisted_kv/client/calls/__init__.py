@@ -1,4 +1,4 @@
-"""The calls of a Clerk on keys: reads, writes, transactions, scans and leases.
+"""A Clerk's calls on keys: reads, writes, transactions, scans and leases.
 
-Begin with ``key_calls``, then read ``router``.
+Start with ``key_calls``, then read ``router``.
 """

@@ -1,16 +1,15 @@
 """Reads and writes many keys, with as little work for each key as possible.
 
-Writes go in *rounds*. The keys of a round are divided by their shards into *pieces*, and each piece is one operation
-(state_machine/bulk_writes). Several pieces are in flight, but so few that other clients hardly wait for them. Reads
-send a request with many keys to the leader of each group.
+Keys are written in *rounds*. A round's keys are split by shard into *pieces*, and each piece is one operation
+(state_machine/bulk_writes). Several pieces are in flight, but few enough that they barely delay other clients. Reads
+send multi-key requests to each group's leader.
 
-The timeout of a piece begins when it is sent, so a piece must not wait long behind the others. The bytes in flight are
-therefore limited by a *window*, which grows while pieces finish quickly and shrinks otherwise. Keys that are
-rejected as Overloaded are sent again as long as others get through.
+A piece's timeout starts when it is sent, so a piece must not wait long behind the others. The bytes in flight are
+therefore limited by a *window*, which grows while pieces finish quickly and shrinks otherwise. Keys that are rejected
+as Overloaded are retried as long as other keys succeed.
 
-Whatever this short way cannot do is repeated with the calls on single keys. That covers older servers, missing
-permissions and full groups, and for reads also locks, moving shards and lost leaders. So these cases have one set of
-rules.
+Anything that this fast path cannot handle falls back to single-key calls, so that such cases follow one set of rules.
+They are older servers, missing permissions and full groups, and for reads also locks, moving shards and lost leaders.
 """
 
 from __future__ import annotations
@@ -57,28 +56,33 @@ from twisted_kv.state_machine.transactions import steps_max
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 ROUND_KEYS = 16_000
-"""The reactor of the client waits while a round is divided. No constant: tests use small rounds."""
+"""Limits how long splitting a round blocks the client's reactor. It is not Final because tests use small rounds."""
 ROUND_BYTES: Final = 32 * MIB
 PIECE_KEYS = 500
 PIECE_BYTES: Final = 256 * KIB
 PIECE_KEYS_MIN: Final = 3
-"""Fewer keys cost less in single calls."""
+"""Fewer keys than this are cheaper to write with single-key calls."""
 KEYS_IN_FLIGHT: Final = 2000
 BYTES_IN_FLIGHT: Final = 1 * MIB
-"""The initial window, and twice the smallest one. A piece that fills the window is sent alone; any other may be joined
-by a second one of any size."""
+"""The initial window, which is twice the minimum.
+
+A piece that fills the window is sent alone; a smaller one may be joined by a second piece of any size.
+"""
 GROWTH_MAX: Final = 8
 """A quick piece enlarges the window by at most this multiple of its size."""
 WINDOW_KEPT_SECONDS: Final = 2.0
-"""A write continues with the window of the previous one, unless the link has been idle for longer and may differ."""
+"""A write reuses the previous write's window, unless the link has been idle this long."""
 CALL_BYTES: Final = 1 * KIB
-"""Each call takes this much of the window besides its keys and values, since a round trip carries only so many."""
+"""The overhead that each call adds to the window, because a round trip carries a limited number of calls."""
 QUICK_SHARE: Final = 0.15
-"""A piece is quick if it takes less than this share of its timeout, and of the default timeout."""
+"""A piece is quick if it takes less than this share of both its own timeout and the default timeout."""
 DISTANT_QUICK_SHARE: Final = 0.5
-"""Up to this share, twice the time of the fastest piece is quick too: a smaller window cannot reduce latency."""
+"""Up to this share, twice the fastest piece's time is also quick, because a smaller window cannot cut latency."""
 PERMISSIONS_SECONDS: Final = 2.0
-"""A group that has not returned the permissions by then may have left. The probes find the new owners of its shards."""
+"""A group that has not returned the permissions within this time may have left.
+
+Probes then find its shards' new owners.
+"""
 PROBES_IN_FLIGHT: Final = 60
 """A longer queue would be subject to load shedding (batching/load_shedding)."""
 READ_KEYS: Final = 250
@@ -86,23 +90,27 @@ READS_IN_FLIGHT: Final = 4
 
 T = TypeVar("T")
 Changes = dict[str, Value | None]
-"""Key → its new value; None deletes the key."""
+"""Maps each key to its new value, or to None to delete it."""
 SingleCall = Callable[[str], Deferred[Any]]
 Lane = Sequence[tuple[int | None, Changes]]
-"""Pieces with their shards, which are sent one after the other. A piece without a shard consists of single calls."""
+"""A sequence of (shard, piece) pairs that are sent in order.
+
+A piece without a shard is written with single-key calls.
+"""
 
 
 class BulkWriter:
     """Writes many keys, each exactly once.
 
     Args:
-        timeout: of each piece, in seconds.
-        single: changes one key; if it is given, no other calls are made.
+        timeout: the timeout for each piece, in seconds.
+        single: a function that writes one key. If it is given, it is used for every key.
 
     Attributes:
         written: the number of keys that were put or deleted so far.
-        deleted: so many of the deleted keys existed.
-        failed: key → why it was not written, or perhaps not. Later keys of a round may have been written.
+        deleted: the number of deleted keys that existed.
+        failed: the error for each key that was not written, or may not have been. Later keys in the round may have been
+            written.
     """
 
     def __init__(self, router: Router, timeout: float | None, single: SingleCall | None = None) -> None:
@@ -122,7 +130,7 @@ class BulkWriter:
         """Write any number of valid keys, and return how many were deleted.
 
         Raises:
-            KVError: the text says how many keys were written. It is ``definite`` only if none was, or ever will be.
+            KVError: the message says how many keys were written. The error is ``definite`` only if none was or will be.
         """
         for part in _in_parts(changes, ROUND_KEYS, ROUND_BYTES):
             try:
@@ -134,10 +142,10 @@ class BulkWriter:
         return self.deleted
 
     async def write(self, changes: Changes, ttls: Mapping[str, Seconds], in_order: bool = False) -> None:
-        """Write one round. The errors of its keys are added to ``failed``.
+        """Write one round, adding the errors for individual keys to ``failed``.
 
         Args:
-            ttls: the seconds until some of the keys expire.
+            ttls: the time to live of each key that has one.
             in_order: whether the keys of each shard must get their revisions in the given order.
         Raises:
             KVError: the cluster cannot be reached; nothing was sent.
@@ -156,14 +164,14 @@ class BulkWriter:
             self._leave_window()
 
     def _take_window(self) -> None:
-        """Continue with the window of the previous write. Of concurrent writes, only one gets it."""
+        """Reuse the previous write's window. Only one of several concurrent writes gets it."""
         kept, self._router.bulk_window = self._router.bulk_window, None
         if kept is not None and self._router.clock.seconds() - kept.ended_at < WINDOW_KEPT_SECONDS:
             scaled = int(kept.size_bytes * self._sizing_seconds() / kept.timeout)
             self._window_bytes = min(kept.size_bytes, max(scaled, BYTES_IN_FLIGHT))
 
     def _leave_window(self) -> None:
-        """Store the window for the next write, as far as this one has tested it."""
+        """Save the window for the next write, limited to the size that this write has tested."""
         size = min(self._window_bytes, max(2 * self._peak_bytes, BYTES_IN_FLIGHT))
         self._router.bulk_window = BulkWindow(size, self._sizing_seconds(), self._router.clock.seconds())
 
@@ -236,7 +244,8 @@ class BulkWriter:
     async def _write_lane(self, lane: Lane, size: int, bytes_in_flight: int) -> None:
         for shard, piece in lane:
             began = self._router.clock.seconds()
-            if shard is not None and not _level_of(self._router, shard):  # each answer of a group contains its level
+            # Each answer from a group reports its feature level.
+            if shard is not None and not _level_of(self._router, shard):
                 first = next(iter(piece))
                 await self._write_singly({first: piece[first]})
                 piece = dict(islice(piece.items(), 1, None))
@@ -246,7 +255,7 @@ class BulkWriter:
             self._resize_window(began, size, bytes_in_flight)
 
     def _resize_window(self, began: float, size: int, bytes_in_flight: int) -> None:
-        """Set the window to what would have been quick at the speed of this piece."""
+        """Set the window to the size that would have been quick at this piece's speed."""
         if self._outage is not None and self._router.clock.seconds() == began:
             return  # the piece was not sent
         seconds, timeout = self._router.clock.seconds() - began, self._sizing_seconds()
@@ -258,12 +267,12 @@ class BulkWriter:
         self._window_bytes = max(BYTES_IN_FLIGHT // 2, int(min(fitting, self._window_bytes + GROWTH_MAX * size)))
 
     async def _write_together(self, piece: Changes) -> bool:
-        """Send one operation; return False if it was refused, so that the keys must be written singly."""
+        """Send a piece as one operation. Return False if it was rejected, so its keys must be written one by one."""
         ttls = self._ttls
         ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
         try:
             encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
-        except Malformed:  # a text is not valid Unicode
+        except Malformed:  # a string is not valid Unicode
             return False
         try:
             deleted = await self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
@@ -278,7 +287,7 @@ class BulkWriter:
         return True
 
     async def _write_singly(self, piece: Changes) -> None:
-        if self._outage is not None:  # each further call would wait for its own timeout
+        if self._outage is not None:  # each additional call would wait for its own timeout
             self.failed.update(dict.fromkeys(piece, self._outage))
             return
         single = self._single
@@ -308,7 +317,7 @@ class BulkWriter:
             self._outage = error
 
     def _partial_error(self, total: int) -> KVError:
-        # After an unknown outcome the program has more to do than after any other error.
+        # Prefer an unknown outcome, because it requires more of the caller than any other error.
         error = min(self.failed.values(), key=lambda error: error.definite)
         if self.written:
             more = "" if error.definite else "at least "
@@ -318,10 +327,10 @@ class BulkWriter:
 
 
 async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str, timeout: float | None) -> Changes:
-    """Return puts or deletions, by ``verb``, with plain keys and values, if all of them are valid.
+    """Validate puts or deletions, depending on ``verb``, and return them with plain keys and values.
 
     Raises:
-        BadRequest, NotAuthorized: one of them is not, or the user may not make it.
+        BadRequest, NotAuthorized: a change is invalid, or the user does not have permission to make it.
     """
     limit, checked, items = router.value_bytes_max, dict[str, Any](), iter(changes.items())
     while some := dict(islice(items, ROUND_KEYS)):
@@ -334,7 +343,7 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         if not {*map(type, some), *map(type, some.values())} <= {str, bytes, type(None)}:
             some = {plain_text(key): _plain_value(value) for key, value in some.items()}
         checked.update(some)
-    if checked and not router.known_shards:  # the limit of values comes with the first configuration
+    if checked and not router.known_shards:  # the value size limit arrives with the first configuration
         await router.count_shards(router.deadline_after(timeout))
         if max(map(len, filter(None, checked.values())), default=0) > router.value_bytes_max // 4:
             return await checked_changes(router, checked, verb, timeout)
@@ -347,9 +356,9 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
 async def _check_permissions(router: Router, keys: Changes, timeout: float | None) -> None:
     """Raise NotAuthorized unless the user may write all of these keys.
 
-    Each group is asked which prefixes the user may write, since groups learn of a change at different moments. The keys
-    that no answer covers are probed: they are forbidden, their shard has moved, or their group is old or unresponsive.
-    Old groups cannot return prefixes, but one probe of the common prefix usually covers all of their keys.
+    Each group is asked which prefixes the user may write, because groups learn of a change at different times. Keys
+    that no answer covers are probed: either they are forbidden, their shard has moved, or their group is old or
+    unresponsive. Old groups cannot return prefixes, but one probe of the common prefix usually covers all their keys.
     """
     deadline = router.deadline_after(timeout)
     by_shard = _by_shard(keys, await router.count_shards(deadline))
@@ -398,7 +407,7 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
 
 
 async def _probe(router: Router, keys: Sequence[str], timeout: float) -> None:
-    """Check keys of one shard with a transaction. Servers also check the steps that are not executed."""
+    """Check write permission for keys in one shard. Servers also check a transaction's unexecuted steps."""
     try:
         await router.transact((), (), [*map(Delete, keys)], timeout)
     except GroupFull:
@@ -424,9 +433,10 @@ def _plain_value(value: Any) -> Any:
 async def read_many(
     router: Router, keys: Sequence[str], timeout: float | None, as_entries: bool = False
 ) -> dict[str, Any]:
-    """Return key → value of those of these different, plain keys that exist; ``as_entries``: the fields of an Entry.
+    """Read distinct, plain keys, and return a dict of the existing keys and their values.
 
-    ``timeout`` is that of each request. A value is linearizable, but the values are not of one moment.
+    With ``as_entries``, each value is the fields of an Entry. ``timeout`` applies to each request. Each read is
+    linearizable, but the keys are not read at a single point in time.
     """
     for key in keys:
         if refused := check_key(key):
@@ -476,7 +486,7 @@ def _by_shard(changes: Changes, count: int) -> Mapping[int, Changes]:
 
 
 def _in_parts(changes: Changes, keys_max: int, bytes_max: int) -> Iterator[Changes]:
-    """Divide changes into parts within these limits, in their order. A key that is larger has a part of its own."""
+    """Split changes into parts within these limits, keeping their order. An oversized key gets its own part."""
     items = iter(changes.items())
     while part := dict(islice(items, keys_max)):
         size = _size(part)
@@ -489,12 +499,12 @@ def _in_parts(changes: Changes, keys_max: int, bytes_max: int) -> Iterator[Chang
 def _size(changes: Changes) -> int:
     try:
         return Batch(0, 0, "", changes).size
-    except TypeError:  # the method of a subclass may accept other types
+    except TypeError:  # a subclass's method may accept other types
         return 0
 
 
 async def _side_by_side(items: Sequence[T], handle: Callable[[T], Awaitable[None]], workers: int) -> None:
-    """Handle all items in their order, with so many at a time."""
+    """Handle all items in order, up to ``workers`` at a time."""
     left = iter(items)
 
     async def work() -> None:

@@ -1,7 +1,7 @@
-"""Lets the jobs that have become due wait before new ones are added (state_machine/keys/jobs).
+"""Requeues jobs that have become due before new jobs are added (state_machine/keys/jobs).
 
 The servers move a job whose delay has ended, or whose worker has died, to the end of its queue only when a worker takes
-a job. While all workers are busy or stopped, new jobs would get ahead of it.
+a job. While all workers are busy or stopped, new jobs would overtake it.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Transaction, TransactionResult
 
 CHECK_SECONDS: Final = 1.0
-"""A Clerk looks at a queue once in so many seconds, and for at most so long."""
+"""The minimum interval between a Clerk's checks of a queue, and the time limit for each check."""
 CHECKING_SHARE: Final = 0.1
-"""A Clerk looks less often if it would otherwise read for more than this share of the time, while producers wait."""
+"""A Clerk checks less often if it would otherwise keep producers waiting for more than this share of the time."""
 PAGE_JOBS: Final = 200
 UNREADABLE_MAX: Final = 1000
 """The number of queues for which a Clerk remembers that its user may not read them."""
@@ -33,19 +33,19 @@ Request = Callable[[str, Transaction, float], Deferred[TransactionResult]]
 
 
 class DueJobs:
-    """Does this for one Clerk, given ``read_steps`` and ``execute`` of its router."""
+    """Requeues due jobs for one Clerk, using its router's ``read_steps`` and ``execute``."""
 
     def __init__(self, read: Request, execute: Request, clock: IReactorTime) -> None:
         self._read = read
         self._execute = execute
         self._clock = clock
         self._checking: dict[str, Occurrence] = {}
-        # The time of the next check, for the queues in the order of their last one.
+        # The time of each queue's next check, ordered by the time of its last check.
         self._next_checks: OrderedDict[str, float] = OrderedDict()
         self._unreadable: dict[str, None] = {}
 
     async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
-        """Return when jobs can be added to these queues. That takes at most half of the time that is left."""
+        """Wait until jobs can be added to these queues, for at most half of the remaining time."""
         now, waits = self._clock.seconds(), list[Deferred[None]]()
         while self._next_checks and next(iter(self._next_checks.values())) <= now:
             self._next_checks.popitem(last=False)
@@ -69,18 +69,18 @@ class DueJobs:
             if len(self._unreadable) > UNREADABLE_MAX:
                 del self._unreadable[next(iter(self._unreadable))]
         except KVError:
-            pass  # the order is not worth an error
-        # The wait for the first answer does not count, since a stall is no reason to look less often.
+            pass  # job order is not worth failing the call
+        # The wait for the first answer does not count, because a stall is no reason to check less often.
         reading_seconds = min(answered_at[-1] - answered_at[0], CHECK_SECONDS) if answered_at else 0.0
         self._next_checks[prefix] = began + max(CHECK_SECONDS, reading_seconds / CHECKING_SHARE)
         self._next_checks.move_to_end(prefix)
         self._checking.pop(prefix).happen()
 
     async def let_wait(self, prefix: str, deadline: float, on_answer: Callable[[float], None] = lambda _: None) -> None:
-        """Move the running jobs without a worker to the end of a queue, unless workers are doing so.
+        """Move running jobs that have no worker to the end of their queue, unless workers are already doing so.
 
         Args:
-            on_answer: gets the time of each answer.
+            on_answer: called with the time of each answer.
         """
 
         async def request(send: Request, when: Sequence[Condition], steps: Sequence[Step]) -> TransactionResult:

@@ -1,4 +1,4 @@
-"""Reads pages of long scans from the followers of a group by turns, so that the leader need not answer all."""
+"""Reads the pages of long scans from a group's followers in rotation, to reduce the load on the leader."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from twisted_kv.transport.protocol import ANSWERS, KV_SCAN
 
 ANSWER_SECONDS: Final = 1.0
 REFUSED_PAUSE_SECONDS: Final = 5.0
-"""A server that refuses may be a learner, without a leader, or of an earlier version."""
+"""How long to avoid a server that rejected a read. It may be a learner, have no leader, or run an older version."""
 SILENT_PAUSE_SECONDS: Final = 30.0
-"""Each attempt at a silent server delays a scan."""
+"""How long to avoid an unresponsive server, because each attempt delays a scan."""
 
 
 class FollowerPages:
-    """Requests pages from followers. A server that does not answer with one is not asked again for some time."""
+    """Requests pages from followers. A server that fails to return a page is avoided for a while."""
 
     def __init__(self, network: INetwork, clock: IReactorTime) -> None:
         self._network = network
@@ -34,10 +34,10 @@ class FollowerPages:
         self._is_closed = False
 
     async def read(self, leader: LeaderClient, query: ReadRange, deadline: float) -> RangePage | None:
-        """Read a page from one of the servers other than the leader; None: the leader must be asked.
+        """Read a page from a follower. Return None if the leader must be asked instead.
 
         Args:
-            deadline: a large page that is making progress may take until then.
+            deadline: the time limit for a large page whose transfer is making progress.
         """
         endpoint = None if self._is_closed else self._choose(leader)
         if endpoint is None:
@@ -64,12 +64,12 @@ class FollowerPages:
         return None
 
     def close(self) -> None:
-        """End all requests, and send no more."""
+        """Cancel all requests, and send no more."""
         self._is_closed = True
         self._in_flight.cancel()
 
     def _choose(self, leader: LeaderClient) -> str | None:
-        """Return the endpoint of the next follower; None if none can be asked now."""
+        """Return the next follower's endpoint, or None if no follower is available."""
         now, retry_at = self._clock.seconds(), self._retry_at
         followers = [
             endpoint

@@ -1,4 +1,4 @@
-"""The calls of a Clerk on keys, of which its transactions, locks and queues are made."""
+"""A Clerk's basic calls on keys, on which its transactions, locks and queues are built."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ from twisted_kv.state_machine.rows import Value
 T = TypeVar("T")
 
 TOGETHER_MAX: Final = 1000
-"""So many calls begin together; the next ones when these have ended."""
+"""The number of calls that start together. The next batch starts when they have all finished."""
 
 
 class KeyCalls(ABC):
     """The calls on keys.
 
     Attributes:
-        timeout: of calls for which none is given, in seconds.
+        timeout: the default timeout for calls, in seconds.
     """
 
     timeout: float = CALL_TIMEOUT_SECONDS
@@ -56,7 +56,7 @@ class KeyCalls(ABC):
 
     @cached_property
     def router(self) -> Router:
-        """Sends the requests, for the servers and commands. Subclasses may use this name for something else."""
+        """The Router, for use by servers and commands. Subclasses may use this name for something else."""
         return self._router
 
     @abstractmethod
@@ -155,7 +155,7 @@ class KeyCalls(ABC):
         """
         if not isinstance(by, int) or isinstance(by, bool):
             return fail(WrongType(f"an increment must be a whole number, not {type(by).__name__}"))
-        if by.bit_length() > 64:  # Python does not convert every number to text
+        if by.bit_length() > 64:  # Python refuses to convert huge numbers to text
             return fail(WrongType("an increment must be a whole number of at most 64 bits"))
         if ttl is not None:
             add = Increment(key, by)
@@ -303,7 +303,7 @@ class KeyCalls(ABC):
         return done.addCallback(_check_conflict, change.key, revision)
 
     async def _prepare_jobs(self, steps: Iterable[AnyStep | Enqueue], deadline: float) -> NewJobs:
-        """Return what names the jobs among some steps, when the jobs that are due before them wait."""
+        """Requeue the due jobs of the queues that these steps add to, and return a NewJobs to name the new ones."""
         prefixes = {queue_prefix("queue", step.queue): None for step in steps if isinstance(step, Enqueue)}
         await self._router.due_jobs.before_adding(prefixes, deadline)
         return NewJobs(self._router.unix_time(), self._router.random)
@@ -327,7 +327,7 @@ class KeyCalls(ABC):
         otherwise: Sequence[AnyStep | Enqueue],
         timeout: float | None,
     ) -> Transacted:
-        """Execute a transaction. If it is refused because of ids that are in use, repeat it without their jobs."""
+        """Execute a transaction with jobs. If it is rejected because job IDs are in use, retry without those jobs."""
         deadline = self._router.deadline_after(timeout)
         left = partial(self._router.seconds_until, deadline)
         jobs = await self._prepare_jobs([*then, *otherwise], deadline)
@@ -364,14 +364,14 @@ class KeyCalls(ABC):
 
 
 async def for_each_key(keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
-    """Make a call for each key. Return the results by key when all have ended."""
+    """Make a call for each key. Return the results by key when all calls have finished."""
     left = iter(keys)
     results: dict[str, T] = {}
     while some := list(islice(left, TOGETHER_MAX)):
         ended: Any = await DeferredList([call(key) for key in some], consumeErrors=True)
         errors = [result.value for succeeded, result in ended if not succeeded]
         if errors:
-            # After an unknown outcome the program has more to do than after any other error.
+            # Prefer an unknown outcome, because it requires more of the caller than any other error.
             raise min(errors, key=lambda error: isinstance(error, KVError) and error.definite)
         results.update(zip(some, [result for _, result in ended], strict=True))
     return results

@@ -1,7 +1,8 @@
 """Reads the keys of a range in order, page by page, with any kind of client.
 
-A page is merged from the answers of several groups. It ends where one of them ended, so that no key is left out. The
-next page begins after its last key. So a key that exists all the time is returned once, also while shards move.
+A page is merged from the answers of several groups. It ends where the shortest answer ended, so that no key is skipped,
+and the next page starts after its last key. A key that exists throughout the scan is therefore returned exactly once,
+even while shards move.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from twisted_kv.state_machine.rows import Value
 
 PAGE_KEYS: Final = 1000
 PAGE_BYTES: Final = WIRE_PART_BYTES - 16 * KIB
-"""The answer should not need to be sent in parts. Each key takes some bytes more than its text and value."""
+"""Small enough that the answer is sent in one part, allowing for a few bytes of overhead per key."""
 LONG_PAGES: Final = 4
-"""After the first page of a scan, others are longer by this factor, since each costs a round of heartbeats."""
+"""Pages after the first are longer by this factor, because each page costs a round of heartbeats."""
 
 What = Literal["items", "keys", "entries"]
 T = TypeVar("T")
@@ -35,10 +36,10 @@ class PageRequest(msgspec.Struct, frozen=True):
     """A request for the next page of a scan.
 
     Attributes:
-        prefix: all of its keys begin with it.
+        prefix: the prefix of all keys in the scan.
         is_continued: whether an earlier page was full, so that this one will probably be long, too.
-        shard: read only the keys of this shard; None: of all.
-        length_max: values may be cut to this length; 0: not.
+        shard: the only shard to read, or None for all shards.
+        length_max: the length to which values may be truncated, or 0 for no limit.
     """
 
     bounds: KeyRange
@@ -51,7 +52,7 @@ class PageRequest(msgspec.Struct, frozen=True):
     length_max: int = 0
 
     def shards(self, count: int) -> Collection[int]:
-        """Return the shards to read, of a cluster with ``count`` shards."""
+        """Return the shards to read in a cluster with ``count`` shards."""
         return shards_of_prefix(self.prefix, count) if self.shard is None else [self.shard]
 
 
@@ -59,13 +60,13 @@ class KeyScan:
     """The position of a scan.
 
     Args:
-        prefix: read keys that begin with it.
-        start, end: read keys from ``start`` on and before ``end``.
-        reverse: read the last keys first.
-        limit: read so many keys at most.
+        prefix: the prefix that the keys must start with.
+        start, end: the range of keys, from ``start`` (inclusive) to ``end`` (exclusive).
+        reverse: whether to read in descending order.
+        limit: the maximum number of keys to read.
 
     Attributes:
-        request: for the next page; None at the end.
+        request: the request for the next page, or None at the end of the scan.
 
     Raises:
         BadRequest, WrongType: an argument is invalid.
@@ -89,7 +90,7 @@ class KeyScan:
             self.request = None
 
     def take(self, page: RangePage) -> Iterable[Any]:
-        """Return the keys of the page that was requested, or their items; then ``request`` is for the next one."""
+        """Return the keys or items of the requested page, and advance ``request`` to the next page."""
         assert self.request is not None
         if self._left is not None:
             self._left -= page.count
@@ -107,7 +108,7 @@ class KeyScan:
 
 
 def _bound(text: Any) -> str:
-    """Return a bound of a range as plain text."""
+    """Validate a range bound, and return it as a plain str."""
     if not isinstance(text, str):
         raise WrongType(f"a range is given by keys, which are text, not {type(text).__name__}")
     if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
@@ -116,7 +117,7 @@ def _bound(text: Any) -> str:
 
 
 def shards_of_prefix(prefix: str, shards: int) -> Collection[int]:
-    """Return the shards that can have keys with this prefix: one if it contains a whole tag.
+    """Return the shards that can contain keys with this prefix. A prefix with a complete tag has only one.
 
     >>> [len([*shards_of_prefix(prefix, 128)]) for prefix in ("{42}/", "{42", "{}")]
     [1, 128, 128]
@@ -155,14 +156,14 @@ def _widest(rests: Sequence[KeyRange], reverse: bool) -> KeyRange:
 
 
 class KeyIterator(AsyncIterator[T]):
-    """Returns the keys of a scan, or their items.
+    """An asynchronous iterator over the keys or items of a scan.
 
     Args:
-        read_page: reads a page, within a timeout in seconds.
+        read_page: a function that reads a page, given a timeout in seconds.
 
     Attributes:
         scan: the position after the last page that was read.
-        timeout: for each page; None: that of the Clerk.
+        timeout: the timeout for each page, or None for the Clerk's timeout.
     """
 
     def __init__(self, read_page: Callable[..., Awaitable[RangePage]], scan: KeyScan, timeout: float | None) -> None:

@@ -1,7 +1,8 @@
-"""Leases of a client: keys that are deleted when the client stops renewing the lease.
+"""Client-side leases, whose keys are deleted when the client stops renewing them.
 
-The keys can be in several shards; each of these has the lease under the same number. The client decides by its own
-clock whether it can rely on the lease: a shard keeps it for at least its time to live after a renewal was sent.
+A lease's keys can be in several shards, each of which stores the lease under the same number. The client uses its own
+clock to decide whether it can rely on the lease, because a shard keeps the lease for at least its time to live after a
+renewal was sent.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
 T = TypeVar("T")
 
 RELEASE_SECONDS: Final = 2.0
-"""A client that ends waits so long for the servers to delete the keys of its leases."""
+"""How long a closing client waits for the servers to delete its leased keys."""
 RENEWALS: Final = 4
-"""In each time to live."""
+"""The number of renewals per time to live."""
 SECONDS_LEFT_MIN: Final = 1e-3
 CALL_SECONDS_MAX: Final = 1e8
-"""A time to live can be longer than any timeout."""
+"""Caps the timeout of lease requests, because a time to live can be longer than any valid timeout."""
 TTL_DEFAULT_SECONDS: Final = 10.0
-"""The default of locks and queues."""
+"""The default time to live for locks and queues."""
 RECONNECT_SECONDS: Final = 2.0
-"""The time that such a lease has left for a handshake and a renewal, after a silent connection was closed."""
+"""The time that a default lease has left for a handshake and a renewal after an unresponsive connection is closed."""
 
 # In the worst case, the connection falls silent just before a renewal. The route check times out and causes a ping.
 assert (
@@ -62,15 +63,15 @@ def in_seconds(time: Seconds) -> float: ...
 @overload
 def in_seconds(time: Seconds | None) -> float | None: ...
 def in_seconds(time: Any) -> Any:
-    """Return a timedelta as a number, and anything else as it is."""
+    """Convert a timedelta to seconds, and return any other value unchanged."""
     return time.total_seconds() if hasattr(time, "total_seconds") else time
 
 
 def to_ms(seconds: Any, name: str = "a time to live") -> int:
-    """Return a time in ms, rounded up. ``name`` names it in errors.
+    """Convert a duration to milliseconds, rounding up. ``name`` names it in error messages.
 
     Raises:
-        WrongType, BadRequest: it is none.
+        WrongType, BadRequest: the duration is invalid.
     """
     seconds = in_seconds(seconds)
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
@@ -81,17 +82,17 @@ def to_ms(seconds: Any, name: str = "a time to live") -> int:
 
 
 class AnyLease(Protocol):
-    """The lease of any Clerk: with Deferreds, for asyncio, or blocking."""
+    """A lease from any kind of Clerk: Deferred-based, asyncio or blocking."""
 
     @property
     def wrapped(self) -> Lease: ...
 
 
 class Loss(Occurrence):
-    """The loss of a lease or a lock, which may never happen. It forgets the Deferreds that were dropped unused."""
+    """The loss of a lease or lock, which may never happen. Deferreds that were discarded unused are forgotten."""
 
     def wait(self) -> Deferred[Any]:
-        # The collector may cancel some meanwhile, for the Futures of asyncio that were dropped.
+        # Iterate over a copy, because the garbage collector may cancel the Deferreds of discarded asyncio Futures.
         for unused in [ref(each) for each in [*self._observers] if not has_callbacks(each) and not each.called]:
             del self._observers[cast("Deferred[Any]", unused())]
             if (kept := unused()) is not None:
@@ -100,12 +101,12 @@ class Loss(Occurrence):
 
 
 class _Part:
-    """The lease in one shard.
+    """The state of a lease in one shard.
 
     Attributes:
-        key: any key of the shard.
+        key: any key in the shard.
         renewed_at: when the last successful renewal was sent.
-        is_renewing: whether a renewal is under way.
+        is_renewing: whether a renewal is in flight.
     """
 
     def __init__(self, key: str, renewed_at: float) -> None:
@@ -133,7 +134,7 @@ class Lease:
         self._router = router
         self._clock = clock
         self._parts: dict[int, _Part] = {}
-        # One for each shard: a group that does not answer delays no keys of others.
+        # Each shard has its own, so that an unresponsive group does not delay keys in other groups.
         self._granting: defaultdict[int, SharedWork] = defaultdict(lambda: SharedWork(clock))
         self.renewal_timer = Timer(clock)
         self._loss = Loss()
@@ -141,8 +142,8 @@ class Lease:
 
     @property
     def is_lost(self) -> bool:
-        # The program can ask before the next check: that is late if the process was suspended or has computed for long.
-        # Then the lease stays lost, also if an answer to a renewal arrives only now.
+        # The program can ask before the next check, which runs late if the process was suspended or busy. The lease
+        # then stays lost, even if the answer to a renewal arrives afterwards.
         if not self._is_ended and self._clock.seconds() >= self._ends_at():
             self._is_lost = True
         return self._is_lost
@@ -156,12 +157,12 @@ class Lease:
 
     @property
     def is_ended(self) -> bool:
-        """Whether it was lost or revoked."""
+        """Whether the lease was lost or revoked."""
         return self._is_ended
 
     @property
     def wrapped(self) -> Lease:
-        """This object. The leases of other interfaces return theirs here."""
+        """This object. The lease wrappers of the other Clerks return their underlying Lease here."""
         return self
 
     @property
@@ -185,7 +186,7 @@ class Lease:
 
     def end(self, wait_seconds: float = inf) -> Deferred[None]:
         """Revoke the lease, and wait at most ``wait_seconds`` for the servers."""
-        if self._revoked is None and not self._parts:  # as after each finished job: there is nothing to wait for
+        if self._revoked is None and not self._parts:  # common after a finished job: there is nothing to wait for
             self.renewal_timer.stop()
             self._is_ended, self._revoked = True, succeed(None)
             return succeed(None)
@@ -198,21 +199,21 @@ class Lease:
         return waiting
 
     def close(self) -> None:
-        """Stop renewing the lease: it is lost."""
+        """Stop renewing the lease, and mark it as lost."""
         if not self._is_ended:
             self._is_lost = self._is_ended = True
             self.renewal_timer.stop()
             self._loss.happen()
 
     def give_back(self) -> Deferred[None]:
-        """End the lease since its Clerk is being closed: it is lost for the program, and its keys are deleted."""
+        """End the lease because its Clerk is closing: report it as lost to the program, and delete its keys."""
         if self._revoked is None and not self.is_lost:
             self.close()
             self._revoked = self._delete_keys()
         return self.end()
 
     async def include(self, key: str, deadline: float) -> None:
-        """Grant the lease in the shard of a key, unless it is there already.
+        """Grant the lease in a key's shard, unless that shard already has it.
 
         Raises:
             LeaseLost: the lease has ended.
@@ -229,7 +230,7 @@ class Lease:
     async def _grant(self, shard: int, key: str, deadline: float) -> None:
         sent_at = await self._request(key, deadline)
         while self._parts and not self._is_ended and self._clock.seconds() >= sent_at + self.ttl:
-            # The answer came too late to rely on it. The other shards must not lose the lease because of that.
+            # The answer arrived too late to be relied on. Ask again, so that the other shards do not lose the lease.
             sent_at = await self._request(key, deadline)
         part = self._parts[shard] = _Part(key, sent_at)
         if not self._is_ended and (not self.renewal_timer.is_running or self._is_due(part)):
@@ -237,9 +238,10 @@ class Lease:
         self._refuse_if_ended(key)
 
     async def begin_with(self, key: str, send: Callable[[], Deferred[T]], deadline: float) -> T:
-        """Grant a new lease in the shard of a key, in one request with a call that uses it; return its result.
+        """Grant a new lease in a key's shard, in the same request as a call that uses it. Return the call's result.
 
-        The call fails with LeaseLost in the rare case that it overtakes the grant. After any error, revoke the lease.
+        The call fails with LeaseLost in the rare case that it overtakes the grant. After any error, the caller must
+        revoke the lease.
         """
 
         async def send_both() -> T:
@@ -258,12 +260,14 @@ class Lease:
         return await self.begin_by(key, send_both, deadline)
 
     async def begin_by(self, key: str, grant: Callable[[], Awaitable[T]], deadline: float) -> T:
-        """Let a call grant a new lease in the shard of a key, and return its result. After an error, revoke the lease.
+        """Run a call that grants a new lease in a key's shard, and return its result.
+
+        After an error, the caller must revoke the lease.
 
         Args:
-            grant: makes the call. If that has certainly granted nothing, it calls ``forget``.
+            grant: a function that makes the call. It calls ``forget`` if the lease was definitely not granted.
         Raises:
-            LeaseLost: the lease has ended before the answer arrived.
+            LeaseLost: the lease ended before the answer arrived.
         """
         shard = shard_of(key, await self._router.count_shards(deadline))
         if self._is_ended:
@@ -273,7 +277,7 @@ class Lease:
         part = self._parts[shard] = _Part(key, inf)
         result = await grant()
         if self._parts and self._clock.seconds() >= sent_at + self.ttl / 2:
-            # The call may have waited for an election, and the lease may have begun only now.
+            # The call may have waited for an election, and the lease may have started only now.
             sent_at = self._clock.seconds()
             timeout = max(SECONDS_LEFT_MIN, deadline - sent_at)
             if await self._router.change_lease(key, LeaseChange("renew", self.number), timeout) is None:
@@ -285,25 +289,25 @@ class Lease:
         return result
 
     def forget(self) -> None:
-        """Take note that no shard has this lease. To revoke it then needs no request."""
+        """Record that no shard has this lease, so that revoking it needs no request."""
         self._parts = {}
 
     def _refuse_if_ended(self, key: str) -> None:
-        """Raise LeaseLost if the lease has ended while it was granted in the shard of a key, and revoke it there."""
+        """If the lease ended while it was being granted in a key's shard, revoke it there and raise LeaseLost."""
         if self._is_ended:
-            # A key with this lease would stay for its whole time to live.
+            # Otherwise, a key with this lease would remain for the whole time to live.
             revoked = self._router.change_lease(key, LeaseChange("revoke", self.number))
             revoked.addErrback(lambda failure: failure.trap(KVError))
             raise LeaseLost("the lease has ended")
 
     async def _request(self, key: str, deadline: float) -> float:
-        """Grant the lease in the shard of a key, or renew it there; return when the request was sent."""
+        """Grant or renew the lease in a key's shard. Return the time at which the request was sent."""
         sent_at = self._clock.seconds()
         timeout = max(SECONDS_LEFT_MIN, deadline - sent_at)
         try:
             await self._router.change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
         except BadRequest as error:
-            # An earlier call may have granted it, and its answer was lost. That lease may expire at any moment.
+            # An earlier call whose answer was lost may have granted the lease, which could then expire at any moment.
             timeout = max(SECONDS_LEFT_MIN, deadline - self._clock.seconds())
             if await self._router.change_lease(key, LeaseChange("renew", self.number), timeout) is None:
                 if reason_of(error) is not Reason.NUMBER_IN_USE:
@@ -314,7 +318,7 @@ class Lease:
     def _ends_at(self) -> float:
         """Return the time until which the client can rely on the lease."""
         oldest = inf
-        for part in [*self._parts.values()]:  # at once: the threads of blocking clients ask, too
+        for part in [*self._parts.values()]:  # copied atomically, because blocking clients call from other threads
             if part.renewed_at < oldest:
                 oldest = part.renewed_at
         return oldest + self.ttl
@@ -324,7 +328,7 @@ class Lease:
         return self._clock.seconds() >= part.renewed_at + self.ttl / RENEWALS / 2
 
     def _check(self) -> None:
-        """Renew the lease, or find that it is lost."""
+        """Renew the lease where that is due, or close it if it has expired."""
         now, ends_at = self._clock.seconds(), self._ends_at()
         if self._is_lost or now >= ends_at:
             self.close()
@@ -344,7 +348,7 @@ class Lease:
             timeout = min(max(SECONDS_LEFT_MIN, part.renewed_at + self.ttl - now), CALL_SECONDS_MAX)
             renewed = await self._router.change_lease(part.key, LeaseChange("renew", self.number), timeout)
         except KVError:
-            return  # The next check tries it again, until the time is over.
+            return  # the next check retries, until the lease expires
         finally:
             part.is_renewing = False
         if renewed is None or self._is_lost:
@@ -355,7 +359,7 @@ class Lease:
         self.renewal_timer.stop()
         self._is_ended = True
         deleted = self._delete_keys()
-        # If a shard does not answer, the keys expire there. Often that is why the lease is lost.
+        # Do not wait for a lost lease. Its shard is often unresponsive, and the keys expire there anyway.
         if not self._is_lost:
             await deleted
 
@@ -379,7 +383,7 @@ def _pass_on(result: Any, waiting: Deferred[Any]) -> None:
 
 
 class NewLease(Deferred[Lease]):
-    """The result of ``clerk.lease``: it can be awaited, or used in ``async with`` at once."""
+    """The result of ``clerk.lease``, which can be awaited or used directly in ``async with``."""
 
     async def __aenter__(self) -> Lease:
         self._entered = await self

@@ -1,4 +1,4 @@
-"""Applies a timeout to a call that may take much longer, as long as its leaders stay responsive."""
+"""Implements the timeout of a long call, which may continue for as long as its leaders stay responsive."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, Timer
 
 CHECKS_PER_TIMEOUT: Final = 4
 STEP_DOWN_SECONDS: Final = 2 * ELECTION_TICKS * TICK_SECONDS
-"""A leader without a majority still passes its checks for this long. That was no progress if it has no successor."""
+"""A leader without a majority passes its checks for this long. Without a successor, that does not count as progress."""
 
 
 @contextmanager
@@ -29,7 +29,7 @@ def silence_limit(
             latest = leader.monitor.progressed_at
             if leader.monitor.is_failing and latest > began:
                 progress_at.update(dict.fromkeys(served, max(began, latest - STEP_DOWN_SECONDS)))
-            else:  # the monitor of a group with new servers has heard nothing yet
+            else:  # the monitor of a group with new servers has received nothing yet
                 progress_at.update({shard: max(progress_at[shard], latest) for shard in served})
         left = min(progress_at.values()) + seconds - router.clock.seconds()
         if left < ROUNDING_SECONDS:

@@ -1,4 +1,4 @@
-"""Increments with a time to live. The servers have no such step, so the client adds a put if the key is absent."""
+"""Increments with a time to live. The servers have no such step, so the client adds a put if the key is missing."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def counter_keys(steps: Iterable[AnyStep | Enqueue]) -> list[str]:
 
 
 def expand_counters(steps: Steps, existing: Mapping[str, bool]) -> list[Steps]:
-    """Return what is sent for each step, given whether each of the ``counter_keys`` exists before the first one."""
+    """Return the steps to send for each step, given which of the ``counter_keys`` exist before the transaction."""
     exists, parts = dict(existing), list[Steps]()
     for step in steps:
         part: Steps = [step]
@@ -40,10 +40,10 @@ async def transact_with_counters(
     then: Steps,
     otherwise: Steps,
 ) -> Transacted:
-    """Execute a transaction with ``send``, which knows no time to live and fails once the call's time is over.
+    """Execute a transaction using ``send``, which cannot increment with a TTL and fails once the call times out.
 
-    Each request has additional conditions on the counters, which at first are assumed to exist. Its failure therefore
-    does not show that ``when`` has failed, so ``otherwise`` needs a request of its own.
+    Each request has additional conditions on the counters, which are initially assumed to exist. A failed request
+    therefore does not prove that ``when`` failed, so ``otherwise`` needs a separate request.
     """
     for step in (*then, *otherwise):
         if isinstance(step, Increment) and step.ttl is not None:

@@ -17,14 +17,14 @@ ID_SECONDS: Final = 24 * 3600.0
 
 
 def checked_delay(given: Seconds) -> float:
-    """Return a delay in seconds. Raises WrongType or BadRequest if it is none."""
+    """Return a delay in seconds. Raises WrongType or BadRequest if it is invalid."""
     if (delay := in_seconds(given)) != 0:
         to_ms(delay, "a delay other than 0")
     return delay
 
 
 def id_key(prefix: str, id: Any) -> str:
-    """Return the key of an id in the queue with this prefix. Raises WrongType or BadRequest if it is none."""
+    """Return the key for a job ID in the queue with this prefix. Raises WrongType or BadRequest for an invalid ID."""
     if not isinstance(id, str):
         raise WrongType(f"the id of a job is text, not {type(id).__name__}")
     if not id:
@@ -33,13 +33,13 @@ def id_key(prefix: str, id: Any) -> str:
 
 
 def id_keys(steps: Iterable[AnyStep | Enqueue]) -> list[str]:
-    """Return the keys of the ids of all jobs among some steps."""
+    """Return the ID keys of all jobs in these steps."""
     jobs = [step for step in steps if isinstance(step, Enqueue) and step.id is not None]
     return [*{id_key(queue_prefix("queue", job.queue), job.id): None for job in jobs}]
 
 
 class Receipt:
-    """Records whether the last attempt of a transaction has left out a job, because its ID is in use."""
+    """Records whether a transaction's last attempt skipped a job because its ID was in use."""
 
     is_duplicate = False
 
@@ -51,10 +51,10 @@ class TrackedEnqueue(Enqueue, frozen=True, kw_only=True):
 
 
 class NewJobs:
-    """Names the jobs of one transaction. Their numbers ascend, since jobs of one age are taken in the order of names.
+    """Names the jobs of one transaction. Their numbers ascend, because jobs of equal age are taken in name order.
 
     Args:
-        now: seconds since 1970.
+        now: the current Unix time.
     """
 
     def __init__(self, now: float, random: Random) -> None:
@@ -62,7 +62,7 @@ class NewJobs:
         self._number = random.getrandbits(NUMBER_BITS - 1)
 
     def add(self, job: Enqueue) -> tuple[str, list[AnyStep]]:
-        """Return the name of a job, and the steps that add it. They are refused with WrongType if its id is in use."""
+        """Return a job's name and the steps that add it. The steps fail with WrongType if the job's ID is in use."""
         prefix, delay = queue_prefix("queue", job.queue), checked_delay(job.delay)
         key = None if job.id is None else id_key(prefix, job.id)
         self._number += 1
@@ -72,12 +72,13 @@ class NewJobs:
         if delay:
             steps += [Put(worker, "", delay), Put(f"{prefix}delayed/{name}", "", delay)]
         if key is not None:
-            # An increment refuses the value of a present key. A condition would execute the steps ``otherwise``.
+            # The increment fails if the key exists, because its value is not a number. A condition would instead
+            # execute the ``otherwise`` steps.
             steps += [Increment(key, 0), Put(key, name, min(ID_SECONDS + delay, TTL_MS_MAX / 1000))]
         return name, steps
 
     def expand(self, steps: Iterable[AnyStep | Enqueue], used: Collection[str]) -> list[list[AnyStep]]:
-        """Return what is sent for each step. That is nothing for a job if the key of its id is among ``used``."""
+        """Return the steps to send for each step. A job whose ID key is in ``used`` gets none."""
         seen, parts = {*used}, []
         for step in steps:
             if not isinstance(step, Enqueue):

@@ -1,6 +1,6 @@
 """``Clerk.transaction``: runs a function, and commits its writes if the keys that it has read are still unchanged.
 
-The clients for asyncio and threads run the function themselves, and use ``attempts.Attempts`` for everything else.
+The asyncio and blocking clients run the function themselves, and use ``attempts.Attempts`` for everything else.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ T = TypeVar("T")
 
 
 class Fence(NamedTuple):
-    """The key by which a client holds a lock. It is held as long as the key was created at ``token``.
+    """The key through which a client holds a lock. The lock is held while the key's ``created`` equals ``token``.
 
     The token of a lock that is not held is 0.
 
     Attributes:
-        lost: the text of the error if it is not.
+        lost: the error message to use if the lock is not held.
     """
 
     key: str
@@ -46,11 +46,12 @@ class JobFence(NamedTuple):
     """What a transaction checks and writes to finish a job (client/coordination/job_claim).
 
     Attributes:
-        key, token, steps: if the key has the revision ``token``, the worker has the job, and these steps finish it.
+        key, token, steps: if the key's revision is ``token``, the worker still has the job, and these steps finish it.
             The token is 0 if the lease has ended.
-        keys, steps_given: otherwise the entries of these keys give the steps, or None if the job is lost.
-        lost: the text of the error in that case.
-        on_commit: is called in the Clerk's reactor.
+        keys, steps_given: otherwise, ``steps_given`` takes the entries of these keys and returns the steps, or None if
+            the job is lost.
+        lost: the error message to use if the job is lost.
+        on_commit: called in the Clerk's reactor after the commit.
     """
 
     key: str
@@ -63,17 +64,17 @@ class JobFence(NamedTuple):
 
 
 class Held(Protocol):
-    """A lock or a job of any kind of Clerk."""
+    """A lock or job from any kind of Clerk."""
 
     @property
     def token(self) -> int: ...
 
 
 class TransactionWrites:
-    """The writes of a transaction. They are collected, and executed together when its function has returned.
+    """Collects a transaction's writes, and executes them together once its function has returned.
 
     Args:
-        run: calls a function in the Clerk's reactor, and returns the result of its Deferred as this kind of Clerk does.
+        run: calls a function in the Clerk's reactor, and returns the result in the form that this kind of Clerk uses.
     """
 
     def __init__(self, attempts: Attempts, run: Callable[[Callable[[], Deferred[Any]]], Any] = call) -> None:
@@ -131,7 +132,7 @@ class TransactionWrites:
         self._fences.append(self._fence_of(lock, "_lock_fence", "require takes a lock that was acquired"))
 
     def add_step(self, step: AnyStep | Enqueue, after_commit: Callable[[], object]) -> None:
-        """Add a write, and call a function if this attempt commits, where the transaction's function has run."""
+        """Add a write, and call ``after_commit`` if this attempt commits, in the transaction function's thread."""
         self._add(step)
         self._after_commit.append(after_commit)
 
@@ -147,7 +148,7 @@ class TransactionWrites:
         return self._request(lambda: self._attempts.read_page(self._attempt, request))
 
     def _request(self, begin: Callable[[], Awaitable[T]]) -> Deferred[T]:
-        """Make a read in the Clerk's reactor. Another kind of Clerk gets what its ``run`` makes of the Deferred."""
+        """Run a read in the Clerk's reactor. For other kinds of Clerk, ``run`` converts the Deferred."""
 
         async def request() -> T:
             self._check_running()
@@ -156,7 +157,10 @@ class TransactionWrites:
         return cast("Deferred[T]", self._run(lambda: ensureDeferred(request())))
 
     def _end(self, commits: bool) -> Any:
-        """End this attempt, with its writes or without. Return through ``run`` whether it was valid."""
+        """End this attempt, committing its writes if ``commits`` is true.
+
+        Return through ``run`` whether it was valid.
+        """
         self._has_ended = True
         return self._run(lambda: ensureDeferred(self._conclude(commits)))
 
@@ -182,7 +186,7 @@ class TransactionWrites:
         return False
 
     async def _prepare_commit(self) -> None:
-        """Replace the jobs and counters by their steps, and count the keys of the fences as read."""
+        """Expand jobs and counters into their steps, and add the fences' keys to the read set."""
         attempts, attempt = self._attempts, self._attempt
         if keys := listed_keys(counter_keys(attempt.steps)):
             await attempts.read(attempt, keys)
@@ -196,15 +200,15 @@ class TransactionWrites:
             used = await attempts.read(attempt, keys) if keys else ()
             jobs = await attempts._clerk._prepare_jobs(attempt.steps, attempts._deadline)
             attempt.steps = [*chain(*jobs.expand(attempt.steps, used))]
-        if self._fences and not attempt.steps:  # then there may be no commit
+        if self._fences and not attempt.steps:  # without writes, there may be no commit to check the fences
             await attempts.read(attempt, [fence.key for fence in self._fences])
         for key, token, _ in self._fences:
-            # Assuming that the key is unchanged saves a request. If it is not, the commit meets a conflict.
+            # Assuming that the key is unchanged saves a request. If it has changed, the commit fails with a conflict.
             attempt.entries.setdefault(key, attempt.fetched.get(key) or Entry(key, "", token, token, 1))
         self._check_fences(attempt.entries)
 
     async def _steps_to_finish(self, fence: JobFence) -> Sequence[AnyStep | Enqueue]:
-        """Return the steps that finish a job, and count the keys that show the claim as read."""
+        """Return the steps that finish a job, and add the keys that prove the claim to the read set."""
         attempt, (key, token, *_) = self._attempt, fence
         known = attempt.entries.get(key, attempt.fetched.get(key, Entry(key, "", token, token, 1)))
         if known is not None and known.revision == token != 0:
@@ -237,7 +241,7 @@ class TransactionWrites:
 class Tx(TransactionWrites):
     """The object that ``Clerk.transaction`` passes to its function. Reads see the transaction's earlier writes."""
 
-    # The Tx of the other Clerks borrow these methods, so they may use only TransactionWrites.
+    # The other Clerks' Tx classes borrow these methods, so the methods may use only TransactionWrites.
 
     def get(self, key: str, default: Any = "") -> Deferred[Any]:
         """Read the value of a key, or ``default`` if the key does not exist."""
@@ -306,7 +310,7 @@ TxFunction = Callable[[Tx], Awaitable[T]]
 
 
 def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key: str | None = None) -> Attempts:
-    """Begin a transaction. With ``key`` it is an update of this key, and then does not fail with Conflict."""
+    """Start a transaction. With ``key``, it is an update of that key, and fails with Unavailable, not Conflict."""
     check_function(function)
 
     def give_up(attempts: int, contended: Sequence[str]) -> KVError:
@@ -314,12 +318,12 @@ def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key
             return too_many_conflicts(attempts, contended)
         return Unavailable(f"other clients changed {key!r} during every attempt, until the call timed out; try again")
 
-    code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # also that of a partial
+    code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # unwraps a partial
     return Attempts(clerk, clerk._router.deadline_after(timeout), code, give_up)
 
 
 async def run_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], Any]) -> Any:
-    """Run a function with one new attempt after the other, until one is valid."""
+    """Run a function in successive attempts until one is valid."""
     while True:
         attempt = make()
         try:
@@ -338,7 +342,7 @@ async def run_attempts(make: Callable[[], TransactionWrites], function: Callable
 
 
 def run_blocking_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], T]) -> T:
-    """As ``run_attempts``, for attempts whose requests block."""
+    """Like ``run_attempts``, but for attempts whose requests block."""
     while True:
         attempt = make()
         try:
@@ -360,7 +364,10 @@ def _lease_lost(text: str) -> LeaseLost:
 
 
 def read_again_with(tx: TransactionWrites, key: str, read_entry: Callable[..., Entry | None]) -> Any:
-    """Return the value of a key that an attempt has read, as a blocking function sees it, unless that reads another."""
+    """Reread a key with a subclass's blocking ``entry`` method, and return its value in the attempt.
+
+    The new entry is ignored if the method returns a different key.
+    """
     entry, key = read_entry(key, timeout=tx._attempts.timeout()), plain_text(key)
     if entry is not None and entry.key == key:
         tx._attempt.entries[key] = entry
@@ -368,7 +375,7 @@ def read_again_with(tx: TransactionWrites, key: str, read_entry: Callable[..., E
 
 
 def store_update(tx: TransactionWrites, key: str, old: Any, function: Callable[[Any], Any]) -> Any:
-    """Write what the function of ``Clerk.update`` makes of a value; return that."""
+    """Apply the function of ``Clerk.update`` to a value, then write and return the result."""
     new = function(old)
     if iscoroutine(new):
         new.close()
@@ -381,7 +388,7 @@ def store_update(tx: TransactionWrites, key: str, old: Any, function: Callable[[
 
 
 def check_function(function: object) -> None:
-    """Raise WrongType unless this can be the function of a transaction."""
+    """Raise WrongType unless this is a valid transaction function."""
     if not callable(function):
         raise WrongType(f"transaction takes a function, not {type(function).__name__}: it may have to call it again")
     if isgeneratorfunction(function) or isasyncgenfunction(function):
@@ -389,15 +396,15 @@ def check_function(function: object) -> None:
 
 
 def listed_keys(keys: Iterable[str]) -> list[str]:
-    """Return the different keys of an iterable, as plain text. The errors are those of ``given_keys``."""
+    """Return the distinct keys of an iterable as plain strings. Raises the same errors as ``given_keys``."""
     return [*given_keys(keys)]
 
 
 def given_keys(keys: Iterable[str]) -> dict[str, str]:
-    """Return the plain text of each key of an iterable → the key as it was given, such as a member of an enumeration.
+    """Return a dict from each key as a plain str to the key as it was given, such as an enum member.
 
     Raises:
-        WrongType: it is none, or a single key.
+        WrongType: ``keys`` is not an iterable, or is a single key.
     """
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         raise WrongType(f"keys are given as a list or another iterable, not {type(keys).__name__}")

@@ -1,4 +1,4 @@
-"""Transactions as plain values: of a JSON file for ``twisted-kv txn``, and of scripts that have only Twisted.
+"""Transactions as plain values, for the JSON files of ``twisted-kv txn`` and for scripts that use only Twisted.
 
 {"when": [{"key": "a", "revision": 17}], "then": [{"put": "a", "value": "9"}], "otherwise": [{"get": "a"}]}
 """
@@ -30,7 +30,7 @@ def parse_transaction(plain: Any) -> tuple[list[Is], list[AnyStep | Enqueue], li
     """Return the arguments of ``Clerk.transact``.
 
     Raises:
-        BadRequest: it is not a transaction; the text names the part.
+        BadRequest: the transaction is invalid. The message names the invalid part.
     """
     expected = f"a transaction is an object with {', '.join(_PARTS)}"
     if not isinstance(plain, Mapping):
@@ -46,13 +46,13 @@ def parse_transaction(plain: Any) -> tuple[list[Is], list[AnyStep | Enqueue], li
 
 
 def plain_result(done: Transacted) -> dict[str, Any]:
-    """Return the result of a transaction; an entry becomes a dictionary."""
+    """Return a transaction's result as a dictionary. Entries also become dictionaries."""
     results = [plain_entry(result) if isinstance(result, Entry) else result for result in done.results]
     return {"succeeded": done.succeeded, "results": results, "revision": done.revision}
 
 
 def plain_entry(entry: Entry | None) -> dict[str, Any] | None:
-    """Return an entry as a dictionary: key value revision created version ttl."""
+    """Return an entry as a dictionary with the keys key, value, revision, created, version and ttl."""
     return None if entry is None else {name: getattr(entry, name) for name in _ENTRY_FIELDS}
 
 
@@ -83,7 +83,7 @@ def _step(part: Mapping[str, Any], location: str) -> AnyStep | Enqueue:
 
 
 def _with_value(part: Mapping[str, Any], location: str) -> dict[str, Any]:
-    """Decode ``value_base64``, the form of bytes in JSON."""
+    """Decode ``value_base64``, which represents bytes in JSON."""
     fields = dict(part)
     if "value_base64" in fields:
         if "value" in fields:

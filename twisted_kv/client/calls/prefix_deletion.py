@@ -1,4 +1,4 @@
-"""Deletes all keys with a prefix, with one deletion of a range in each shard."""
+"""Deletes all keys with a prefix, using one range deletion per shard."""
 
 from __future__ import annotations
 
@@ -28,17 +28,19 @@ from twisted_kv.state_machine.transactions import (
 )
 
 DELETION_SECONDS_MAX: Final = 300.0
-"""For the keys of one shard, once a leader has got the request."""
+"""The time limit for deleting one shard's keys, once a leader has received the request."""
 _FIRST_KEY, _LAST_KEY = "\0", "\U0010ffff" * (KEY_BYTES_MAX // 4)
 
 
 async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: float | None = None) -> int:
-    """Return the number of deleted keys.
+    """Delete all keys with these prefixes, and return how many were deleted.
 
-    If a group fails, the others go on, and then its error is raised. That is ``definite`` only if no key was deleted.
+    If a group fails, the others continue, and its error is raised afterwards. The error is ``definite`` only if no key
+    was deleted.
     """
     router, deleted, is_unknown = clerk._router, 0, False
-    scans = [KeyScan("keys", prefix, None, None, False, None) for prefix in prefixes]  # this also checks them
+    # This also validates the prefixes.
+    scans = [KeyScan("keys", prefix, None, None, False, None) for prefix in prefixes]
 
     async def add(deleting: Awaitable[Any]) -> None:
         nonlocal deleted, is_unknown
@@ -50,7 +52,7 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
         deleted += sum(found) if isinstance(found, tuple) else found
 
     async def delete_in_group(parts: list[tuple[str, Step]]) -> None:
-        for key, step in parts:  # one after the other, so that the group serves other calls in between
+        for key, step in parts:  # one at a time, so that the group serves other calls in between
             await add(delete_ranges(router, key, (step,), timeout))
 
     def delete_key(key: str) -> Deferred[None]:
@@ -78,9 +80,10 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
 
 
 async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeout: float | None) -> tuple[int, ...]:
-    """Execute deletions of ranges in the shard of a key, and return the number of keys of each.
+    """Execute range deletions in a key's shard, and return the number of keys that each one deleted.
 
-    A leader must get the request within ``timeout``. It may then take much longer, unless it is silent for that time.
+    A leader must receive the request within ``timeout``. It may then take much longer, unless it is unresponsive for
+    that long.
     """
     deadline = router.deadline_after(timeout)
     shard = shard_of(key, await router.count_shards(deadline))
@@ -102,7 +105,7 @@ async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeo
 
 
 def key_of_each_shard(prefix: str, shard_count: int) -> list[str]:
-    """Return a key with a prefix for each shard that can have such keys."""
+    """Return one key with this prefix for each shard that can contain such keys."""
     keys = {shard_of(prefix, shard_count): prefix} if prefix else {}
     numbers = count()
     while not keys or (len(keys) < shard_count and not has_whole_tag(prefix)):

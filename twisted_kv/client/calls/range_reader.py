@@ -1,8 +1,8 @@
-"""Asks the groups that serve some shards, until each shard is covered by one answer, also while shards move.
+"""Reads ranges from the groups that serve them, retrying until each shard is covered once, even while shards move.
 
-The range reads that begin in one reactor iteration are sent to a group in few requests. Each read has its own answer. A
-server leaves out the last ones if the answer is long enough; these are sent again. A server that does not know such
-requests answers the first one; then the others are sent one by one.
+Range reads that start in the same reactor iteration are batched into a few requests per group, and each read gets its
+own answer. If the response grows too long, the server omits the last reads, which are then resent. An older server that
+does not support batches answers only the first read, and the rest are then sent one by one.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
 
 RETRY_SECONDS: Final = 0.1
 SPARE_KEYS: Final = 16
-"""So many more keys than its share of a page are requested from each group, since shards are not equally large."""
+"""The number of keys requested from each group beyond its share of a page, because shards differ in size."""
 
 T = TypeVar("T")
 Covered = tuple[T, Collection[int]]
@@ -59,7 +59,7 @@ class RangeReader:
     """Reads from all groups of a cluster.
 
     Args:
-        followers: read the later pages of long scans; None: the leaders answer all.
+        followers: reads the later pages of long scans. If it is None, the leaders serve all pages.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, followers: FollowerPages | None = None) -> None:
@@ -69,7 +69,7 @@ class RangeReader:
         self._batcher = RangeBatcher(clock)
 
     def close(self) -> None:
-        """Send nothing that waits for the end of this reactor iteration."""
+        """Discard the reads that are waiting for the end of this reactor iteration."""
         self._batcher.close()
 
     async def scan(self, scan: Scan, deadline: float) -> Scanned:
@@ -83,7 +83,8 @@ class RangeReader:
     async def read_steps(self, keys: Sequence[str], transaction: bytes, deadline: float) -> bytes | None:
         """Execute a transaction that only reads these keys; return its encoded result.
 
-        None: it must be logged, because it is too large for a read, or no group serves all the keys.
+        Return None if the transaction must be logged, because it is too large for a read or no single group serves all
+        its keys.
         """
         shards = {*shards_of(keys, await self._router.count_shards(deadline))}
         query = ReadSteps(keys[0], transaction, self._router.caller, self._router.cluster, len(shards) > 1)
@@ -98,12 +99,12 @@ class RangeReader:
         try:
             answer = await _call(leader, KV_SCAN, body, deadline)
             answer = await self._after_locks(leader, query, answer, deadline)
-        except KVError:  # if it is not temporary, the logged transaction fails in the same way
+        except KVError:  # if the error is permanent, the logged transaction fails in the same way
             return None
         return answer.value if isinstance(answer, Done) else None
 
     async def read_at(self, query: ReadAt, deadline: float) -> PageAt:
-        """Read keys of one shard at a revision. An older server refuses this with BadRequest."""
+        """Read keys of one shard at a revision. An older server rejects this with BadRequest."""
         shard = shard_of(query.start, await self._router.count_shards(deadline))
         query = replace(query, caller=self._router.caller, cluster=self._router.cluster)
         return await self._read_shard(shard, query, PageAt, deadline)
@@ -135,7 +136,7 @@ class RangeReader:
             ):
                 count += page.count
                 if page.missing:
-                    # What was counted of these shards is not known separately.
+                    # The count is not broken down by shard, so start again without the missing shards.
                     asked = [shard for shard in asked if shard not in page.missing]
                     query, count = self._query(request, asked, request.keys_max, counted=True), 0
                 elif page.rest is None:
@@ -147,9 +148,9 @@ class RangeReader:
         return sum(await self._ask_all(wanted, ask, deadline))
 
     async def usage(self, prefix: str | None, deadline: float) -> Usage:
-        """Read the counters of the shards that can have a prefix, after the transactions that have locked keys there.
+        """Read the counters of the shards that can contain a prefix, after waiting for any locks on its keys.
 
-        With None, all shards are read, and no lock is waited for. An older server refuses this with BadRequest.
+        If ``prefix`` is None, read all shards without waiting for locks. An older server rejects this with BadRequest.
         """
         count = await self._router.count_shards(deadline)
         wanted = [shard_of(prefix, count)] if prefix and has_whole_tag(prefix) else range(count)
@@ -177,7 +178,7 @@ class RangeReader:
     ) -> list[Covered[RangePage]]:
         """Read one page of RangeSizes from each group that serves some of these shards, beginning at ``start``.
 
-        An older server refuses this with BadRequest.
+        An older server rejects this with BadRequest.
         """
 
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[Covered[RangePage]] | None:
@@ -191,7 +192,7 @@ class RangeReader:
         return await self._ask_all(shards, ask, deadline)
 
     async def report_restore(self, report: RestoreReport, deadline: float) -> None:
-        """Have the leader of the first shard that a restore uses log it. Other groups may be down."""
+        """Ask the leader of the first shard that a restore uses to log the restore. Other groups may be down."""
         count = await self._router.count_shards(deadline)
         shard = min([shard_of(each, count) if has_whole_tag(each) else 0 for each in report.prefixes], default=0)
         query = ReadRange((), "", "", False, 0, 0, "count", self._router.caller, self._router.cluster, restore=report)
@@ -215,10 +216,10 @@ class RangeReader:
     async def _after_locks(
         self, leader: LeaderClient, query: Scan | ReadRange | ReadSteps | ReadAt, answer: T, deadline: float
     ) -> T:
-        """Return the answer to a query. If the query has met a lock, repeat it in a request that the leader holds.
+        """Return the answer to a query. If the query encountered a lock, repeat it as a long poll.
 
         Raises:
-            Unavailable: the lock is still there.
+            Unavailable: the key is still locked.
         """
         if _is_locked(answer):
             now = self._clock.seconds()
@@ -298,22 +299,22 @@ async def _try(answer: Awaitable[T]) -> T | Unavailable:
 
 
 async def _gather(answers: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
-    """Wait for all answers at the same time; if one fails, raise its error after the last one."""
+    """Wait for all answers concurrently. If one fails, raise its error once all have finished."""
     if len(answers) == 1:
         return [await answers[0]]
     return await wait_for_all([*map(ensureDeferred, answers)])
 
 
 BATCH_RANGES_MAX: Final = 64
-"""Each batch costs a round of heartbeats; with several, client and leader are busy at the same time."""
+"""Each batch costs a round of heartbeats, but several batches let the client and the leader work in parallel."""
 BATCH_SIZE_MAX: Final = 8192
-"""Characters of all bounds and numbers of shards in a batch. A request has at most 64 KiB."""
+"""The limit on a batch's range bounds, in characters, plus its shard numbers. A request is limited to 64 KiB."""
 DEADLINE_DIFFERENCE_SECONDS: Final = 0.05
-"""Reads whose deadlines differ by more are not sent together."""
+"""Reads whose deadlines differ by more than this are not batched together."""
 
 
 class RangeRead(NamedTuple):
-    """A query that waits for its answer."""
+    """A query that is waiting for its answer."""
 
     query: ReadRange
     deadline: float
@@ -321,10 +322,10 @@ class RangeRead(NamedTuple):
 
 
 class RangeBatcher:
-    """Queue of range reads.
+    """Batches the range reads of one reactor iteration.
 
     Args:
-        clock: tells when the reactor iteration ends.
+        clock: used to flush the batches when the reactor iteration ends.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -347,7 +348,7 @@ class RangeBatcher:
         return page
 
     def close(self) -> None:
-        """Send no more; the reads that were not sent get None."""
+        """Stop sending. Unsent reads fire with None."""
         self._is_closed = True
         self._timer.stop()
         queues, self._queues = self._queues, {}
@@ -384,7 +385,7 @@ class RangeBatcher:
             answer = await _call(leader, KV_SCAN, SCANS.encode(_join(batch)), deadline)
         except Exception as error:
             if len(batch) > 1 and isinstance(error, KVError) and not isinstance(error, Unavailable):
-                # One of them may be the reason.
+                # A single read may have caused the error, so retry them separately.
                 self._send_all(leader, batch, 1)
                 return
             answer = error

@@ -1,6 +1,6 @@
-"""Sends the requests of one Clerk: calls on one key (batching/key_router), transactions, and reads of ranges.
+"""Sends a Clerk's requests: single-key calls (batching/key_router), transactions and range reads.
 
-The public methods of the Clerk, its locks and watches, and the listeners for Redis and etcd are built on this class.
+The Clerk's public methods, its locks and watches, and the Redis and etcd listeners are built on this class.
 """
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ from twisted_kv.state_machine.transactions import (
 T = TypeVar("T")
 
 OLD_GROUP_SECONDS: Final = 1.0
-"""After a group has rejected the operation for jobs, the Clerk uses transactions for so long."""
+"""After a group rejects the job operation, the Clerk uses transactions instead for this long."""
 BULK_KEY_WEIGHT: Final = 280
-"""Each key of a write of many keys counts for so many further bytes. So no batch is long work for the leader."""
+"""Each key in a bulk write counts as this many extra bytes, so that no batch becomes long work for the leader."""
 _SECONDS_LEFT_MIN: Final = 1e-3
 
 
@@ -76,16 +76,18 @@ class BulkWindow(NamedTuple):
 
 
 class Router(KeyRouter):
-    """Arguments as for KeyRouter. ``key`` is any key of the shard, or of a transaction's coordinator shard.
+    """Extends KeyRouter, whose arguments it takes, with transactions and range reads.
+
+    In its methods, ``key`` is any key in the target shard, or in a transaction's coordinator shard.
 
     Attributes:
         reader: reads ranges of keys.
         hot_keys: the keys on which transactions of this Clerk had conflicts.
-        bulk_window: left by the latest bulk write for the next one.
-        leases: those of this Clerk. While a lease is renewed, its timer refers to it.
-        may_lack_permissions: whether its servers know it as a user.
-        unix_time, process_name: outside a simulation, the maker of the Clerk sets them to the time of day, and to the
-            host and the process id.
+        bulk_window: the window that the latest bulk write saved for the next one.
+        leases: this Clerk's leases. A lease's timer keeps it alive while it is being renewed.
+        may_lack_permissions: whether the servers treat this Clerk as a user, who may be missing permissions.
+        unix_time, process_name: functions that return the wall-clock time, and the host name and process ID. Outside
+            simulations, the Clerk's creator sets them.
     """
 
     def __init__(self, *arguments: Any) -> None:
@@ -105,7 +107,7 @@ class Router(KeyRouter):
 
     @property
     def has_leases(self) -> bool:
-        """Whether it renews leases, or still revokes some. A revocation can go on after the program has its result."""
+        """Whether any lease is being renewed or revoked. A revocation can continue after ``revoke`` has fired."""
         return any(not lease.is_ended for lease in self.leases) or any(
             call.verb == CHANGE_LEASE for call in self.calls.pending.waiting
         )
@@ -113,13 +115,13 @@ class Router(KeyRouter):
     def shield(
         self, work: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
     ) -> Deferred[T]:
-        """As ``ShieldedWork.wait``. The end of the Clerk or of the program waits briefly for the work."""
+        """Like ``ShieldedWork.wait``. Closing the Clerk or exiting the program waits briefly for the work."""
         waiting = self.shielded.wait(work, undo, deadline, kind)
         self.finish_before_close(lambda: work)
         return waiting
 
     def finish_before_close(self, start: Callable[[], Deferred[T]]) -> Deferred[T]:
-        """Start some work, also during ``close``. The end of the Clerk or of the program waits briefly for it."""
+        """Start some work, even during ``close``. Closing the Clerk or exiting the program waits briefly for it."""
         took_calls, self.takes_calls = self.takes_calls, True
         try:
             work = start()
@@ -129,18 +131,18 @@ class Router(KeyRouter):
         return work.addBoth(lambda result: self._unfinished.pop(work) or result)
 
     async def finish_shielded(self) -> None:
-        """Refuse further calls on keys, fail the waits for shielded work, and wait briefly until that is undone."""
+        """Reject new calls on keys, fail the waits for shielded work, and wait briefly until that work is undone."""
         self.takes_calls = False
         self.shielded.close()
         await self._finish_work()
 
     async def _finish_work(self) -> None:
         deadline = self.clock.seconds() + RELEASE_SECONDS
-        while self._unfinished and (left := deadline - self.clock.seconds()) > 0:  # to undo some work is further work
+        while self._unfinished and (left := deadline - self.clock.seconds()) > 0:  # undoing work can add more work
             await self.wait_briefly([*self._unfinished], left)
 
     def finish_before_exit(self) -> Deferred[None]:
-        """Return the jobs that nobody has got, delete the keys of ended leases, and close the idle sessions."""
+        """Return unreceived jobs to their queues, delete the keys of ended leases, and close idle sessions."""
 
         async def finish() -> None:
             await self._finish_work()
@@ -150,7 +152,7 @@ class Router(KeyRouter):
         return ensureDeferred(finish())
 
     def wait_briefly(self, work: Sequence[Deferred[Any]], seconds: float = RELEASE_SECONDS) -> Deferred[Any]:
-        """Fire when all have ended. If the servers do not answer within some seconds, cancel them."""
+        """Fire when all the Deferreds have fired. Cancel any that are still pending after ``seconds``."""
         ended: Deferred[Any] = DeferredList(work, consumeErrors=True)
         if not ended.called:
             ended.addTimeout(seconds, self.clock).addErrback(lambda failure: failure.trap(TimeoutError))
@@ -169,7 +171,7 @@ class Router(KeyRouter):
         return await self.reader.page(request, self.deadline_after(timeout))
 
     async def report_restore(self, report: RestoreReport, timeout: float) -> None:
-        """Have a server log a restore."""
+        """Ask a server to log a restore."""
         await self.reader.report_restore(report, self.deadline_after(timeout))
 
     def execute(self, key: str, transaction: Transaction, timeout: float | None = None) -> Deferred[TransactionResult]:
@@ -180,7 +182,7 @@ class Router(KeyRouter):
     def send_transaction(
         self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
     ) -> Deferred[bytes]:
-        """Send a transaction with the verb that its keys need. Within one shard, older servers can execute it."""
+        """Send a transaction with the verb that its keys need. Older servers can execute single-shard transactions."""
         keys = {key, *[part.key for part in transaction.parts()]}
         if len(keys) > 1 and not self.known_shards:
             return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
@@ -200,27 +202,27 @@ class Router(KeyRouter):
         return await self.send_transaction(key, transaction, encoded, self.seconds_until(deadline))
 
     def write_bulk(self, key: str, encoded: bytes, count: int, timeout: float | None) -> Deferred[int]:
-        """Send an encoded BulkWrite with so many keys."""
+        """Send an encoded BulkWrite that contains ``count`` keys."""
         return self.begin(WRITE_BULK, key, encoded, None, timeout, count * BULK_KEY_WEIGHT)
 
     def seconds_until(self, deadline: float) -> float:
-        """Return the timeout for a call that must end then."""
+        """Return the timeout for a call that must end by ``deadline``."""
         return max(_SECONDS_LEFT_MIN, deadline - self.clock.seconds())
 
     def read_steps(
         self, key: str, transaction: Transaction, timeout: float | None = None
     ) -> Deferred[TransactionResult]:
-        """Execute a transaction that only reads; linearizable. It needs no log entry if one group has all its keys."""
+        """Execute a read-only transaction linearizably. It needs no log entry if one group has all its keys."""
         return ensureDeferred(self.read_encoded(key, transaction, timeout)).addCallback(TRANSACTION_RESULTS.decode)
 
     async def read_encoded(self, key: str, transaction: Transaction, timeout: float | None) -> bytes:
-        """As ``read_steps``, but the result stays encoded."""
+        """Like ``read_steps``, but the result stays encoded."""
         deadline, encoded = self.deadline_after(timeout), TRANSACTIONS.encode(transaction)
         result = await self.reader.read_steps([key, *[part.key for part in transaction.parts()]], encoded, deadline)
         while result is None:
             try:
                 result = await self.send_transaction(key, transaction, encoded, self.seconds_until(deadline))
-            except OutcomeUnknown:  # it has no effect in any case
+            except OutcomeUnknown:  # a read has no effect either way
                 if self.seconds_until(deadline) <= RETRY_SECONDS:
                     raise Unavailable("the read timed out: a group does not answer, or a key is locked") from None
         return result
@@ -233,7 +235,7 @@ class Router(KeyRouter):
         timeout: float | None,
         turn: int = 0,
     ) -> Deferred[Transacted]:
-        """Execute steps as a program gives them. ``turn``: the number of the turn that the commit ends."""
+        """Encode and execute a program's steps. ``turn`` is the number of the turn that the commit ends."""
         try:
             key, transaction, encoded = encode_transaction(when, then, otherwise, self.value_bytes_max, turn)
         except KVError as error:
@@ -257,7 +259,7 @@ class Router(KeyRouter):
         return await send(self.seconds_until(deadline))
 
     async def read_usage(self, prefix: str | None, timeout: float | None) -> Usage:
-        """Read the counters of the shards that can have a prefix; None: of all."""
+        """Read the counters of the shards that can contain a prefix, or of all shards if it is None."""
         return await self.reader.usage(prefix, self.deadline_after(timeout))
 
     async def read_range(self, query: ReadAt, timeout: float) -> PageAt:
@@ -267,25 +269,25 @@ class Router(KeyRouter):
     async def commit(
         self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
     ) -> bool:
-        """Execute steps if the conditions hold; return whether they do. Tx has replaced each Enqueue by now."""
+        """Execute steps if the conditions hold, and return whether they held. Tx has already expanded each Enqueue."""
         if steps:
             return bool(await self.transact(when, cast("Sequence[AnyStep]", steps), (), timeout, turn))
         key, transaction, _ = encode_transaction(when, (), (), self.value_bytes_max)
         return (await self.read_steps(key, transaction, timeout)).succeeded
 
     def new_turn(self, seconds: float, delays_locks: bool, began: float) -> Turn:
-        """Return a turn that is not taken yet."""
+        """Return a new turn that has not been taken yet."""
         request = TakeTurn(1 + self.random.getrandbits(62), seconds, delays_locks=delays_locks)
         return Turn(self, self.clock, request, began)
 
     async def change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob | None:
-        """Take or finish a job with one request; return None if the group does not know that operation."""
+        """Take or finish a job with one request; return None if the group does not support that operation."""
         if self.clock.seconds() < self.has_old_group_until:
             return None
         try:
             return JOB_RESULTS.decode(await self.begin(CHANGE_JOB, prefix, JOB_CHANGES.encode(change), None, None))
         except (BadRequest, Unavailable) as error:
-            # For an older server it is a bad request, and a newer one waits for the feature level.
+            # An older server reports a bad request, and a newer one waits for the feature level.
             if isinstance(error, Unavailable) and reason_of(error) is not Reason.OLD_SERVERS:
                 raise
         self.has_old_group_until = self.clock.seconds() + OLD_GROUP_SECONDS

@@ -1,4 +1,4 @@
-"""Work that goes on when nobody waits for it any more, such as the request for a job that may have been executed."""
+"""Work that continues after its caller stops waiting, such as a request for a job that may already be taken."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ class ShieldedWork:
     ) -> Deferred[T]:
         """Fire with the result of some work, or fail with TimeoutError at a deadline.
 
-        If this wait ends first, also by a cancellation, the work goes on. ``undo`` then gets its result, unless
-        somebody has resumed the wait.
+        If this wait times out or is canceled, the work continues. ``undo`` is then called with its result, unless
+        another caller has resumed the wait.
         """
         work = _Shielded(kind)
 
@@ -51,7 +51,7 @@ class ShieldedWork:
         return waiting
 
     def resume(self, kind: Hashable, deadline: float) -> Deferred[Any] | None:
-        """Wait for the oldest work of this kind for which nobody waits. Return None if there is none."""
+        """Wait for the oldest abandoned work of this kind. Return None if there is none."""
         for work in self._abandoned:
             if work.kind == kind:
                 del self._abandoned[work]

@@ -1,4 +1,4 @@
-"""What ``Clerk.transact`` takes and returns, and its form in a request (state_machine/transactions)."""
+"""The arguments and results of ``Clerk.transact``, and their wire form (state_machine/transactions)."""
 
 from __future__ import annotations
 
@@ -141,10 +141,10 @@ def encode_transaction(
     value_bytes_max: int,
     turn: int = 0,
 ) -> tuple[str, Transaction, bytes]:
-    """Return one of the keys of a transaction, its form in a request, and that encoded.
+    """Return one of a transaction's keys, the Transaction to send, and its encoding.
 
     Raises:
-        BadRequest, or a subclass: some part of it is invalid. If there are several, the text names it.
+        BadRequest, or a subclass: a part is invalid. If the transaction has several parts, the message names it.
     """
 
     converters: tuple[tuple[str, Sequence[Any], Callable[[Any], Sequence[Any]]], ...] = (
@@ -182,7 +182,7 @@ def encode_transaction(
 
 
 def _about_key(part: object) -> str:
-    """Return the words that name a valid key: callers of ``put_many`` and ``transaction`` do not know the numbers."""
+    """Return a phrase that names a valid key, because ``put_many`` and ``transaction`` hide the step numbers."""
     key: Any = getattr(part, "key", None)
     return f" for the key {key!r}" if check_key(key) is None else ""
 
@@ -202,7 +202,7 @@ def decode_result(encoded: bytes, then: Sequence[AnyStep], otherwise: Sequence[A
 
 
 def _conditions(part: Is | Condition) -> Sequence[Condition]:
-    if type(part) is Condition:  # of an attempt
+    if type(part) is Condition:  # added by an attempt
         return (part,)
     if not isinstance(part, Is):
         raise WrongType(f"a condition must be an instance of Is, not {type(part).__name__}")
@@ -271,7 +271,7 @@ def _result(step: AnyStep, result: Any) -> Any:
 
 
 def queue_prefix(kind: str, name: str) -> str:
-    """Return the beginning of all keys of a lock.
+    """Return the key prefix of a lock or queue.
 
     Raises:
         WrongType, BadRequest: the name is invalid.

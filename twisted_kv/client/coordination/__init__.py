@@ -1,4 +1,4 @@
-"""Watches, locks, elections and job queues. Locks and queues are ordinary keys, so servers have no code for them.
+"""Watches, locks, elections and job queues. Locks and queues are stored as ordinary keys.
 
-Begin with ``watches``, then read ``locks``.
+Start with ``watches``, then read ``locks``.
 """

@@ -1,7 +1,7 @@
 """A worker's claim on a job, which decides whether the worker's result counts (state_machine/keys/jobs).
 
 A claim outlasts its lease. Each take increases the job's attempt counter, and a job that is cancelled, cleared or
-retried loses its value key. So no other worker has got the job if the counter and the value key are unchanged.
+retried loses its value key. No other worker has therefore taken the job if the counter and the value key are unchanged.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from twisted_kv.state_machine.keys.jobs import TakenJob, job_keys
 from twisted_kv.state_machine.transactions import Condition
 
 UNREVOKED_SECONDS_MAX: Final = 60.0
-"""After a transaction has finished a job, its lease has no key. If it expires so soon, it is not worth a request."""
+"""A finished job's lease has no keys. If it expires within this time, revoking it is not worth a request."""
 LOST: Final = "the lease of this job has ended, so another worker may do it, or has done it"
 
 Steps = Sequence[Put | Delete | Enqueue]
@@ -37,8 +37,9 @@ class JobClaim:
         failed_ttl: the number of seconds for which the job is kept if it fails, or None for no limit.
 
     Attributes:
-        value_key: identifies the job among those of all queues.
-        is_released: whether the worker has reported its result or returned the job, so that nothing more counts.
+        value_key: the key of the job's value, which is unique across all queues.
+        is_released: whether the worker has reported its result or returned the job, after which it can no longer change
+            the job.
     """
 
     def __init__(self, clerk: KeyCalls, prefix: str, taken: TakenJob, lease: Lease, failed_ttl: float | None) -> None:
@@ -51,7 +52,7 @@ class JobClaim:
         self._failed_ttl = failed_ttl
         self._value_revision_max = taken.token
         # A transaction that replaces the value does not report its revision. If its outcome is unknown, the changed
-        # revisions void this claim, so that no later result overwrites that value.
+        # revisions invalidate this claim, so that no later result overwrites that value.
         self._fact: Literal["revision", "created"] = "revision"
 
     @property
@@ -69,29 +70,32 @@ class JobClaim:
         return [Delete(self._worker), Delete(self._running), Delete(self.value_key)]
 
     def steps_to_requeue(self, delay: float, value: str | bytes | None) -> list[Put | Delete]:
-        """Return the steps that delay the job and replace its value. Without a delay, it waits when the lease ends."""
+        """Return the steps that delay the job and replace its value.
+
+        An undelayed job is requeued when its lease ends.
+        """
         steps: list[Put | Delete] = [] if value is None else [Put(self.value_key, value)]
         if delay:
             delayed = f"{self._prefix}delayed/{self.name}"
-            # The key of the worker is created anew, so that the token of this one is no longer valid.
+            # Recreate the worker key, which invalidates this worker's token.
             steps += [Delete(self._worker), Put(self._worker, "", ttl=delay), Put(delayed, "", ttl=delay)]
         return steps
 
     def steps_to_fail(self, error: JobError, value: str | bytes) -> list[Put | Delete]:
-        """Return the steps that keep the job as failed."""
+        """Return the steps that mark the job as failed."""
         router = self._clerk._router
         traceback = error.traceback if router.value_bytes_max >= FAILED_JOB_BYTES_MAX else None
         facts = FailedJob(self.attempt, error.text, router.unix_time(), router.process_name() or None, traceback)
         return steps_to_fail(self._prefix, self.name, value, facts, self._failed_ttl)
 
     def steps_to_return(self) -> list[Put | Delete]:
-        """Return the steps after which this attempt does not count."""
+        """Return the steps that undo this attempt, so that it does not count."""
         return [Put(self._running, str(self.attempt - 1))]
 
     async def execute(self, steps: Steps, timeout: float | None = None) -> bool:
         """Execute steps, unless the job has been taken again, cancelled or cleared. Return whether they were executed.
 
-        The steps find the job among the running ones. This takes one request while the lease lasts.
+        A requeued job is first marked as running again. This takes only one request while the lease lasts.
         """
         router = self._clerk._router
         deadline, count = router.deadline_after(timeout), str(self.attempt)
@@ -99,7 +103,7 @@ class JobClaim:
             Is(self.value_key, exists=True),
             Condition(self.value_key, self._fact, "<", self._value_revision_max + 1),
         ]
-        # In the order in which a job goes through these states, so that it cannot slip between two requests.
+        # Try the states in the order in which a job passes through them, so that it cannot slip between two requests.
         states: Sequence[tuple[Sequence[Any], Steps]] = (
             ([self._has_worker_key()], ()),
             ([*unchanged, Is(self._running, value=count)], ()),
@@ -134,7 +138,7 @@ class JobClaim:
                 return None
             return held_steps if worker is not None and worker.revision == self.token else late_steps
 
-        def committed() -> None:  # it may run in the reactor of another Clerk, so it must not touch the lease
+        def committed() -> None:  # may run in another Clerk's reactor, so it must not touch the lease
             if value is None:
                 self.is_released = True
             else:

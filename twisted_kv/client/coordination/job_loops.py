@@ -1,9 +1,9 @@
-"""Gives back the job that the loop ``for job in queue`` has skipped with ``continue``.
+"""Requeues a job that the loop ``for job in queue`` has skipped with ``continue``.
 
-A job that the program drops is given back. But the variable of a loop refers to a skipped job until the next one
-arrives, which can take days. Giving back every unfinished job at the next iteration would break the programs that pass
-their jobs to other threads or tasks. So a job counts as dropped while the loop waits, if the only reference to it is
-the variable of the loop, and no other function can read that. This needs the reference counts of CPython.
+A job that the program discards is requeued. However, the loop variable refers to a skipped job until the next one
+arrives, which can take days. Requeuing every unfinished job at the next iteration would break programs that pass their
+jobs to other threads or tasks. A job therefore counts as discarded while the loop waits if the loop variable is the
+only reference to it, and no other function can read that variable. This relies on CPython's reference counts.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from typing import Any, Final
 from weakref import ref
 
 _UNUSED_CODE: Final = ((lambda: None).__code__.replace(),)
-"""Code to which only its tuple refers, as with a function that does not exist."""
+"""A code object that no function uses, as a baseline for reference counts."""
 
 
 def job_iterator(queue: Any) -> Any:
-    """Return the result of ``__iter__`` or ``__aiter__`` of a queue, which must call this directly."""
+    """Return the iterator for a queue's ``__iter__`` or ``__aiter__``, which must call this function directly."""
     caller = sys._getframe(1).f_back
     variable = None if caller is None else _loop_variable(caller.f_code, caller.f_lasti)
     return queue if variable is None else _JobLoop(queue, variable)
 
 
 def _loop_variable(code: CodeType, offset: int) -> str | None:
-    """Return the variable of the loop that begins at an offset; None if there is none, or it is nonlocal."""
+    """Return the variable of the loop that starts at a bytecode offset, or None if there is none or it is nonlocal."""
     if opname[code.co_code[offset]] not in ("GET_ITER", "GET_AITER"):
         return None
     for each in get_instructions(code):
@@ -39,13 +39,13 @@ def _loop_variable(code: CodeType, offset: int) -> str | None:
 
 
 def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
-    """Return whether a variable of a waiting frame has a job, and nothing else can read that variable meanwhile."""
+    """Return whether a waiting frame's variable refers to the job, and nothing else can read that variable."""
     code, snapshot = frame.f_code, frame.f_locals
     is_global, values = not code.co_flags & CO_OPTIMIZED, dict(snapshot)
-    # Before Python 3.13 the frame keeps this copy, and with it further references. The program may have it, too.
+    # Before Python 3.13, the frame keeps this snapshot, which adds references. Clear it unless the program has it too.
     if type(snapshot) is dict and not is_global and sys.getrefcount(snapshot) == 3:
         snapshot.clear()
-    # Only the waiting frame can call a function whose references are its variable, ``values`` and the argument.
+    # If a function's only references are its variable, ``values`` and the argument, only the waiting frame can call it.
     idle = [
         id(values[name].__code__)
         for name in values
@@ -57,9 +57,9 @@ def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
 
 
 def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> bool:
-    """Return whether an inner function exists now that may read a variable. Each function refers to its code.
+    """Return whether an existing inner function may read a variable, judging by the references to its code object.
 
-    ``idle``: the id of the code of each function that does not count.
+    ``idle`` contains the ``id`` of the code object of each function to ignore.
     """
     constants = code.co_consts
     for index in [index for index, each in enumerate(constants) if isinstance(each, CodeType)]:
@@ -112,6 +112,7 @@ class _JobLoop:
 
     def _has_skipped(self, job: ref[Any]) -> bool:
         frame = self._waiting_frame
-        if frame is None or job is not self._last or sys.getrefcount(job()) != 2:  # the argument counts, too
+        # The argument is one of the references.
+        if frame is None or job is not self._last or sys.getrefcount(job()) != 2:
             return False
         return _only_holds(frame, self._variable, job)

@@ -1,7 +1,7 @@
-"""A queue of jobs for many workers. state_machine/keys/jobs describes its keys.
+"""A job queue for many workers. state_machine/keys/jobs describes its keys.
 
-A worker takes a job with one request, and finishes it with another one. Only one idle worker watches for new jobs: the
-holder of a lock, for which the others wait. So idle workers add nothing to the cost of a job.
+A worker takes a job with one request, and finishes it with another. Only the idle worker that holds the idle lock
+watches for new jobs, while the others wait for that lock. Idle workers therefore add nothing to the cost of a job.
 """
 
 from __future__ import annotations
@@ -55,15 +55,15 @@ from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, Ta
 from twisted_kv.state_machine.operations import PUT, validate_write
 
 DELAY_SECONDS_MAX: Final = 60.0
-"""After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
+"""The maximum retry delay. A job is delayed by a second after its first error, and the delay then doubles."""
 IDLE_LOCK_TTL_MAX: Final = 10.0
-"""An idle worker that dies delays the others for so long, whatever the time to live of the jobs."""
+"""The longest that a dead idle worker can delay the others, regardless of the jobs' time to live."""
 ANSWER_SECONDS: Final = 0.01
-"""The wait for a take ends so long after the timeout of its request, whose error says more."""
+"""The wait for a take outlasts its request's timeout by this much, because the request's error is more specific."""
 
 
 def reason_to_give_back(error: BaseException | str | JobError | None) -> JobError:
-    """Return the error for a job that the program gives back: by default the exception that its thread is handling."""
+    """Return the error to record for a job that is given back. It defaults to the exception being handled."""
     return describe_error((sys.exception() or "the worker has given the job back") if error is None else error)
 
 
@@ -87,8 +87,8 @@ class Job:
         self.claim = claim
         self.lease = claim.lease
         self._queue = queue
-        self._may_be_removed = False  # by this worker
-        self._is_settled = False  # the end of its block has nothing left to do
+        self._may_be_removed = False  # whether this worker may have removed the job
+        self._is_settled = False  # whether exiting its block has nothing left to do
         job = ref(self)
         self.lease.is_dropped = lambda: job() is None
 
@@ -151,24 +151,24 @@ class Job:
         return self._give_back_with(steps, timeout=None)
 
     def key_of(self, kind: str) -> str:
-        """Return one of the keys of this job, such as that of its "value"."""
+        """Return this job's key of the given kind, such as "value"."""
         return self._queue._key(kind, self.claim.name)
 
     def leave_block(
         self, kind: type[BaseException] | None, error: BaseException | str | JobError | None
     ) -> Deferred[None]:
-        """Do what the end of the block does, given the exception that has ended it, and its class."""
+        """Finish or requeue the job at the end of its block, given the class and instance of any exception."""
         if self._is_settled:
             return succeed(None)
         if kind is None:
             return self.finish()
         if issubclass(kind, Exception) and not issubclass(kind, CancelledError):
             return self.give_back(delay=min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX), error=error)
-        # The worker was cancelled or interrupted. The attempt counts, since the reason may be that the job hangs.
+        # The worker was cancelled or interrupted. The attempt counts, because the job may have hung.
         return self.give_back(error=error)
 
     def job_fence(self) -> JobFence:
-        """Return what ``Tx.finish`` demands and does."""
+        """Return the fence that ``Tx.finish`` checks and executes."""
         return self.claim.fence(self._on_finished_in_transaction)
 
     def _on_finished_in_transaction(self) -> None:
@@ -182,7 +182,10 @@ class Job:
         )
 
     def _give_back_with(self, steps: Steps, timeout: float | None) -> Deferred[None]:
-        """Execute steps if the claim is still valid, then end the lease. If they fail, the job waits at once."""
+        """Execute steps if the claim is still valid, then end the lease.
+
+        If they fail, the job is requeued immediately.
+        """
 
         async def give_back() -> None:
             with suppress(KVError):
@@ -194,7 +197,7 @@ class Job:
         return self.lease.revoke()
 
     async def _end_with(self, steps: Steps, timeout: float | None) -> None:
-        """Do the same, but raise the error of the steps. All requests share the Clerk's timeout."""
+        """Like ``_give_back_with``, but raise any error from the steps. All requests share the Clerk's timeout."""
         clerk, router = self._queue._clerk, self._queue._router
         deadline = router.deadline_after(None)
         self.claim.is_released = True
@@ -215,7 +218,7 @@ class Job:
 
 
 class _IdleLock(Lock):
-    """The lock of the idle worker that watches for new jobs."""
+    """The lock held by the idle worker that watches for new jobs."""
 
     _leave_seconds = 0.0  # the worker's next request needs the whole timeout
 
@@ -370,7 +373,7 @@ class JobQueue:
                     return None
                 idle_lock = self._make_idle_lock(ends_at)
                 await idle_lock.acquire()
-                # The release is not awaited: a cancellation of that wait would lose an attempt of the job.
+                # Do not await the release, because canceling that wait would waste one of the job's attempts.
                 return await ensureDeferred(self._wait_for_job(idle_lock, ends_at)).addBoth(_release, idle_lock)
             except LockHeld:
                 continue  # the worker that has the idle lock may be dead
@@ -390,7 +393,7 @@ class JobQueue:
         while isinstance(found := await self._take(), NoJob):
             if not (seconds := self._seconds_until(ends_at)):
                 return None
-            if found.is_locked:  # a transaction that is aborted changes no key
+            if found.is_locked:  # poll, because an aborted transaction changes no key
                 await self._router.pause(REPEAT_SECONDS)
                 continue
             changed = ensureDeferred(self._wait_for_change(idle_lock, found.revision))
@@ -401,8 +404,9 @@ class JobQueue:
     async def _take(self) -> Job | NoJob:
         """Take the oldest waiting job.
 
-        If nobody waits for the answer any more, the job is returned unused, to the end of the queue. So the next wait
-        on this Clerk goes on with such a request. Otherwise each cancelled wait of an outage would put a job back.
+        If the caller stops waiting for the answer, the job is returned unused to the end of the queue. The next call on
+        this Clerk therefore resumes such a request. Otherwise, every wait canceled during an outage would requeue a
+        job.
         """
         router, kind = self._router, (self._prefix, self._ttl, self._attempts_max)
         while True:
@@ -423,7 +427,7 @@ class JobQueue:
                 return found
 
     async def _take_any(self) -> Job | NoJob | None:
-        """Take a job, with a lease of its own. Return None if it is none for the program."""
+        """Take a job under a new lease. Return None if the program cannot have that job, so the caller must retry."""
         lease = await self._clerk.lease(self._ttl)
         try:
             deadline = self._clock.seconds() + TAKE_SECONDS_MAX
@@ -437,7 +441,7 @@ class JobQueue:
             return taken
         value = taken.data if taken.text is None else taken.text
         job = Job(self, JobClaim(self._clerk, self._prefix, taken, lease, self._failed_ttl), value)
-        if value is None:  # somebody is deleting or restoring the keys of this queue
+        if value is None:  # this queue's keys are being deleted or restored
             await job.give_back(delay=DELAY_SECONDS_MAX)
         elif job.attempt > self._attempts_max:
             error = "the worker has not finished the job: it died, was cut off, or dropped the job"
@@ -460,7 +464,7 @@ class JobQueue:
         return taken
 
     async def _wait_for_change(self, idle_lock: Lock, revision: int) -> None:
-        """Wait until a job is added, or a worker has ended."""
+        """Wait until one of the queue's keys changes, as when a job is added or a worker stops."""
         own = self._key("turn", "")
         watch = await idle_lock._watch(self._prefix, revision)
         try:
@@ -474,7 +478,8 @@ class JobQueue:
         try:
             await self._remove(job)
         finally:
-            # Also after an error or a cancelled wait: the job would stay with this worker as long as its process lives.
+            # End the lease even after an error or cancellation. Otherwise, this worker would keep the job until it
+            # exits.
             job.lease.end()
 
     async def _remove(self, job: Job) -> None:
@@ -504,7 +509,7 @@ class JobQueue:
             return
 
     async def _finish_late(self, claim: JobClaim, may_be_removed: bool) -> FinishedJob:
-        """Remove a job whose lease has expired. ``may_be_removed``: an earlier request may still do so."""
+        """Remove a job whose lease has expired. ``may_be_removed`` means that an earlier request may have done so."""
         if await claim.execute(claim.steps_to_finish()):
             return FinishedJob("removed")
         return FinishedJob("absent" if may_be_removed and await self._clerk.entry(claim.value_key) is None else "lost")

@@ -1,4 +1,4 @@
-"""The present keys with a prefix as a dictionary, which a watch keeps up to date."""
+"""A dictionary of the keys with a prefix, which a watch keeps up to date."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from twisted_kv.scheduling.tasks import Occurrence
 
 
 class PresentValues(Mapping[str, Any]):
-    """The contents of a live dictionary. One thread changes them, and others see each change as a whole.
+    """The contents of a live dictionary. One thread changes them, and other threads see each change atomically.
 
-    They need no lock, since Python executes one update or one copy of a dict without a switch of threads. So a deleted
-    key first gets the value None, in the same update as the other keys.
+    No lock is needed, because Python updates or copies a dict without switching threads. A deleted key is therefore
+    first set to None, in the same update as the other keys.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class PresentValues(Mapping[str, Any]):
         self._count = 0
 
     def change(self, values: dict[str, Any]) -> None:
-        """Store these values; None deletes a key."""
+        """Store these values. A value of None deletes its key."""
         self._values.update(values)
         for key, value in values.items():
             if value is None:
@@ -35,7 +35,7 @@ class PresentValues(Mapping[str, Any]):
         self._count = len(self._values)
 
     def copy(self) -> dict[str, Any]:
-        """Return the keys and values of this moment."""
+        """Return a snapshot of the keys and values."""
         return {key: value for key, value in self._values.copy().items() if value is not None}
 
     def __getitem__(self, key: str) -> Any:
@@ -51,14 +51,14 @@ class PresentValues(Mapping[str, Any]):
 
 
 class LiveMapping(Mapping[str, Any]):
-    """A mapping that changes while it is used. Each loop sees the keys of one moment, also in other threads."""
+    """A mapping that changes while it is in use. Each iteration sees a snapshot, even in another thread."""
 
     @abstractmethod
     def present_values(self) -> PresentValues:
-        """Return the present keys and values, which are changed later; raise the error that has ended the watch."""
+        """Return the live keys and values, or raise the error that ended the watch."""
 
     def read(self) -> dict[str, Any]:
-        """Return the keys and values of this moment; raise the error that has ended the watch."""
+        """Return a snapshot of the keys and values, or raise the error that ended the watch."""
         return self.present_values().copy()
 
     def copy(self) -> dict[str, Any]:
@@ -110,7 +110,7 @@ class LiveDict(LiveMapping):
         self._check_right = check_right
         self._seconds = seconds
         self._present = PresentValues()
-        # What the program does not see yet: all present keys after a resync, and later changes by shard and revision.
+        # Unpublished state: all keys of a resync in progress, and later changes by shard and revision.
         self._next: dict[str, Any] | None = None
         self._incomplete: dict[tuple[int, int], dict[str, Any]] = {}
         self._is_complete = False
@@ -136,7 +136,7 @@ class LiveDict(LiveMapping):
 
     @property
     def is_closed(self) -> bool:
-        """Whether it, or its Clerk, was closed."""
+        """Whether the dictionary or its Clerk was closed."""
         return isinstance(self._error, Closed)
 
     def changed(self, observer: object = None, *, wait: Seconds | None = None) -> Deferred[bool]:
@@ -152,7 +152,7 @@ class LiveDict(LiveMapping):
         """
         if wait is not None:
             return self._watch.limit(lambda: self.changed(observer), wait).addCallback(bool)
-        observer = observer or self._change  # this object has no hash
+        observer = observer or self._change  # a stand-in, because this object is not hashable
         if self._error is not None:
             return fail(self._error)
         waiting = self._change.wait() if self._changes == self._changes_seen.get(observer, 0) else succeed(None)
@@ -217,7 +217,7 @@ class LiveDict(LiveMapping):
             self._publish()
 
     def _publish(self) -> None:
-        """Show the program all revisions whose changes have arrived completely."""
+        """Publish every revision whose changes have all arrived."""
         if not self._watch.is_drained or (self._next is None and not self._incomplete):
             return
         if self._is_revoked and (self._next is None or self._watch.permissions.is_blind):

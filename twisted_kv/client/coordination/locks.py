@@ -1,8 +1,8 @@
-"""Locks, semaphores and elections: ordinary keys in a queue. Servers have no commands for them.
+"""Locks, semaphores and elections, built from a queue of ordinary keys. Servers have no commands for them.
 
-Each client that wants to hold a name puts a key of its own, with a lease. Those whose keys were created first are the
-holders. The others wait until a key before theirs is deleted. The revision at which a key was created grows from holder
-to holder, so it is the fencing token.
+Each client that wants the lock puts its own key, with a lease. The clients with the oldest keys are the holders, and
+the others wait until a key ahead of theirs is deleted. A key's creation revision increases from holder to holder, so it
+serves as the fencing token.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transa
 T = TypeVar("T")
 
 GUARD_AFTER_SECONDS: Final = 1.0
-"""A lock that is held for longer watches its key. Short ones need no further requests."""
+"""A holder starts watching its key after this time, so that briefly held locks need no additional requests."""
 REPEAT_SECONDS: Final = 0.1
-"""Pause after the lease has ended before the lock was reached."""
+"""The delay before retrying, if the lease ended before the lock was acquired."""
 CONFIRM_SECONDS: Final = 2.0
-"""When its time to wait is over, a client waits at most so long for the store to confirm that others hold the lock."""
+"""After its wait times out, a client gives the store this long to confirm that others hold the lock."""
 NUMBER_MAX: Final = 2**63 - 1
 
 
@@ -81,12 +81,12 @@ async def read_holders(router: Router, prefix: str, holders_max: int, timeout: f
 
 
 class QueuePosition(NamedTuple):
-    """The position of a client in the queue.
+    """A client's position in a lock's queue.
 
     Attributes:
-        token: revision at which its key was created; 0: the key is gone.
-        before: the last keys before its own, at most twice as many as there can be holders.
-        revision: of the shard.
+        token: the revision at which the client's key was created, or 0 if the key is gone.
+        before: the keys directly ahead of the client's key, up to twice the maximum number of holders.
+        revision: the shard's revision.
     """
 
     token: int
@@ -95,13 +95,13 @@ class QueuePosition(NamedTuple):
 
 
 def step_before(prefix: str, token: int, holders_max: int) -> Step:
-    """Return the step that reads the keys of ``QueuePosition.before``."""
+    """Return the step that reads the waiters ahead of this client, for ``QueuePosition.before``."""
     by_age = ByAge(min(2 * holders_max, NUMBER_MAX), created_below=token)
     return Step(READ_STEP, prefix, end=end_of_prefix(prefix), lacks_values=True, by_age=by_age)
 
 
 def keys_before(found: Sequence[Any], token: int, holders_max: int) -> Sequence[str]:
-    """Return ``QueuePosition.before``, from the result of that step. Servers that do not know ByAge return all keys."""
+    """Return the keys ahead of this client from ``step_before``'s result. Servers without ByAge return all keys."""
     created = sorted([(entry.created, entry.key) for entry in (Entry(*stored) for stored in found)])
     return [key for number, key in created if number < token][-2 * holders_max :]
 
@@ -119,7 +119,7 @@ async def read_position(
 
 
 class NotAwaitable:
-    """Explains a frequent mistake with locks, which type checkers report by themselves."""
+    """Explains the common mistake of awaiting a lock. It is hidden from type checkers, which report it anyway."""
 
     if not TYPE_CHECKING:
 
@@ -147,7 +147,7 @@ class Lock(NotAwaitable):
     """
 
     _leave_seconds: float = RELEASE_SECONDS
-    """How long a failed ``acquire`` waits for the deletion of its key."""
+    """How long a failed ``acquire`` waits for its key to be deleted."""
 
     def __init__(
         self,
@@ -179,7 +179,7 @@ class Lock(NotAwaitable):
         self._timeout = timeout
         self._guard: Deferred[None] | None = None
         self._loss = Loss()
-        # Fires if the lock is released while it waits for others.
+        # Fires if the lock is released while ``acquire`` is waiting.
         self._ending: Deferred[None] | None = None
         self.lease: Lease | None = None
         self._released: Lease | None = None
@@ -238,7 +238,7 @@ class Lock(NotAwaitable):
         return self._released.end(self._timeout)
 
     def _lock_fence(self) -> Fence:
-        """Return what ``Tx.require`` demands."""
+        """Return the fence that ``Tx.require`` checks."""
         lease = self.lease
         key = self._prefix if lease is None else self._key_of(lease)
         return Fence(key, self.token, f"this client does not hold {self._prefix!r} any more")
@@ -263,15 +263,17 @@ class Lock(NotAwaitable):
                         )
                 token, revision = await self._queue(lease, ends_at, has_waited)
             except LeaseLost:
-                # The servers were out of reach for longer than the time to live, or somebody deleted the key.
+                # The servers were unreachable for longer than the time to live, or somebody deleted the key.
                 lease.end()
                 self._former_key = self._key_of(lease)
                 has_waited = True
             except Exception as error:
-                # Others wait until its key is deleted. After a timeout, that happens in the background.
+                # Other clients wait until this client's key is deleted. After a timeout, it is deleted in the
+                # background.
                 leaving = self.release() if self.lease is lease else lease.end(self._timeout)
                 if isinstance(error, LockHeld) or not isinstance(error, Unavailable | Overloaded):
-                    # A cancellation of this wait replaces the error, since a caller may try again after an error.
+                    # Canceling this wait replaces the error with CancelledError, because a caller might retry after any
+                    # other error.
                     with suppress(TimeoutError):
                         await leaving.addTimeout(self._leave_seconds, self._clock)
                 raise
@@ -288,17 +290,17 @@ class Lock(NotAwaitable):
             self._loss.happen()
 
     async def _wait_for_deletion(self, lease: Lease, token: int, revision: int) -> None:
-        """Wait until somebody deletes the key of this holder: then others get the lock."""
+        """Wait until this holder's key is deleted, which passes the lock to another client."""
         await deferLater(self._clock, GUARD_AFTER_SECONDS)
         watch = await self._watch(self._key_of(lease), revision)
         try:
             async for change in watch:
                 is_deleted = change.value is None
-                # A change without a key says that some may have been missed.
+                # A change without a key means that changes may have been missed.
                 if is_deleted and (change.key or not await self._is_queued(lease, token)):
                     break
         except GeneratorExit:
-            raise  # Python deletes a lock that is still held, and the watch with it: its end would resume this
+            raise  # the held lock is being garbage-collected; closing its watch would resume this coroutine
         except BaseException:
             watch.close()
             raise
@@ -323,7 +325,7 @@ class Lock(NotAwaitable):
     async def _repeat(
         self, call: Callable[[], Awaitable[T]], lease: Lease, ends_at: float | None, has_waited: bool
     ) -> T:
-        """Make a call. If this client has been in the queue before, repeat it until the servers are back."""
+        """Make a call. If this client has already been in the queue, retry it until the servers are available again."""
         while True:
             try:
                 return await call()
@@ -336,13 +338,13 @@ class Lock(NotAwaitable):
                 raise LeaseLost("the lease has ended")
 
     async def _enter(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, QueuePosition | None]:
-        """Put a key into the queue; return its token, and its position if the same request has found it."""
+        """Add a key to the queue. Return its token, and its position if the same request could determine it."""
         key = self._key_of(lease)
-        # After an outage, servers keep the key of the former lease for some time, and this client would wait for it.
+        # After an outage, servers keep the previous lease's key for a while, and this client would wait for it.
         former: list[AnyStep] = [Delete(self._former_key)] if self._former_key else []
         steps = (*former, Put(key, self._value, lease=lease), Get(key))
         *first, put, get = encode_transaction((), steps, (), VALUE_BYTES_CEILING)[1].then
-        # Before the put, because older servers sort the whole queue after a change.
+        # Read before the put, because older servers sort the whole queue after a change.
         transaction = Transaction((), (*first, step_before(self._prefix, NUMBER_MAX, self._holders_max), put, get))
 
         async def request() -> TransactionResult:
@@ -358,20 +360,20 @@ class Lock(NotAwaitable):
 
         try:
             done = await self._repeat(request, lease, ends_at, has_waited)
-        except OutcomeUnknown as error:  # The lock is not held: the lease of the key ends now.
+        except OutcomeUnknown as error:  # the lock is not held, because the key's lease ends now
             if self._router.is_closed:
                 raise closed_error() from error
             raise Unavailable(f"no answer to the request for {self._prefix!r}: try again") from error
         others, _, own = done.results[-3:]
         token = Entry(*own).created
-        # If an earlier attempt has created the key, the newest keys may stand behind it.
+        # If an earlier attempt created the key, the newest keys may be behind it.
         is_last = token == done.revision
         return token, QueuePosition(
             token, keys_before(others, token, self._holders_max), done.revision
         ) if is_last else None
 
     async def _queue(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, int]:
-        """Wait in the queue; return the token, and a revision at which the lock was held."""
+        """Wait in the queue. Return the token, and a revision at which this client held the lock."""
         token, known = await self._enter(lease, ends_at, has_waited)
 
         def seconds_left() -> float:
@@ -392,10 +394,10 @@ class Lock(NotAwaitable):
             known = None
 
     async def _wait_for_change(self, position: QueuePosition, lease: Lease, seconds: float) -> None:
-        """Wait until it can be the turn of this client, but at most for some seconds.
+        """Wait until this client may have become a holder, for at most ``seconds``.
 
-        That needs the deletion of one of the last keys before its own, as many as there can be holders. Only the first
-        waiters for a semaphore watch the whole queue, so a change wakes a limited number of clients.
+        That requires one of the ``holders_max`` keys directly ahead of it to be deleted. Only a semaphore's first
+        waiters watch the whole queue, so a change wakes a limited number of clients.
         """
         keys = [*position.before[-self._holders_max :], self._key_of(lease)]
         if self._holders_max == 1:
@@ -413,7 +415,7 @@ class Lock(NotAwaitable):
         try:
             first = await first_of(waits)
         except GeneratorExit:
-            watches = []  # Python deletes them with this coroutine, which their end would resume
+            watches = []  # they are being garbage-collected with this coroutine; closing them would resume it
             raise
         finally:
             for watch in watches:
@@ -424,7 +426,7 @@ class Lock(NotAwaitable):
             raise LeaseLost("the lease has ended")
 
     async def _wait_for_deletion_of(self, watch: KeyWatch, keys: Collection[str]) -> None:
-        """Wait until one of these keys is deleted. A change without a key says that some may have been missed."""
+        """Wait until one of these keys is deleted. A change without a key means that changes may have been missed."""
         async for change in watch:
             if change.value is None and (not change.key or change.key in keys):
                 return
@@ -437,7 +439,7 @@ class Lock(NotAwaitable):
 
 
 def first_of(waits: Sequence[Deferred[Any]]) -> Deferred[int]:
-    """Fire with the index of the first that fires, or fail with the first that fails; then cancel the others."""
+    """Fire with the index of the first Deferred to fire, or fail with its error. The others are then canceled."""
 
     def end(result: Any, index: int) -> None:
         if not done.called:

@@ -1,6 +1,6 @@
 """Takes and finishes jobs with transactions, in a group whose feature level is below JOBS_LEVEL.
 
-Several workers can then choose the same job; all but one of them try again.
+Several workers can then choose the same job, in which case all but one retry.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, Ta
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
 
 CHOICES_MAX: Final = 64
-"""Workers that want a job at the same moment choose among so many at most."""
+"""Concurrent workers choose at random among at most this many of the oldest jobs."""
 
 
 class OlderQueue:
-    """The queue with a prefix. ``draw_number`` returns a random number of so many bits."""
+    """The queue with a given prefix. ``draw_number`` returns a random integer with the given number of bits."""
 
     def __init__(self, clerk: KeyCalls, prefix: str, draw_number: Callable[[int], int]) -> None:
         self._clerk = clerk
@@ -28,7 +28,7 @@ class OlderQueue:
         self._draw_number = draw_number
 
     async def take(self, lease: Lease) -> TakenJob | NoJob | None:
-        """Take one of the oldest waiting jobs; return None if another worker was faster."""
+        """Take one of the oldest waiting jobs. Return None if another worker was faster."""
         while True:
             waiting, is_abandoned, revision = await self._read_state()
             if not is_abandoned:
@@ -40,7 +40,7 @@ class OlderQueue:
         return await self._begin(waiting[self._draw_number(32) % len(waiting)], lease)
 
     async def finish(self, change: FinishJob) -> FinishedJob:
-        """Remove a job, but leave its lease."""
+        """Remove a job, without ending its lease."""
         value, _, running, worker = job_keys(self._prefix, change.name)
         done = await self._clerk.transact(
             when=[Is(worker, created=change.token)],
@@ -50,9 +50,9 @@ class OlderQueue:
         return FinishedJob("removed" if done.succeeded else "absent" if done.results[0] is None else "lost")
 
     async def _read_state(self) -> tuple[Sequence[Entry], bool, int]:
-        """Return some waiting jobs, whether running ones have no worker, and the revision of the shard.
+        """Return some waiting jobs, whether any running job has no worker, and the shard's revision.
 
-        With one worker it is the oldest job. Several workers may want one at the same moment, so there are more.
+        A single worker gets only the oldest job. With more workers, more jobs are returned, to reduce collisions.
         """
         counts = [self._read_step(kind, keys_max=0) for kind in ("running", "worker", "delayed")]
         result = await self._read(self._read_step("waiting", by_age=ByAge(CHOICES_MAX)), *counts)

@@ -1,7 +1,8 @@
-"""Work that only one of many clients does within some time, such as a nightly job that cron starts on every machine.
+"""Work that only one of many clients does within a period, such as a nightly job that cron starts on every machine.
 
-A lock excludes others only while it is held, and those that come later would do the work again. So the client that has
-done it leaves a key with a time to live. If it fails, or dies, there is none, and the next client does the work.
+A lock excludes other clients only while it is held, so a later client would repeat the work. The client that has done
+the work therefore leaves a key with a time to live. If it fails or dies, it leaves no key, and the next client does the
+work.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from twisted_kv.errors import LeaseLost
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 
 WAITERS_SECONDS: Final = 10.0
-"""If less of the period is left at the end of the work, a second key tells those who waited for it that it is done."""
+"""If less than this remains of the period when the work ends, a second key notifies the waiting clients."""
 DONE_SECONDS_MIN: Final = 1.0
-"""Older clients know only the first key."""
+"""The first key's minimum time to live, because older clients do not read the second key."""
 
 
 class Once(Lock):
@@ -102,7 +103,7 @@ class Once(Lock):
             return self._clerk.transact([held], steps, timeout=self._timeout)
 
         with suppress(LeaseLost):
-            # During an outage the work must not be lost as long as nobody else can begin it.
+            # Keep retrying during an outage, for as long as no other client can start the work.
             done = await self._repeat(put, self.lease, ends_at=None, has_waited=True)
             if done.succeeded:
                 return

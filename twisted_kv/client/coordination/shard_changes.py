@@ -1,6 +1,6 @@
-"""Asks the servers for the changes of a range of keys, in pages as they send them: whole entries, and revisions.
+"""Reads the changes to a key range as the servers send them: in pages, with whole entries and revisions.
 
-``KeyWatch`` is for programs; this is for interfaces that have revisions of their own, like that of etcd.
+Programs use ``KeyWatch``. This module is for interfaces that expose revisions, such as the etcd listener.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from twisted_kv.transport.protocol import KV_WATCH, ErrorAnswer
 
 UNAVAILABLE_SECONDS: Final = 10.0
 POLL_SECONDS_MIN: Final = 1.0
-"""A request that was answered later than this was held by a leader."""
+"""A request that took longer than this was a long poll, which shows that a leader is serving the shards."""
 NO_LIMIT_SECONDS: Final = 1e9
 
 
@@ -32,11 +32,11 @@ async def next_changes(
     seconds: float = 0.0,
     expectation: int = ANY,
 ) -> ChangesPage:
-    """Return the next changes after these positions; there are none if nothing has changed for a while.
+    """Return the next changes after these positions. The page has no changes if the long poll timed out.
 
     Args:
-        positions: of shards that probably belong to one group. If one has the revision FROM_NOW_ON, the answer comes at
-            once, with or without changes.
+        positions: the positions of shards that probably belong to one group. If any has the revision FROM_NOW_ON, the
+            server answers immediately, with or without changes.
         ranges, seconds, expectation: as in ReadChanges.
     Returns:
         a page that contains at least one of the shards.

@@ -37,17 +37,17 @@ JobState = Literal["waiting", "running", "delayed", "failed"]
 ERROR_CHARACTERS_MAX: Final = 1000
 TRACEBACK_CHARACTERS_MAX: Final = 4000
 FAILED_JOB_BYTES_MAX: Final = 32_000
-"""Both texts fit into a value of this size, also if JSON escapes each character."""
+"""The error and traceback fit in a value of this size, even if JSON escapes every character."""
 PAGE_JOBS: Final = 200
 CLOCK_ERROR_SECONDS: Final = 3600.0
-"""The clocks of clients may differ by so much."""
+"""The maximum assumed clock skew between clients."""
 _KINDS_OF_STATES: Final[dict[str, Sequence[str]]] = {
     "waiting": ("waiting", "running"),
     "running": ("worker",),
     "delayed": ("delayed",),
     "failed": ("failed",),
 }
-"""State → the kinds of keys among which its jobs are found."""
+"""Maps each state to the kinds of keys that can list its jobs."""
 JOB_STATES: Final = tuple(_KINDS_OF_STATES)
 _GENERATED_ID: Final = re.compile("t[0-9a-f]{23}|[0-9a-f]{16}")
 
@@ -94,14 +94,14 @@ class FailedJob(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class JobError(NamedTuple):
-    """What a failed job keeps of its last error."""
+    """The part of its last error that a failed job stores."""
 
     text: str
     traceback: str | None = None
 
 
 def describe_error(error: BaseException | str | JobError) -> JobError:
-    """Return an error within the limits. The end of a traceback is kept, and the beginning of each message in it."""
+    """Truncate an error to the limits, keeping the end of its traceback and the start of each message in it."""
     if isinstance(error, JobError):
         return error
     if not isinstance(error, BaseException):
@@ -127,12 +127,12 @@ def _encodable(text: str) -> str:
 
 
 def failed_keys(prefix: str, name: str) -> tuple[str, str]:
-    """Return the keys failed and failed-value of a job."""
+    """Return a job's ``failed`` and ``failed-value`` keys."""
     return f"{prefix}failed/{escaped(id_of(name))}/{name}", f"{prefix}failed-value/{name}"
 
 
 def steps_to_fail(prefix: str, name: str, value: Any, facts: FailedJob, ttl: float | None) -> list[Put | Delete]:
-    """Return the steps that keep a running job as failed, for ``ttl`` seconds or without a limit."""
+    """Return the steps that mark a running job as failed, keeping it for ``ttl`` seconds, or indefinitely if None."""
     failed, failed_value = failed_keys(prefix, name)
     return [
         *map(Delete, job_keys(prefix, name)),
@@ -142,7 +142,7 @@ def steps_to_fail(prefix: str, name: str, value: Any, facts: FailedJob, ttl: flo
 
 
 async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None = None) -> dict[str, JobCounts]:
-    """Return the counts of the first queues that the user may read, by their names. Each takes two requests."""
+    """Return the job counts of up to ``count_max`` readable queues, by name. Each queue takes two requests."""
     found: dict[str, JobCounts] = {}
     start = ""
     while len(found) < count_max:
@@ -157,7 +157,7 @@ async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None 
 
 
 class StoredJobs:
-    """The jobs of the queue with a prefix. ``timeout``: of each request."""
+    """The jobs of the queue with a given prefix. ``timeout`` applies to each request."""
 
     def __init__(self, clerk: KeyCalls, prefix: str, timeout: float | None = None) -> None:
         self._clerk = clerk
@@ -172,28 +172,28 @@ class StoredJobs:
         return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk._router.unix_time())
 
     async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
-        """Return the first jobs of a state, or of one state after the other."""
+        """Return the first jobs in one state, or in each state in order if ``state`` is None."""
         if state is not None and state not in JOB_STATES:
             raise BadRequest(f"{state!r} is not a state of jobs: use {', '.join(JOB_STATES)}")
         KeyScan("keys", "", None, None, False, limit)  # checks the limit
         counts = await self.counts()
         found: dict[str, StoredJob] = {}
         for each in JOB_STATES if state is None else (state,):
-            # Ending at the count saves a look at all delayed jobs, whose keys are among the running ones.
+            # Stopping at the count avoids scanning all delayed jobs, whose keys are among the running ones.
             wanted = len(found) + getattr(counts, each)
             for kind in _KINDS_OF_STATES[each]:
                 await self._collect(each, kind, found, wanted if limit is None else min(wanted, limit))
         return [*found.values()]
 
     async def cancel(self, id: str) -> bool:
-        """Remove a job unless it is running; return whether that was done."""
+        """Remove a job unless it is running. Return whether it was removed."""
         known, failed = await self._look_up(id)
         names = dict.fromkeys([known and known.value, failed, id if _GENERATED_ID.fullmatch(id) else None])
         for name in filter(None, names):
             if (is_removed := await self._remove(name, known)) is not None:
                 return is_removed
         if not _GENERATED_ID.fullmatch(id):
-            # The key of the id has expired if the job has been due for a day. Usually there are no such jobs.
+            # The ID key has expired if the job has been due for a day. Usually there are no such jobs.
             start, _ = range_by_time(self._prefix)
             end = f"{self._prefix}value/{time_part(self._clerk._router.unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
             async for key in self._clerk.keys(start, end=end, timeout=self._timeout):
@@ -202,12 +202,12 @@ class StoredJobs:
         return False
 
     async def retry(self, id: str) -> bool:
-        """Let a failed job wait again; return whether there was one."""
+        """Requeue a failed job. Return whether it existed."""
         _, name = await self._look_up(id)
         return name is not None and await self._retry(name)
 
     async def retry_all(self) -> int:
-        """Let all failed jobs wait again, each once, in the order in which they were first due; return their number."""
+        """Requeue each failed job once, in the order in which they were first due. Return the number requeued."""
         start, end = range_of_kind(self._prefix, "failed-value")
         count = 0
         while keys := [
@@ -230,13 +230,13 @@ class StoredJobs:
         return bool(await self._clerk.transact([unchanged], steps, timeout=self._timeout))
 
     async def clear(self) -> int:
-        """Remove all jobs and ids; return the number of jobs. The keys of idle workers stay."""
+        """Remove all jobs and IDs, but not the keys of idle workers. Return the number of jobs removed."""
         kinds = ("value", "failed-value", "id", *COUNTED_KINDS)
         steps = tuple(Step(DELETE, start, end=end) for start, end in (range_of_kind(self._prefix, k) for k in kinds))
         return sum((await delete_ranges(self._clerk._router, self._prefix, steps, self._timeout))[:2])
 
     async def _look_up(self, id: str) -> tuple[Entry | None, str | None]:
-        """Return the key of an id, and the name of a failed job that has this id."""
+        """Return the entry of an ID key, and the name of a failed job with this ID. Either may be None."""
         key = id_key(self._prefix, id)
         if (refused := check_key(key)) is not None:
             raise by_name(refused.error, refused.text)
@@ -247,12 +247,15 @@ class StoredJobs:
         return known and Entry(*known), _name_in(Entry(*failed[0]).key) if failed else None
 
     async def _remove(self, name: str, known: Entry | None) -> bool | None:
-        """Remove a job, and the key of its id if that is ``known``. Return False if it runs, None if it is absent."""
+        """Remove a job, and its ID key if that is ``known``.
+
+        Return False if it is running, or None if it is missing.
+        """
         value, waiting, running, worker = job_keys(self._prefix, name)
         failed, failed_value = failed_keys(self._prefix, name)
         keys = (value, failed_value, failed, waiting, running, worker, f"{self._prefix}delayed/{name}")
         steps = [Step(DELETE, key) for key in keys]
-        if known is not None and known.value == name:  # the id of a job that is done stays in use
+        if known is not None and known.value == name:  # a finished job's ID stays in use
             for key in (value, failed_value):
                 is_present = (Condition(key, "revision", ">", 0), Condition(known.key, "revision", "=", known.revision))
                 steps.append(Step(TRANSACT, key, steps=Transaction(is_present, (Step(DELETE, known.key),))))
@@ -261,7 +264,7 @@ class StoredJobs:
         return done.succeeded and (any(done.results[:2]) or None)
 
     async def _collect(self, state: str, kind: str, found: dict[str, StoredJob], count: int) -> None:
-        """Add the jobs of a state that have a key of this kind, until ``found`` has so many."""
+        """Add the jobs in ``state`` that have a key of this kind, until ``found`` contains ``count`` jobs."""
         start, end = range_of_kind(self._prefix, kind)
         page_jobs = min(PAGE_JOBS, count - len(found))
         while len(found) < count:
@@ -279,14 +282,14 @@ class StoredJobs:
             start, page_jobs = entries[-1].key + "\0", PAGE_JOBS
 
     def _failed_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
-        """Return jobs by their names, without their values."""
+        """Return the failed jobs for these entries, by name and without their values."""
         facts = {_name_in(entry.key): msgspec.json.decode(entry.value, type=FailedJob) for entry in entries}
         return {
             name: StoredJob(id_of(name), "failed", None, f.attempts, None, *astuple(f)[1:]) for name, f in facts.items()
         }
 
     async def _present_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
-        """Return the jobs of some keys in their present states, by their names and without their values."""
+        """Return the jobs for these entries in their current states, by name and without their values."""
         names = [_name_in(entry.key) for entry in entries]
         steps = [Step(READ_STEP, key) for name in names for key in job_keys(self._prefix, name)[1:]]
         stored = iter([each and Entry(*each) for each in (await self._read(steps) if steps else ())])
@@ -304,7 +307,7 @@ class StoredJobs:
 
 
 def _first_keys(start: str, end: str, count: int) -> Step:
-    """Return the step whose result is the number of keys in a range, and its first entries without their values."""
+    """Return the step that counts the keys in a range, and reads its first entries without their values."""
     return Step(READ_STEP, start, end=end, keys_max=count, lacks_values=True)
 
 

@@ -1,6 +1,6 @@
 """Tracks which part of its range a watch may read, so that it notices when a permission change hides or reveals keys.
 
-This is tracked for each shard, because the groups learn of a change one after the other. The terms are those of
+This is tracked for each shard, because the groups learn of a change at different times. The terms are defined in
 state_machine/readable_ranges.
 """
 
@@ -27,7 +27,7 @@ class Readable(NamedTuple):
 
 
 UNREPORTED: Final = Readable(ANY, ANY)
-"""Versions up to 0.3.0 neither report nor store permissions. The next ones that are reported count as unchanged."""
+"""Versions up to 0.3.0 neither report nor store permissions. The next reported permissions count as unchanged."""
 
 
 class WatchPermissions:
@@ -50,7 +50,7 @@ class WatchPermissions:
 
     @property
     def is_blind(self) -> bool:
-        """Whether some group allows the watch to read no key."""
+        """Whether any group denies the watch access to all its keys."""
         return any(part == NO_KEYS for part, _ in self._known.values())
 
     def expectation(self, shards: Iterable[int]) -> int:
@@ -73,27 +73,27 @@ class WatchPermissions:
         return has_changed
 
     def start(self, shards: Collection[int], readable: Sequence[str] | None) -> None:
-        """As ``update``, for new positions."""
+        """Store the permissions for new positions. Unlike ``update``, reset them if the server reported none."""
         self.update(shards, readable)
         if readable is None:
             self._known.update(dict.fromkeys(shards, UNREPORTED))
 
     def restrict(self, shards: Iterable[int]) -> None:
-        """Forget all other shards, which a position of a wider watch contains."""
+        """Forget all shards but these. A position from a wider watch can contain others."""
         self._known = {shard: self._known[shard] for shard in shards if shard in self._known}
 
     def were_used_for(self, fingerprints: Iterable[int]) -> bool:
-        """Return whether a page of keys was read under known permissions."""
+        """Return whether a page of keys with these fingerprints was read under the known permissions."""
         known = {prefixes for _, prefixes in self._known.values()}
         return ANY in known or known.issuperset(fingerprints)
 
     @property
     def is_revoked(self) -> bool:
-        """Whether the watch has lost the permission for all its keys, and has not reported that."""
+        """Whether the watch has lost the permission for all its keys, and has not reported that yet."""
         return self._is_revoked and self.is_blind
 
     def report_revocation(self) -> NotAuthorized:
-        """Return the error for a revocation, which is then no longer pending."""
+        """Return the error for a revocation, and mark it as reported."""
         self._is_revoked = False
         self.revocation = NotAuthorized("the user may no longer read the watched keys; an administrator can grant it")
         return self.revocation

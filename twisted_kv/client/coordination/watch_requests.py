@@ -1,11 +1,11 @@
-"""Sends one request for all watches of a Clerk that wait for changes of the same shards, and shares its answer.
+"""Combines all of a Clerk's watches on the same shards into one request, and shares the answer among them.
 
-A request names the ranges of all these watches, and an index finds those that the answer concerns. The others wait for
-the next request, which continues where the answer ended.
+A request lists the ranges of all its watches, and an index finds the watches that an answer affects. The others wait
+for the next request, which continues where the answer ended.
 
-A watch that begins to wait while a request is under way needs another one, unless the first covers its keys. All
-requests of a Clerk end at about the same time, and then become one. Only very many ranges are divided among several
-requests, and watches that expect different permissions (state_machine/readable_ranges).
+A watch that starts waiting while a request is in flight needs a second request, unless the first covers its keys. All
+of a Clerk's requests time out at about the same time, and are then merged. They stay separate only if there are very
+many ranges, or if the watches expect different permissions (state_machine/readable_ranges).
 """
 
 from __future__ import annotations
@@ -32,34 +32,34 @@ from twisted_kv.state_machine.readable_ranges import ANY, is_expected
 
 POLL_SECONDS_MIN: Final = 1.0
 AT_ONCE_SECONDS: Final = 0.001
-"""So long a server waits for a change if the answer is needed also without one."""
+"""The poll time for a request that needs an immediate answer, even if nothing has changed."""
 JOINING_SECONDS: Final = 0.02
-"""So long a request waits for others that end at the same time."""
+"""How long a request waits to be merged with others that end at the same time."""
 REVISIONS_APART_MAX: Final = 1000
-"""A watch that is further behind has its own requests: with a common one, the others would get new changes late."""
+"""A watch that is further behind gets its own requests, so that it does not delay new changes for the others."""
 RANGES_MIN: Final = 64
-"""A request has room for so many ranges at least."""
+"""The minimum number of ranges that can share a request."""
 NEIGHBOURS_MAX: Final = 8
-"""A watch or a request can join only so many requests: those that were made or answered last."""
+"""A watch or request tries to join only this many requests: the most recently created or answered ones."""
 RANGES_CHARACTERS_MAX: Final = 1 << 17
-"""A request with longer ranges asks for all keys from the first to the last one."""
+"""If its ranges total more characters than this, a request asks for one range that spans them all."""
 
 Positions = Mapping[int, ShardPosition]
-"""Shard → position."""
+"""Maps each shard to a position."""
 
 
 @dataclass(slots=True)
 class WatchAnswer:
-    """What some watches have waited for.
+    """The answer for the watches on one range.
 
     Attributes:
-        known: the positions that all of them had reached.
-        changes: in their range, after these positions; those of a shard are in order. There may be none.
-        positions: after these changes, of the shards that the group serves.
-        revisions: present revisions of these shards, as in ChangesPage.
+        known: the positions that all these watches had reached.
+        changes: the changes in the range after those positions, in order within each shard. There may be none.
+        positions: the positions after these changes, for the shards that the group serves.
+        revisions: the current revisions of these shards, as in ChangesPage.
         lost, missing, readable: as in ChangesPage.
         is_unexpected: whether the permissions differ from what these watches, or others in their request, expect.
-        converted: the changes as the watches return them, if one of them has converted them for all.
+        converted: the changes as Change objects, cached by the first watch that converts them.
     """
 
     known: Positions
@@ -74,22 +74,22 @@ class WatchAnswer:
 
     @property
     def is_last(self) -> bool:
-        """Whether the watch must ask anew for the next changes."""
+        """Whether the watch must make a new request for the next changes."""
         return bool(self.lost or self.missing or self.is_unexpected)
 
 
 Receive = Callable[[WatchAnswer | Failure], bool]
-"""Returns whether the watch waits for the next changes, too; not after a Failure, or an answer that ``is_last``."""
+"""A callback that returns whether the watch keeps waiting. It never does after a Failure or an ``is_last`` answer."""
 
 
 class Waiting:
-    """A watch that waits for changes.
+    """A watch that is waiting for changes.
 
     Attributes:
-        known: the positions up to which it had all changes when it began to wait, or with the last answer.
-        receive: is called with each answer.
+        known: the positions up to which the watch has received all changes.
+        receive: called with each answer.
         expectation: as in ReadChanges.
-        request: the one that is sent for it; None: it does not wait any more.
+        request: the request that serves the watch, or None if it is no longer waiting.
     """
 
     __slots__ = ("bounds", "expectation", "known", "receive", "request")
@@ -102,7 +102,7 @@ class Waiting:
         self.request: _Request | None = None
 
     def cancel(self) -> None:
-        """Wait no longer."""
+        """Stop waiting."""
         self.receive = _ignore
         if self.request is not None:
             self.request.leave(self)
@@ -113,10 +113,10 @@ def _ignore(_: WatchAnswer | Failure) -> bool:
 
 
 class WatchRequests:
-    """The requests of one Clerk.
+    """The watch requests of one Clerk.
 
     Attributes:
-        awaited: watches for whose next change the program waits. It may have no other reference to them.
+        awaited: the watches that the program is waiting on. This set may be the only reference that keeps them alive.
     """
 
     def __init__(self, router: Router, clock: IReactorTime) -> None:
@@ -128,15 +128,15 @@ class WatchRequests:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a watch waits for changes."""
+        """Whether any watch is waiting for changes."""
         return bool(self._requests)
 
     @property
     def ranges_max(self) -> int:
-        """The number of ranges up to which watches share a request.
+        """The maximum number of ranges that share a request.
 
-        After each answer the Clerk sends all ranges of that request again. But the server compares each change with
-        each request that it answers. The square root limits both costs.
+        After each answer, the Clerk resends all of that request's ranges, which favors small requests. However, the
+        server compares each change with each request, which favors few requests. The square root limits both costs.
         """
         return max(RANGES_MIN, isqrt(len(self.awaited)))
 
@@ -144,21 +144,22 @@ class WatchRequests:
         """Wait for the next changes after these positions.
 
         Args:
-            positions: of shards that probably belong to one group. If all revisions are FROM_NOW_ON, the answer has the
-                present positions, and no changes.
-            receive: called also if nothing has changed for a while; or with a Failure, as of ``next_changes``.
-            expectation: the answer comes immediately if the caller's permissions differ from it.
+            positions: the positions of shards that probably belong to one group. If all revisions are FROM_NOW_ON, the
+                answer has the current positions and no changes.
+            receive: called with each answer, including an empty one after a poll times out, or with a Failure from
+                ``next_changes``.
+            expectation: the expected permissions. The server answers immediately if the caller's permissions differ.
         """
         waiting = Waiting(bounds, positions, receive, expectation)
         self.add(waiting)
         return waiting
 
     async def next(self, positions: Positions, bounds: KeyRange, expectation: int = ANY) -> WatchAnswer:
-        """Return the next answer for a watch, as ``wait`` does. Can be cancelled; raises the error of a Failure."""
+        """Like ``wait``, but return only the next answer, or raise its error. The call can be canceled."""
         answered: Deferred[Any] = Deferred(lambda _: waiting.cancel())
 
         def receive(answer: WatchAnswer | Failure) -> bool:
-            # If the program closes the Clerk because of the first answer, there is another one.
+            # A second answer arrives if the program closes the Clerk while handling the first.
             if not answered.called:
                 answered.callback(answer)
             return False
@@ -168,7 +169,7 @@ class WatchRequests:
         return answer
 
     def add(self, waiting: Waiting) -> None:
-        """Let a watch wait for the answer to some request."""
+        """Add a watch to a suitable request, creating one if necessary."""
         requests = self._requests.setdefault(tuple(waiting.known), {})
         for request in islice(reversed(requests), NEIGHBOURS_MAX):
             if request.accepts(waiting):
@@ -204,7 +205,7 @@ class WatchRequests:
         return [other for other in last if other is not request and other.expectation == request.expectation]
 
     def is_ending(self) -> bool:
-        """Whether the requests that are under way will end soon."""
+        """Whether the requests in flight will end soon."""
         return self.clock.seconds() > self._ends_at - POLL_SECONDS_MIN
 
     def poll_seconds(self) -> float:
@@ -216,11 +217,11 @@ class WatchRequests:
 
 
 class _Request:
-    """A request for the changes of some shards, which is repeated while there are watches that wait for them.
+    """A request for the changes of some shards, which is repeated as long as watches are waiting for them.
 
     Attributes:
-        positions: those after which it asks for changes.
-        expectation: that of all its watches.
+        positions: the positions after which it asks for changes.
+        expectation: the expectation that all its watches share.
     """
 
     def __init__(self, owner: WatchRequests, positions: Positions, expectation: int) -> None:
@@ -233,14 +234,14 @@ class _Request:
         self._timer = Timer(owner.clock)
         self._answered_all_at = owner.clock.seconds()
         self._asked: Positions = {}
-        # While it is under way.
+        # These are set while the request is in flight.
         self._ranges: Sequence[KeyRange] = ()
         self._page: Deferred[ChangesPage] | None = None
         self._polling: Any = None  # the coroutine behind ``_page``
 
     @property
     def is_under_way(self) -> bool:
-        """Whether it was sent, and is not answered."""
+        """Whether the request was sent and has not been answered yet."""
         return self._page is not None
 
     def accepts(self, waiting: Waiting) -> bool:
@@ -253,7 +254,7 @@ class _Request:
                 return False
             return waiting.known is self.positions or _are_near(waiting.known, self.positions)
         if _is_start(waiting.known) or _is_start(self.positions):
-            return False  # the present positions must not be older than the watch
+            return False  # the current positions must not be older than the watch
         start, end = waiting.bounds
         covering = waiting.bounds if waiting.bounds in self._waiting else range_of(self._ranges, start)
         if covering is None or (covering[1] is not None and (end is None or end > covering[1])):
@@ -261,7 +262,7 @@ class _Request:
         return waiting.known is self.positions or _later(waiting.known, self.positions) == waiting.known
 
     def join(self, waiting: Waiting) -> None:
-        """Add a watch. The request is sent at the end of this reactor iteration, unless it is under way."""
+        """Add a watch. The request is sent at the end of this reactor iteration, unless it is in flight."""
         waiting.request = self
         same = self._waiting.get(waiting.bounds)
         if same is None:
@@ -308,7 +309,7 @@ class _Request:
         self._ranges = ranges
         needed = ranges if len(ranges) > 1 and not _is_start(self.positions) else ()
         owner, positions = self._owner, [*self.positions.values()]
-        # A live dictionary waits to learn that a revision is complete, also if no further change concerns it.
+        # A live dictionary needs to learn that a revision is complete, even if no further change affects it.
         is_urgent = _is_within_revision(self.positions) and self.positions != self._asked
         self._asked, seconds = self.positions, AT_ONCE_SECONDS if is_urgent else owner.poll_seconds()
         self._polling = next_changes(owner.router, owner.clock, bounds, positions, needed, seconds, expectation)
@@ -340,7 +341,7 @@ class _Request:
         is_unexpected = not is_expected(self.expectation, page.readable, self._waiting)
         is_last = page.lost or page.missing or is_unexpected
         if not page.changes or is_last or is_due:
-            # Each watch needs a recent position, in case that its next request is sent to another group.
+            # Each watch needs a recent position, in case its next request is sent to another group.
             self._answered_all_at = now
             changed = {bounds: changed.get(bounds, []) for bounds in self._waiting}
         answers = {
@@ -356,12 +357,12 @@ class _Request:
                 if answer.is_last:
                     waiting.receive(answer)
                 elif waiting.receive is not _ignore:
-                    # Only changes that it has got before are lost.
+                    # The only lost changes are ones that this watch has already received.
                     self._owner.add(waiting)
             return
         self.positions = reached
         self._owner.on_answered(self)
-        # A program can begin to watch when it gets an answer. This one may not reach back far enough for the new watch.
+        # Copy the list, because a callback can start a new watch, for which this answer may not reach back far enough.
         answered = [(waiting, for_all) for bounds, for_all in answers.items() for waiting in self._waiting[bounds]]
         for waiting, for_all in answered:
             answer = for_all if waiting.known is asked else _unknown_of(for_all, waiting, asked)
@@ -372,12 +373,12 @@ class _Request:
             self._continue()
 
     def _continue(self) -> None:
-        """Ask for the next changes, in one request with others that have not been sent."""
+        """Request the next changes, merging this request into an unsent one if possible."""
         for other in self._owner.requests_with(self):
             has_room = len(self._waiting) + len(other._waiting) <= self._owner.ranges_max
             if has_room and not other.is_under_way and _are_near(self.positions, other.positions):
                 for waiting in self._take_all():
-                    # It has got all changes until here.
+                    # The watch has received all changes up to here.
                     waiting.known = _later(waiting.known, self.positions)
                     other.join(waiting)
                 self.end()
@@ -394,12 +395,12 @@ class _Request:
 
 
 def _unknown_of(answer: WatchAnswer, waiting: Waiting, asked: Positions) -> WatchAnswer:
-    """Return what a watch did not know of an answer. The request began at the earliest position of all watches."""
+    """Return the part of an answer that is new to a watch. The request started at the earliest watch's position."""
     known = waiting.known
     changes = [change for change in answer.changes if (change.revision, change.key) > _order(known[change.shard])]
     lost = [shard for shard in answer.lost if _order(known[shard]) <= _order(asked[shard])]
     positions = _later(answer.positions, known)
-    # The watches that have come equally far share this object, and are compared faster.
+    # Watches at the same positions share this object, so that they can be compared by identity.
     reached = answer.positions if positions == answer.positions else positions
     return WatchAnswer(
         known, changes, reached, answer.revisions, lost, answer.missing, answer.readable, answer.is_unexpected

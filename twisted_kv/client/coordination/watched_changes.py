@@ -1,4 +1,4 @@
-"""Changes as a watch returns them, and the positions from which another watch can continue."""
+"""The changes that a watch returns, and the positions from which another watch can resume."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from twisted_kv.state_machine.commands import ShardChange, ShardPosition
 
 
 class _Positions(msgspec.Struct, frozen=True, array_like=True):
-    """How far a watch has come. ``Change.position`` is its JSON; the last field is left out if it is the default."""
+    """A watch's progress. ``Change.position`` is its JSON, without the last field if that has its default value."""
 
     cluster: str
     shards: tuple[ShardPosition, ...]
@@ -24,11 +24,11 @@ class _Positions(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Page:
-    """Changes that came together, and the positions before them.
+    """Changes that arrived together, and the positions before them.
 
     Args:
-        known: as ``KeyWatch._known_positions``.
-        readable: as ``WatchPermissions.readable``.
+        known: as from ``KeyWatch._known_positions``.
+        readable: as in ``WatchPermissions.readable``.
     """
 
     def __init__(
@@ -38,11 +38,12 @@ class _Page:
         self._cluster = cluster
         self._known = known
         self._changes = changes
-        # The latest result of position_after: number of changes, and the positions after them. Several threads can ask.
+        # Caches the last result of position_after as (count, positions). It is one tuple because several threads can
+        # use it.
         self._reached: tuple[int, Mapping[int, ShardPosition]] | None = None
 
     def position_after(self, count: int) -> str:
-        """Return the position after the first changes."""
+        """Return the position after the first ``count`` changes."""
         latest = self._reached
         known, positions = (0, highest(self._known)) if latest is None or latest[0] > count else latest
         reached = dict(positions)
@@ -53,13 +54,13 @@ class _Page:
 
 
 class _PresentState:
-    """What begins with all present keys. Only after its last change can another watch continue."""
+    """The page for the end of a resync. Another watch can resume only after its last change."""
 
     def __init__(self, position: str) -> None:
         self._position = position
 
     def position_after(self, count: int) -> str:
-        """Return the position after the last change, whose number is 1."""
+        """Return the final position if ``count`` is 1, which marks the last change, or "" if it is 0."""
         return self._position if count else ""
 
 
@@ -97,7 +98,7 @@ class Change:
 def convert(
     cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange], readable: Readable = UNREPORTED
 ) -> Sequence[Change]:
-    """Return changes for the program."""
+    """Convert a page of ShardChanges to the Change objects that the program receives."""
     page = _Page(cluster, known, changes, readable)
     return [
         Change(change.key, _value(change.new), change.revision, _value(change.old), False, False, page, count)
@@ -106,7 +107,7 @@ def convert(
 
 
 def convert_last(present: Iterable[Change], changes: Iterable[ShardChange], position: str) -> Sequence[Change]:
-    """Return the end of the present state, and changes since then; ``position`` is that after all of them."""
+    """Return the last changes of a resync, followed by those made during it. ``position`` comes after all of them."""
     *found, last = (
         *present,
         *(Change(change.key, _value(change.new), change.revision, _value(change.old)) for change in changes),
@@ -115,7 +116,7 @@ def convert_last(present: Iterable[Change], changes: Iterable[ShardChange], posi
 
 
 def highest(known: Iterable[Positions]) -> dict[int, ShardPosition]:
-    """Return the highest position of each shard."""
+    """Return the highest position for each shard."""
     highest: dict[int, ShardPosition] = {}
     for positions in known:
         for shard, position in positions.items():
@@ -129,13 +130,13 @@ def _order(position: ShardPosition) -> tuple[int, str]:
 
 
 def encode_position(cluster: str, shards: Iterable[ShardPosition], readable: Readable = UNREPORTED) -> str:
-    """Return the text for ``watch(after=)``."""
+    """Return a position string for ``watch(after=)``."""
     fields = cluster, tuple(shards)
     return msgspec.json.encode(fields if readable == UNREPORTED else _Positions(*fields, readable)).decode()
 
 
 def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition], Readable]:
-    """Return the cluster, the positions and the permissions in a text for ``watch(after=)``, which may be empty."""
+    """Return the cluster, shard positions and permissions in a ``watch(after=)`` string, which may be empty."""
     if after in (None, ""):
         return "", {}, UNREPORTED
     if not isinstance(after, str):

@@ -1,9 +1,9 @@
-"""Watches keys: returns the changes after those already known, of every group that serves a part of the range.
+"""Watches a key range, collecting its changes from every group that serves part of it.
 
-The positions belong to the watch, not to a connection, so it continues with another leader or after a move of a shard.
-It asks for changes only while the program waits for one, so what the program does not read uses little memory here. A
-server keeps a limited history; if that does not reach back far enough, the watch reads the present state. It also
-does so if a permission change hides or reveals keys of its range.
+The positions belong to the watch, not to a connection, so it survives leader changes and shard moves. It requests
+changes only while the program is waiting for one, so unread changes use little client memory. Servers keep a limited
+history. If it does not reach back far enough, the watch reads the current state (a *resync*). It also resyncs if a
+permission change hides or reveals keys in its range.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ CONFIRM_PAUSE_SECONDS: Final = 0.05
 
 
 def checked_wait(given: Any) -> float | None:
-    """Return a time to wait in seconds, or None for no limit. Raises WrongType or BadRequest if it is neither."""
+    """Return a wait time in seconds, or None for no limit. Raises WrongType or BadRequest if it is invalid."""
     if (wait := in_seconds(given)) is None:
         return None
     if not isinstance(wait, int | float) or isinstance(wait, bool):
@@ -103,14 +103,14 @@ class KeyWatch:
         self._is_outdated = after == ""
         self._present: PresentKeys | None = None
         self._found: deque[Change] = deque()
-        # The positions of the shards of each group, and what waits for their changes.
+        # The positions of each group's shards, and the pending waits for their changes.
         self._cluster, known, readable = parse_position(after)
         self.permissions = WatchPermissions(self._bounds, known, readable)
         self._expectations: dict[tuple[int, ...], int] = {}
         self._positions: dict[tuple[int, ...], Positions] = {}
         self._unwatched: Positions = known
         self._waits: dict[tuple[int, ...], Waiting] = {}
-        # Whether these are the groups that serve the shards, and all changes after the positions are still to come.
+        # Whether the shards are grouped by their current owners, and all changes after the positions are still to come.
         self._is_ready = False
         self._missing: Collection[int] = ()
         self._preparing: Deferred[None] | None = None
@@ -128,7 +128,7 @@ class KeyWatch:
         return self._start_ended.wait()
 
     async def wait_until_started(self, seconds: float) -> None:
-        """Return when ``started`` fires. Raises Unavailable if that takes longer than so many seconds."""
+        """Wait for ``started``. Raises Unavailable if that takes longer than ``seconds``."""
         try:
             await self.started.addTimeout(seconds, self._clock)
         except TimeoutError:
@@ -165,11 +165,11 @@ class KeyWatch:
 
     @property
     def is_drained(self) -> bool:
-        """Whether all changes up to its positions were returned, and all present keys after a resync."""
+        """Whether the watch has returned all changes up to its positions, and no resync is in progress."""
         return not self._found and self._present is None
 
     def partial_revisions(self) -> Collection[tuple[int, int]]:
-        """Return the shard and the number of each revision of which further changes may come."""
+        """Return a (shard, revision) pair for each revision that may have more changes to come."""
         return {(shard, at.revision) for shard, at in highest(self._known_positions()).items() if at.key}
 
     def revision_of(self, change: Change) -> tuple[int, int]:
@@ -198,7 +198,7 @@ class KeyWatch:
                 raise StopAsyncIteration from None
             raise
         except GeneratorExit:
-            self._take_waiting()  # Python deletes the coroutine that waits: a change must not resume it
+            self._take_waiting()  # the waiting coroutine is being garbage-collected, so a change must not resume it
             raise
 
     @overload
@@ -229,7 +229,7 @@ class KeyWatch:
         return found
 
     def limit(self, begin: Callable[[], Deferred[Any]], wait: Seconds) -> Deferred[Any]:
-        """Begin a wait that a change of this watch ends, and limit it as ``next`` does."""
+        """Call ``begin`` to start a wait for a change of this watch, and apply ``wait`` to it as ``next`` does."""
         try:
             checked_wait(wait)
         except BadRequest as error:
@@ -253,7 +253,7 @@ class KeyWatch:
         return waiting.addBoth(on_ended)
 
     async def _confirm_silence(self) -> None:
-        """Return when the servers have no further change for this watch. One that they have arrives meanwhile."""
+        """Return once the servers confirm that no change is pending. A pending change is delivered in the meantime."""
         seconds = self._router.default_timeout()
         try:
             await ensureDeferred(self._ask_until_silent()).addTimeout(seconds, self._clock)
@@ -270,7 +270,10 @@ class KeyWatch:
             await self._router.pause(CONFIRM_PAUSE_SECONDS)
 
     async def _has_no_change_after(self, known: Positions) -> bool:
-        """Ask a group. Only the request for the present positions is linearizable, so that comes first."""
+        """Return whether a group has no newer changes.
+
+        Ask for its current positions first: only that is linearizable.
+        """
         ask = partial(next_changes, self._router, self._clock, self._bounds, seconds=AT_ONCE_SECONDS)
         present = await ask([ShardPosition(shard, FROM_NOW_ON) for shard in known])
         page = present if {*present.positions} == {*known.values()} else await ask([*known.values()])
@@ -281,12 +284,12 @@ class KeyWatch:
         return is_complete and not (page.changes or page.lost or page.missing or present.missing)
 
     def give_back(self, changes: Iterable[Change]) -> None:
-        """Return the last change once more, since the program has not got it."""
+        """Put back changes that the program did not receive, so that they are returned again."""
         self._found.extendleft(changes)
         self._return_found()
 
     async def page(self, seconds: float, changes_max: int) -> list[Change]:
-        """Return the next changes; none if there was none for so many seconds."""
+        """Return up to ``changes_max`` changes, or an empty list if none arrives within ``seconds``."""
         try:
             page = [await self.next().addTimeout(seconds, self._clock)]
         except TimeoutError:
@@ -328,10 +331,10 @@ class KeyWatch:
         self._is_started, self._refusal = refusal is None, refusal
         self._start_ended.happen(None if refusal is None else Failure(refusal))
 
-    # ── changes: one answer of each group at a time, so what the program does not read uses little memory ──
+    # Changes. Each group has one answer outstanding at a time, so unread changes use little memory.
 
     def _ask(self) -> None:
-        """Wait for the next changes of each group, unless that has begun."""
+        """Start waiting for each group's next changes, unless the watch already is."""
         if self._is_preparing or self._is_closed or (self._is_ready and len(self._waits) == len(self._positions)):
             return
         if not self._is_ready or self._cluster != self._router.cluster or self._router.is_closed:
@@ -343,7 +346,7 @@ class KeyWatch:
                 self._waits[shards] = self._requests.wait(positions, self._bounds, receive, self._expectations[shards])
 
     def _on_answer(self, shards: tuple[int, ...], answer: WatchAnswer | Failure) -> bool:
-        """Take an answer; return whether the next one is wanted already."""
+        """Handle an answer. Return whether to keep waiting for the next one."""
         if isinstance(answer, Failure) or answer.is_last:
             self._on_interrupted(shards, answer)
             return False
@@ -359,7 +362,7 @@ class KeyWatch:
         return not self._found
 
     def _on_interrupted(self, shards: tuple[int, ...], answer: WatchAnswer | Failure) -> None:
-        """Prepare again, as soon as the program waits for a change."""
+        """Handle an answer that ends a request. The watch prepares again as soon as the program waits for a change."""
         del self._waits[shards]
         self._is_ready = False
         if isinstance(answer, Failure):
@@ -385,11 +388,11 @@ class KeyWatch:
         self._found += answer.converted
 
     def _known_positions(self) -> list[Positions]:
-        """Return the positions of all shards, in parts."""
+        """Return the positions of all shards, as several mappings."""
         return [self._unwatched, *self._positions.values()]
 
     def _last_position(self) -> str:
-        """Return the position after all changes that were found."""
+        """Return the position after all changes that have been received."""
         positions = highest(self._known_positions()).values()
         return encode_position(self._cluster or self._router.cluster, positions, self.permissions.readable)
 
@@ -398,7 +401,7 @@ class KeyWatch:
         for waiting in waits.values():
             waiting.cancel()
 
-    # ── preparation: which group serves which shard, and from where on its changes are wanted ──────
+    # Preparation: finding each shard's group, and the position from which its changes are needed.
 
     def _prepare(self) -> None:
         self._is_preparing = True
@@ -417,7 +420,7 @@ class KeyWatch:
             self._ask()
 
     async def _prepare_until_ready(self) -> None:
-        """Prepare until somebody answers, or as long as the program waits."""
+        """Prepare the watch. Retry while it has not started yet, or the program is waiting for a change."""
         while not self._is_closed:
             if self._router.is_closed:
                 raise closed_error()
@@ -442,15 +445,15 @@ class KeyWatch:
         watched = [shard_of(start, shards)] if end == start + "\0" else [*shards_of_prefix(self._prefix, shards)]
         self.permissions.restrict(watched)
         known = self._gather_positions()
-        # Until all shards have a position, no changes are requested: they would come before the present state, and
-        # could not be continued in another process.
+        # Request no changes until all shards have a position. They would arrive before the current state, and another
+        # process could not resume from them.
         if new := [shard for shard in watched if shard not in known]:
             await self._ask_groups(new, self._find_positions)
             known = self._gather_positions()
         if not self._is_started:
             self._end_start(None)
         if self._is_closed:
-            return  # the program has closed it at once
+            return  # a callback on ``started`` has closed the watch
         if self.permissions.is_revoked:
             if self._waiting is None:
                 return  # the next call gets the error
@@ -465,7 +468,7 @@ class KeyWatch:
         self._is_ready = True
 
     def _gather_positions(self) -> Positions:
-        """End all waiting, and put the positions of all groups together."""
+        """Cancel all waits, and merge the positions of all groups."""
         known = highest(self._known_positions())
         self._stop_waiting()
         self._positions, self._unwatched = {}, known
@@ -492,7 +495,7 @@ class KeyWatch:
             raise Unavailable("some shards have moved")
 
     async def _find_positions(self, shards: Sequence[int]) -> None:
-        """Ask a group for the present positions of its shards."""
+        """Ask a group for the current positions of its shards."""
         answer = await self._present_positions(shards)
         self.permissions.start(answer.positions, answer.readable)
         self._positions[tuple(shards)] = answer.positions
@@ -505,10 +508,10 @@ class KeyWatch:
         self._missing = (*self._missing, *answer.missing)
         return answer
 
-    # ── the present state, if changes may have been missed ─────────────────────────────────────────
+    # Resyncs: reading the current state when changes may have been missed.
 
     def _begin_again(self) -> None:
-        """Ask for new positions; then all keys are read."""
+        """Start a resync: discard the positions, so that new ones are requested and all keys are read."""
         self._is_outdated = False
         self._stop_waiting()
         self._positions, self._unwatched = {}, {}
@@ -516,7 +519,7 @@ class KeyWatch:
         self._present = PresentKeys(self._new_scan())
 
     async def _read_present(self, present: PresentKeys, shards: Sequence[int]) -> None:
-        """Read what has changed since the last page of keys, then the next page. The first change says so."""
+        """Continue a resync: read the changes since the last page of keys, and then the next page."""
         if present.has_begun:
             await self._ask_groups(shards, partial(self._read_meanwhile, present))
             if self._is_outdated:
@@ -532,7 +535,7 @@ class KeyWatch:
             self._present = None
 
     async def _read_meanwhile(self, present: PresentKeys, shards: Sequence[int]) -> None:
-        """Read what has changed in the shards of a group, up to the last page of keys at least.
+        """Read the changes in a group's shards, at least up to the time of the last page of keys.
 
         That page may come from a follower that has applied more than the leader, which sends the changes.
         """
@@ -557,7 +560,7 @@ class KeyWatch:
 
 
 def _receiver(watch: ref[KeyWatch], shards: tuple[int, ...]) -> Receive:
-    """Return what takes the answers for a watch, until the program has dropped it without closing it."""
+    """Return a callback that passes answers to a watch, and stops once the watch has been garbage-collected."""
 
     def receive(answer: WatchAnswer | Failure) -> bool:
         found = watch()
@@ -567,31 +570,31 @@ def _receiver(watch: ref[KeyWatch], shards: tuple[int, ...]) -> Receive:
 
 
 class PresentKeys:
-    """The keys that were read, and the changes since then.
+    """The state of a resync: the keys read so far, and the changes made since.
 
-    After each page the watch asks for the changes since the one before, because the history of the servers may not last
-    until all keys are read. A change tells the program something new only if it concerns a key that was returned, or a
-    new one that still exists.
+    After each page, the watch requests the changes since the previous page, because the servers' history may not last
+    until all keys are read. A change is news to the program only if it affects a key that was already returned, or a
+    new key that still exists.
 
     Attributes:
-        scan: the position in the keys.
-        has_begun: whether there was a first page.
+        scan: the position of the key scan.
+        has_begun: whether the first page has been read.
     """
 
     def __init__(self, scan: KeyScan) -> None:
         self.scan = scan
         self.has_begun = False
-        # Of the last page: the first key that it could have, and the revisions of those that it has.
+        # The last page's start key, and the revisions of its keys.
         self._start = ""
         self._revisions: dict[str, int] = {}
-        # The last key that was read. It is returned when it is known whether it completes the state.
+        # The last key read. It is held back until it is known whether it completes the resync.
         self._last: Sequence[Change] = ()
         self._changes: list[ShardChange] = []
-        # Key with changes → whether it was returned before these.
+        # Maps each changed key to whether it was returned before those changes.
         self._is_returned: dict[str, bool] = {}
 
     def take(self, page: RangePage) -> Iterable[Change]:
-        """Return the next changes for the program, after a page of keys."""
+        """Return the changes to deliver for a page of keys."""
         assert self.scan.request is not None
         found = [*self._last] if self.has_begun else [Change("", None, 0, None, True)]
         self.has_begun = True
@@ -603,18 +606,18 @@ class PresentKeys:
         return found
 
     def add(self, changes: Iterable[ShardChange]) -> None:
-        """Add what has changed after the page before the last one."""
+        """Record the changes made since the page before the last one."""
         next_start = None if self.scan.request is None else self.scan.request.bounds[0]
         for change in changes:
             key = change.key
             if (next_start is not None and key >= next_start) or change.revision <= self._revisions.get(key, 0):
-                continue  # a page has the key as it is after this change, or will have it so
+                continue  # a past or future page already reflects this change
             if key not in self._is_returned:
                 self._is_returned[key] = key in self._revisions or (key < self._start and change.old is not None)
             self._changes.append(change)
 
     def finish(self, position: str, partial_revisions: Collection[tuple[int, int]] = ()) -> Iterable[Change]:
-        """Return the last changes for the program; ``position`` is that after all of them.
+        """Return the final changes of the resync. ``position`` is the position after all of them.
 
         A deletion in a partial revision hides no earlier change, so that the state before that revision is known.
         """

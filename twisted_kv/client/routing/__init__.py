@@ -1,4 +1,4 @@
-"""Finds the cluster and the leader of a group, and repeats a request until a server has executed it.
+"""Finds the cluster and each group's leader, and retries a request until a server has executed it.
 
-Begin with ``leader_client``.
+Start with ``leader_client``.
 """

@@ -1,9 +1,9 @@
-"""Finds the cluster of the given controllers, before a client trusts the first answer.
+"""Determines which cluster the given controllers belong to, so that a client need not trust the first answer.
 
-Another store can listen at the address of a controller, such as an old ``kv-node`` that was started again. It would
-acknowledge writes that no other client can read. So the majority of the given controllers decides. A minority is
-trusted with a warning if all others are silent, as they are after a replacement or a recovery. There is no warning if
-it names the others as its own controllers or hosts: then these are only slow or down.
+Another store can be listening at a controller's address, such as an old ``kv-node`` that was restarted. It would
+acknowledge writes that no other client can read, so the majority of the given controllers decides. A minority is
+trusted, with a warning, if all the others are unresponsive, as they are after a replacement or a recovery. There is no
+warning if the minority lists the others as its own controllers or hosts, because they are then just slow or down.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ ROUND_SECONDS: Final = 1.0
 """The timeout of the first round. It doubles while the servers are slow; their handshakes continue meanwhile."""
 ROUND_SECONDS_MAX: Final = 8.0
 SPARE_SECONDS: Final = 0.2
-"""A bare majority is asked first, to save connections. The others follow if they are needed, or after a silence that
-lasts twice as long as the first response took, up to this limit. The silence counts from the last ``handshake_due``."""
+"""A bare majority is asked first, to save connections.
+
+The others are asked if they are needed, or after a silence that lasts twice as long as the first response took, up to
+this limit. The silence counts from the last ``handshake_due``.
+"""
 
 
 async def find_cluster(
@@ -46,9 +49,9 @@ async def find_cluster(
     deadline: float,
     on_round: Callable[[Mapping[str, Any], str], object] = lambda answers, cluster: None,
 ) -> str:
-    """Return the id of the cluster to which most of these controllers belong.
+    """Return the ID of the cluster to which most of these controllers belong.
 
-    It is "" if none of them names a cluster, or if there is only one, which has to be trusted.
+    Return "" if none of them names a cluster, or if there is only one controller, which must be trusted.
 
     Args:
         on_round: called with the answers of each round by endpoint, and the cluster that most of them name.
@@ -74,7 +77,7 @@ async def find_cluster(
         waited = 1.01 * (clock.seconds() - began)  # timers are not exact
         if began + waited >= deadline:
             raise deadline_error(next(each for each in answers.values() if not cluster_of(each)), False)
-        # A server counts as silent only if it had much more time than the first one needed.
+        # A server counts as unresponsive only if it was given much more time than the first one needed.
         if waited < seconds or first_at - began < seconds / 3:
             _warn_unless_named(answers, found, count)
             return found
@@ -90,7 +93,7 @@ async def query_newest(
     seconds: float,
     cluster: str = "",
 ) -> ConfigurationAnswer:
-    """Return the newest configuration of a cluster, by default of the one of most controllers. Raises a KVError."""
+    """Return a cluster's newest configuration, or raise a KVError. By default, most controllers decide the cluster."""
     cluster = cluster or await find_cluster(network, clock, endpoints, clock.seconds() + 2 * ROUND_SECONDS + seconds)
     query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=cluster))
     answer = await call_leader(endpoints, CTL_QUERY, query, seconds)

@@ -1,8 +1,8 @@
-"""Keeps the controllers that a Clerk knows up to date, although all of them can be replaced.
+"""Keeps a Clerk's list of controllers up to date, even if all of them are replaced.
 
-The controllers name each other and the servers of the groups. If none of them answers any more, the groups name the
-present ones. So a Clerk must ask now and then, also if no call fails: otherwise all servers that it knows could be
-replaced, one after the other, and nobody would be left to name the others.
+The controllers list each other and the groups' servers. If no controller responds, the groups list the current ones. A
+Clerk must therefore ask periodically, even if no call fails. Otherwise, all the servers that it knows could be replaced
+one by one, leaving none to list the others.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from twisted_kv.transport.protocol import (
 )
 
 QUERY_SECONDS_MAX: Final = 10.0
-"""A Clerk that makes calls asks the controllers again after this time."""
+"""An active Clerk queries the controllers at this interval."""
 NOTIFIED_QUERY_SECONDS: Final = 45.0
-"""The same if its groups report changes. This still keeps the connection to a controller open."""
+"""The query interval if the Clerk's groups report changes. It is short enough to keep a controller connection open."""
 ASK_SECONDS: Final = 1.0
-"""How long each server of a group gets to name the controllers."""
+"""The timeout for asking one of a group's servers for the controllers."""
 
 
 class ControllersClient(LeaderClient):
-    """Client of the leader of the controllers. If its endpoints are CurrentEndpoints, it follows their changes."""
+    """A client of the controllers' leader. If its endpoints are CurrentEndpoints, it follows their changes."""
 
     def __init__(
         self,
@@ -65,9 +65,9 @@ class ControllersClient(LeaderClient):
         return super().attempt(verb, body, seconds_max, overtime_seconds)
 
     def find_cluster(self, deadline: float) -> Deferred[str]:
-        """Fire with the id of the cluster to which most of these controllers belong (client/routing/cluster_vote).
+        """Fire with the ID of the cluster to which most of these controllers belong (client/routing/cluster_vote).
 
-        Concurrent callers share one vote. It outlasts a very short deadline, and the next caller gets its result.
+        Concurrent callers share one vote. If the vote outlasts a very short deadline, the next caller gets its result.
         """
         if self._late_vote:
             cluster, self._late_vote = self._late_vote, ""
@@ -118,17 +118,17 @@ class ControllersClient(LeaderClient):
 
 
 class ControllerList:
-    """The controllers of one Clerk.
+    """The controllers that one Clerk knows.
 
     Args:
-        endpoints: of controllers, at least one.
-        servers: returns the endpoints of all servers of groups that the Clerk knows.
-        cluster: returns the id of the Clerk's cluster; "" until it is known.
-        apply: takes the newest configuration.
+        endpoints: the endpoints of one or more controllers.
+        servers: returns the endpoints of all group servers that the Clerk knows.
+        cluster: returns the ID of the Clerk's cluster, or "" until it is known.
+        apply: called with the newest configuration.
 
     Attributes:
-        controllers: client of their leader.
-        queried_at: when the newest configuration was requested last.
+        controllers: the client of their leader.
+        queried_at: when the newest configuration was last requested.
     """
 
     def __init__(
@@ -162,7 +162,7 @@ class ControllerList:
             self._looking.cancel()
 
     def query_regularly(self) -> None:
-        """Query the newest configuration if that was long ago. To be called with each call of the program."""
+        """Query the newest configuration if the last query was long ago. Call this for each of the program's calls."""
         now = self._clock.seconds()
         if now - self.queried_at >= self._query_seconds and not self._closed:
             self.queried_at, self._query_seconds = now, QUERY_SECONDS_MAX
@@ -170,17 +170,17 @@ class ControllerList:
                 ensureDeferred(self._query_once(now + QUERY_SECONDS_MAX))
 
     def on_servers_unchanged(self) -> None:
-        """A group has confirmed that it knows no new servers."""
+        """Query less often, because a group has confirmed that it knows of no new servers."""
         self._query_seconds = NOTIFIED_QUERY_SECONDS
 
     def on_servers_changed(self) -> None:
-        """Query with one of the next calls, within a second: other clients learn of the change at the same time."""
+        """Schedule a query after a random delay of up to a second, because all clients learn of a change together."""
         self._query_seconds = NOTIFIED_QUERY_SECONDS
         before = self._clock.seconds() - self._query_seconds
         self.queried_at = min(self.queried_at, before + self._random.random())
 
     def ask_for_newest(self, seconds_max: float) -> Deferred[Any]:
-        """Request the newest configuration once, as ``LeaderClient.attempt``."""
+        """Request the newest configuration once, like ``LeaderClient.attempt``."""
         body = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=self._cluster()))
         return self.controllers.attempt(CTL_QUERY, body, seconds_max)
 
@@ -193,10 +193,10 @@ class ControllerList:
                 return
 
     def _look_for_controllers(self) -> None:
-        """No controller that is known here answers. All can have been replaced: the groups know the present ones."""
+        """Ask the groups for the current controllers, because no known one responds and all may have been replaced."""
         now = self._clock.seconds()
         if self._looking is None and not self._closed and now >= self._look_at:
-            # A controller that is alive probably waits for an election.
+            # A controller that is alive is probably waiting for an election.
             self._look_at = now + (LEADER_POLL_SECONDS if self.controllers.monitor.has_long_poll else 0.0)
             looking = self._looking = ensureDeferred(self._ask_groups())
             looking.addErrback(lambda failure: failure.trap(CancelledError))
@@ -204,7 +204,7 @@ class ControllerList:
                 self._looking = None
 
     async def _ask_groups(self) -> None:
-        # Any server will do: the leaders can be others than those known here, too.
+        # Ask any server, because the known leaders may be out of date too.
         request = WHO_REQUEST.encode(Who())
         try:
             for endpoint in [*self._servers()]:
@@ -212,7 +212,7 @@ class ControllerList:
                     found = ANSWERS.decode(await self._network.call(endpoint, KV_CONTROLLERS, request, ASK_SECONDS))
                 except CancelledError:
                     raise
-                except Exception:  # an earlier release, for example, does not know this request
+                except Exception:  # for example, an older version does not support this request
                     continue
                 if isinstance(found, PresentControllers) and found.endpoints:
                     self.controllers.add_endpoints(found.endpoints)

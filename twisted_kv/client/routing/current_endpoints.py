@@ -1,4 +1,4 @@
-"""The controllers of a client inside a server, which knows of new ones also while that client is idle."""
+"""The controller list for a client inside a server, which learns of new controllers even while the client is idle."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 class CurrentEndpoints(Sequence[str]):
-    """A sequence that always has what a function returns now. A client that is given one follows its changes."""
+    """A live view of the sequence that a function returns. A client that is given one follows its changes."""
 
     def __init__(self, find: Callable[[], Sequence[str]]) -> None:
         self._find = find

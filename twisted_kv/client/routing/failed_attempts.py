@@ -16,7 +16,7 @@ from twisted_kv.transport.protocol import ANSWERS, Busy, ErrorAnswer, NotLeading
 
 
 class NotReached(msgspec.Struct, frozen=True):
-    """The attempt certainly reached no server, or one that did nothing."""
+    """The attempt definitely had no effect: it reached no server, or one that did nothing."""
 
     text: str
 
@@ -34,7 +34,7 @@ RETRYABLE: Final = (NotLeading, Unsettled, Busy, NotReached, NoAnswer)
 
 
 def decode_answer(result: bytes | Failure, endpoint: str) -> Any:
-    """Return the answer of a call. Anything unexpected counts as NoAnswer: the request may have been executed."""
+    """Decode a call's answer. Anything unexpected becomes NoAnswer, because the request may have been executed."""
     if isinstance(result, Failure):
         if result.check(CallNotAuthorized):
             return ErrorAnswer(NOBODY, "NotAuthorized", str(result.value))
@@ -51,14 +51,14 @@ def decode_answer(result: bytes | Failure, endpoint: str) -> Any:
 
 
 def is_silence(result: bytes | Failure) -> bool:
-    """Return whether a call has ended without a response. A rejection, as by an older server, is a response."""
+    """Return whether a call has ended without a response. A rejection, as from an older server, is a response."""
     if not isinstance(result, Failure) or result.check(CallNotAuthorized):
         return False
     return not (isinstance(result.value, NotSent) and result.value.is_connected)
 
 
 def failure_text(answer: Any) -> str:
-    """Return the reason of a failed attempt, for people."""
+    """Return a human-readable reason for a failed attempt."""
     match answer:
         case NotReached(text) | NoAnswer(text):
             return text
@@ -86,12 +86,12 @@ def controller_failure_text(answer: Any) -> str:
 
 
 def busy_retry_after(answer: Any) -> float | None:
-    """Return the seconds after which a busy leader expects to have room; None for any other answer."""
+    """Return the retry delay that a busy leader suggests, in seconds, or None for any other answer."""
     return answer.retry_after if isinstance(answer, Busy) and answer.leads else None
 
 
 def deadline_error(answer: Any, maybe_executed: bool) -> KVError:
-    """Return the error of a request whose last attempt had this answer."""
+    """Return the error for a request whose last attempt had this answer."""
     reason = failure_text(answer)
     if maybe_executed:
         return outcome_unknown(reason)
@@ -102,7 +102,7 @@ def deadline_error(answer: Any, maybe_executed: bool) -> KVError:
 
 
 def closed_error() -> Closed:
-    """Return the error of a call that a closed Clerk did not make."""
+    """Return the error for a call on a closed Clerk."""
     return Closed("this Clerk is closed")
 
 

@@ -1,9 +1,9 @@
-"""Asks a follower to report when its group loses or changes its leader, for as long as a watch waits.
+"""Asks a follower to report when its group loses or changes its leader, while a watch is waiting.
 
-A hung leader is as silent as one without changes to report. Frequent checks would tell them apart, but would cost each
-idle client several requests per second for each group. The followers detect a hung leader anyway, so one of them holds
-a probe until then (replica/handlers/leader_finder). Its answer only triggers a check of the route, so a mistaken one
-does no harm.
+A client cannot distinguish a hung leader from one that has no changes to report. Frequent checks would do so, but would
+cost each idle client several requests per second for each group. The followers detect a hung leader anyway, so one of
+them holds a probe until then (replica/handlers/leader_finder). Its answer only triggers a check of the route, so a
+mistaken one does no harm.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.transport.protocol import FIND_LEADER, FIND_LEADERS, FindLeader, ReachableLeader
 
 BUSY_FACTOR: Final = 4
-"""After a slow handshake, a probe waits up to this many times as long. Otherwise the probes of many clients would add
-connections and requests to the burst that follows a change of leader."""
+"""After a slow handshake, a probe waits up to this many times as long.
+
+Otherwise the probes of many clients would add connections and requests to the burst that follows a leader change.
+"""
 
 
 class LeaderChangeProbe:
-    """At most one long-poll probe for one group.
+    """Maintains at most one long-poll probe for a group.
 
     Args:
         is_needed: returns whether a watch is waiting.
@@ -53,7 +55,7 @@ class LeaderChangeProbe:
         self._probe: Deferred[Any] | None = None
         self._follower: KnownServer | None = None
         self._reported = NOBODY
-        # Consecutive probes that have failed, or that an older server did not hold.
+        # The number of consecutive probes that failed, or that an older server answered without waiting.
         self._failures = 0
 
     def start(self) -> None:
@@ -64,7 +66,10 @@ class LeaderChangeProbe:
             self._timer.start(LEADER_CHANGE.delay(self._failures, self._random), self._send)
 
     def pause(self) -> None:
-        """Send no further probe. One in flight remains useful for the next watch, and the server would keep it."""
+        """Stop sending probes.
+
+        A probe in flight is kept for the next watch, because the server would hold it anyway.
+        """
         self._timer.stop()
 
     def stop(self) -> None:
@@ -75,7 +80,7 @@ class LeaderChangeProbe:
             probe.cancel()
 
     def _leader(self) -> int:
-        """Return the node that the route leads to; NOBODY if that is unknown."""
+        """Return the node that the route leads to, or NOBODY if that is unknown."""
         route = self._monitor.route
         return NOBODY if route is None else route.relays_to or route.server.node
 

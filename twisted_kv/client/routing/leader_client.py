@@ -1,9 +1,9 @@
 """Sends requests to the leader of a group, on the route that its monitor has found (leader_monitor).
 
-A request waits unsent until there is a route. An attempt has no timer of its own: it ends with its answer, its
-caller's deadline, a lost connection, or a change of the route.
+A request waits unsent until there is a route. An attempt has no timer of its own: it ends with its answer, its caller's
+deadline, a lost connection, or a route change.
 
-Whether a failed request was executed follows from the last answer: certainly not after NotReached, perhaps after
+The last answer shows whether a failed request was executed: definitely not after NotReached, and possibly after
 NoAnswer.
 """
 
@@ -69,13 +69,22 @@ from twisted_kv.transport.protocol import (
 )
 
 DEADLINE_MARGIN_SECONDS: Final = 0.01
-"""No attempt begins this close to a deadline. A batch ends this early, since its answer decides the calls' errors."""
+"""No attempt starts this close to a deadline.
+
+A batch ends this much earlier, because its answer decides its calls' errors.
+"""
 ADDED_ENDPOINTS_MAX: Final = 16
-"""Beyond this, added servers that are no longer listed are forgotten, oldest first. Each would slow down a search."""
+"""Beyond this number, added servers that are no longer listed are forgotten, oldest first.
+
+Each would slow down a search.
+"""
 _LONG_POLL_SECONDS: Final = {
     verb: seconds for verb, seconds in POLL_SECONDS.items() if verb not in (KV_WAIT, SHARD_LOCK)
 }
-"""Silence is normal for this long. Waits for locks are monitored, since their transactions would be aborted first."""
+"""How long each verb may normally go unanswered.
+
+Lock waits are left out and so stay monitored, because their transactions would be aborted first.
+"""
 
 
 class _Attempt:
@@ -97,20 +106,21 @@ class _Attempt:
 
 
 class LeaderClient:
-    """Client of the leader of one group of servers.
+    """A client of one group's leader.
 
     Args:
-        endpoints: Twisted client endpoint strings, at least one. Answers of the controllers can name others.
-        random: spreads first contacts and backoff.
+        endpoints: one or more Twisted client endpoint strings. The controllers' answers can add more.
+        random: randomizes the first server to contact, and the backoff.
         on_failing, extra_seconds: as for ``LeaderMonitor``.
-        gid: the group to which the servers belong; 0: unknown, or the controllers.
-        cluster: returns the id of the caller's cluster, or "". An answer of another one counts as none.
+        gid: the servers' group, or 0 if it is unknown or they are the controllers.
+        cluster: returns the ID of the caller's cluster, or "". Answers from another cluster are treated as failures.
 
     Attributes:
-        endpoints: those of all known servers.
+        endpoints: the endpoints of all known servers.
         is_retired: whether the group has other servers now, so that no request should wait for these.
-        feature_level: of the group, by the latest outcomes; it can be higher.
-        successor: id of the last other cluster that has answered that it was restored from a backup of the caller's.
+        feature_level: the group's feature level according to the latest outcomes. The actual level can be higher.
+        successor: the ID of the last other cluster to report that it was restored from a backup of the caller's
+            cluster.
     """
 
     def __init__(
@@ -161,20 +171,20 @@ class LeaderClient:
 
     @property
     def server(self) -> str:
-        """The endpoint of the server that gets the next request; "" if there is no route."""
+        """The endpoint of the server that gets the next request, or "" if there is no route."""
         route = self.monitor.route
         return "" if route is None else route.server.endpoint
 
     @property
     def unreached(self) -> tuple[str, ...]:
-        """While ``server`` relays the requests: the endpoints that do not answer, among them the leader's."""
+        """The unresponsive endpoints, including the leader's, if ``server`` is relaying the requests."""
         route = self.monitor.route
         is_relayed = route is not None and route.relays_to != NOBODY
         return tuple([each.endpoint for each in self.monitor.servers if each.is_down and is_relayed])
 
     @property
     def foreign_cluster(self) -> str:
-        """The id of another cluster if every server belongs to that one; otherwise ""."""
+        """The ID of another cluster if every server belongs to it, or "" otherwise."""
         clusters = {cluster_of(each.misfit) for each in self.monitor.servers}
         return clusters.pop() if len(clusters) == 1 else ""
 
@@ -199,7 +209,7 @@ class LeaderClient:
         cancelled.
 
         Args:
-            overtime_seconds: the transfer of a large request or answer may take so much longer while it makes progress.
+            overtime_seconds: how much longer a large request or answer may take while its transfer makes progress.
         """
         route, now, seconds = self.monitor.route, self._clock.seconds(), max(0.0, seconds_max)
         if route is None:
@@ -223,7 +233,10 @@ class LeaderClient:
         return NotReached("this client is closed" if self._closed else failure_text(self.monitor.failure))
 
     def send(self, verb: str, body: bytes) -> None:
-        """Send a message to the leader, without an answer. It may be lost, and is dropped if there is no route."""
+        """Send a message to the leader, without waiting for an answer.
+
+        It may be lost, and is dropped if there is no route.
+        """
         route = self.monitor.route
         if route is not None:
             if route.relays_to != NOBODY:
@@ -236,9 +249,9 @@ class LeaderClient:
         """Send a request until a server has executed it.
 
         Args:
-            deadline: in seconds of the clock.
+            deadline: a time on this client's clock.
             is_write: whether the request is a write, whose outcome can be unknown. Every retry has the same body, which
-                must contain the ids that prevent a second execution.
+                must contain the IDs that prevent a second execution.
             overtime_seconds: as for ``attempt``.
 
         Returns:
@@ -271,7 +284,7 @@ class LeaderClient:
         return not self.is_retired and self._clock.seconds() + self.retry_delay() + DEADLINE_MARGIN_SECONDS < deadline
 
     def last_error(self, answer: Any, maybe_executed: bool) -> KVError:
-        """Return the error of a request that is not repeated after this answer."""
+        """Return the error for a request that is not retried after this answer."""
         if self._closed and not maybe_executed:
             return closed_error()
         return deadline_error(answer, maybe_executed)
@@ -284,7 +297,7 @@ class LeaderClient:
             await self._until_closed(waiting)
 
     def add_endpoints(self, endpoints: Sequence[str]) -> None:
-        """Remember servers that were added. The given ones are kept: they may be proxies."""
+        """Add newly discovered servers. The originally given endpoints are kept, because they may be proxies."""
         for endpoint in endpoints:
             if endpoint not in self.endpoints and not self._closed:
                 self.endpoints += (endpoint,)
@@ -328,7 +341,7 @@ class LeaderClient:
         return any(attempt.verb == KV_WATCH for attempt in self._in_flight)
 
     def _bytes_in_flight(self, server: KnownServer) -> int:
-        """Return the unanswered bytes, less what even a slow link has transferred before the first check."""
+        """Return the number of unanswered bytes, minus what even a slow link transfers before the first check."""
         own = [attempt for attempt in self._in_flight if attempt.route.server is server]
         if not own:
             return 0
@@ -398,11 +411,11 @@ class LeaderClient:
         return answer
 
     def _read_answer(self, answer: Any, route: LeaderRoute) -> Any:
-        """Record what an answer shows about its server. Replace the answer if that is no server of this group."""
+        """Record what an answer shows about its server. Replace the answer if the server is not in this group."""
         server, kind = route.server, type(answer)
         replacement = self._wrong_server(answer, server)
         is_unknown_verb = kind is NotReached and reason_in(answer.text) is Reason.UNKNOWN_NAME
-        # A server without a configuration may have created a group of its own, after it has lost its disk.
+        # A server without a configuration may have created a group of its own, after losing its disk.
         if replacement is not None or is_unknown_verb or is_unconfigured(answer):
             server.misfit, server.node = answer, NOBODY
             return replacement or answer
@@ -431,7 +444,10 @@ class LeaderClient:
         return None
 
     def _check_controllers(self, answer: NotReached) -> Any:
-        """Reject the request if all servers belong to groups: no retry would help. Otherwise return the answer."""
+        """Reject the request if all servers belong to groups, because no retry would help.
+
+        Otherwise, return ``answer``.
+        """
         if any(each.misfit is None for each in self.monitor.servers):
             return answer
         finding = self._until_closed(ensureDeferred(find_groups(self._network, self.endpoints, CHECK_SECONDS)))
@@ -446,7 +462,7 @@ class LeaderClient:
 
 
 def refers_to(answer: Any, gid: int) -> bool:
-    """Return whether a server has executed nothing, and says that this group serves the shards. Its members never do.
+    """Return whether a server executed nothing and redirects to group ``gid``, which that group's members never do.
 
     >>> refers_to(Outcomes(1, (WrongGroup(5, 7),)), 7), refers_to(WrongGroup(5, 8), 7)
     (True, False)
@@ -456,13 +472,13 @@ def refers_to(answer: Any, gid: int) -> bool:
 
 
 def is_unconfigured(answer: Any) -> bool:
-    """Return whether a server has executed nothing, because its group has no configuration."""
+    """Return whether a server executed nothing because its group has no configuration."""
     misrouted = _misrouted(answer)
     return len(misrouted) > 0 and all(each.num == 0 for each in misrouted)
 
 
 def _misrouted(answer: Any) -> Sequence[WrongGroup]:
-    """Return the outcomes of an answer if all are WrongGroup, else none."""
+    """Return an answer's outcomes if they are all WrongGroup, or an empty sequence otherwise."""
     outcomes: Sequence[Any] = answer.outcomes if type(answer) is Outcomes else (answer,)
     for each in outcomes:
         if type(each) is not WrongGroup:
@@ -471,11 +487,11 @@ def _misrouted(answer: Any) -> Sequence[WrongGroup]:
 
 
 async def find_groups(network: INetwork, endpoints: Sequence[str], timeout: float) -> str:
-    """Return an error text if all these servers belong to groups, else "".
+    """Return an error message if all these servers belong to groups, or "" otherwise.
 
     Args:
-        endpoints: of servers of which at least one does not know the requests to controllers. That alone is no proof:
-            a controller that is starting does not know them yet.
+        endpoints: the servers to ask, at least one of which does not recognize controller requests. That alone proves
+            nothing, because a controller does not recognize them while it is starting.
     """
     request = WHO_REQUEST.encode(Who())
     answers: Any = await DeferredList(
@@ -488,9 +504,9 @@ async def find_groups(network: INetwork, endpoints: Sequence[str], timeout: floa
 
 
 def _group_of(answer: bytes | Failure) -> str:
-    """Return the group of a server by its answer; "" if it is another server, or did not answer."""
+    """Return a server's group according to its answer, or "" if it is not in a group or did not answer."""
     if isinstance(answer, Failure):
-        # Only administrators learn the number. A server that refuses this has started.
+        # Only administrators may see the gid. A server that denies the request has finished starting.
         return "a group" if isinstance(answer.value, CallNotAuthorized) else ""
     try:
         gid = IAM.decode(answer).gid

@@ -7,14 +7,15 @@ timers can be short without cutting off a slow request. There are two kinds of p
 - A *question* asks any server for the leader. The server holds it until there is one, so no client polls during an
   election. Servers are asked one after another, since each may cost a handshake.
 
-A server that claims to lead becomes the route. Rival claims need no rule, because a deposed leader soon steps down and
-rejects its requests. If a follower reaches a leader that fails its check, the follower relays the requests.
+A server that claims to lead becomes the route. Competing claims need no special handling, because a deposed leader soon
+steps down and rejects its requests. If a follower reaches a leader that fails its check, the follower relays the
+requests.
 
 Silence is normal during a watch, so its route is checked only if a ping is overdue, or if a follower reports a change
 of leader (leader_change).
 
-Some answers prove only that a server is alive, as when it is too old to know the probe. It is then a *candidate*, which
-gets the next request if there is no other route. At first, every server is a candidate.
+Some answers prove only that a server is alive, as when it is too old to support the probe. It is then a *candidate*,
+which gets the next request if there is no other route. At first, every server is a candidate.
 """
 
 from __future__ import annotations
@@ -44,11 +45,11 @@ from twisted_kv.transport.protocol import (
 )
 
 SUSPECT_SECONDS: Final = 0.25
-"""Silence after a request until the route is checked, and after a probe until the next server is asked too."""
+"""How long a request may go unanswered before the route is checked, or a probe before the next server is also asked."""
 CHECK_SECONDS: Final = 0.6
 """The timeout of a check, and the interval between checks."""
 ROUND_TRIP_SECONDS_MAX: Final = 3.0
-"""Both limits are at least two round trips of the server, which count up to this value."""
+"""The two limits above are extended to two of the server's round trips. A round trip is capped at this value."""
 SLOW_LINK_BYTES_PER_SECOND: Final = 32 * KIB
 """A check waits behind the requests in transit, so its timeout includes their transfer at this rate."""
 TRANSFER_SECONDS_MAX: Final = 1.15
@@ -59,13 +60,13 @@ class KnownServer:
     """What a client knows about the server at one endpoint.
 
     Attributes:
-        node: its number in the group; NOBODY until it has answered, since endpoints may be proxies.
+        node: the server's number in the group, or NOBODY until it has answered, because endpoints may be proxies.
         is_down: whether its last request or probe ended without a response.
-        misfit: the answer that showed that it is no working member of this group, or None.
+        misfit: the answer that showed that it is not a working member of this group, or None.
         failure: why its last request or probe did not lead to a result, or None.
-        failures: their number since the group last executed a request.
+        failures: the number of such failures since the group last executed a request.
         round_trip: the duration of its last check, even if that timed out, or of a faster request since then.
-        probe: the one in flight, which ``is_check`` or is a question.
+        probe: the probe in flight. It is a check if ``is_check`` is true, and a question otherwise.
         ask_at: when its backoff ends.
     """
 
@@ -94,7 +95,7 @@ class KnownServer:
 
 
 class LeaderRoute(NamedTuple):
-    """The server that gets the requests, and the node to which it relays them; NOBODY if it executes them."""
+    """The server that receives the requests, and the node to which it relays them (NOBODY if it executes them)."""
 
     server: KnownServer
     relays_to: int = NOBODY
@@ -104,15 +105,15 @@ class LeaderMonitor:
     """The servers of one group, and the route to its leader.
 
     Args:
-        answer_due: returns when the first answer to a waiting request is due; infinity if no request waits.
+        answer_due: returns when the first answer to a waiting request is due, or infinity if no request is waiting.
         bytes_in_flight: returns how many bytes may still be in transit to a server.
         on_route: called with each route that was found, and with None if the route has no connection.
         on_failing: called repeatedly, with backoff, while ``is_failing`` and requests wait.
         extra_seconds: added to each time limit, if the servers are known to be distant.
 
     Attributes:
-        servers: in the order in which they are asked.
-        route: None while requests must wait.
+        servers: the known servers, in the order in which they are asked.
+        route: the current route, or None while requests must wait.
         is_confirmed: whether the route has executed a request or passed a check.
         heard_at: when it last did so.
     """
@@ -143,10 +144,10 @@ class LeaderMonitor:
         self.route: LeaderRoute | None = None
         self.is_confirmed = False
         self.heard_at = -inf
-        # A follower that reaches the leader, while that leader is being checked.
+        # The route through a follower that can reach the leader, kept while that leader is being checked.
         self._relay: LeaderRoute | None = None
         self._check_at = self._ask_next_at = self._ask_down_at = self._idle_at = -inf
-        # When the outage is reported next; infinity if there is none.
+        # When to report the outage next, or infinity if there is no outage.
         self._report_at = inf
         self._reports = 0
 
@@ -157,12 +158,12 @@ class LeaderMonitor:
 
     @property
     def has_long_poll(self) -> bool:
-        """Whether a server that seems to be alive has a question, and so will report a new leader immediately."""
+        """Whether an apparently live server is holding a question, and so will report a new leader immediately."""
         return any(each.probe is not None and not (each.is_check or each.is_down) for each in self.servers)
 
     @property
     def progressed_at(self) -> float:
-        """When the route has last executed a request, passed a check, or transferred a part of a large message."""
+        """When the route last executed a request, passed a check, or transferred a part of a large message."""
         route = self.route
         return max(self.heard_at, -inf if route is None else self._connections.transferred_at(route.server.endpoint))
 
@@ -173,7 +174,7 @@ class LeaderMonitor:
         return failed[0].failure if failed else NotReached("no server has answered")
 
     def use(self, endpoints: Sequence[str]) -> None:
-        """Forget all servers, and start with the first of these. Without any endpoints, the monitor stops."""
+        """Forget all servers, and start with the first of these. With no endpoints, the monitor stops."""
         self.cancel()
         self.servers = [KnownServer(endpoint) for endpoint in endpoints]
         self.route, self.is_confirmed = None, False
@@ -214,23 +215,23 @@ class LeaderMonitor:
             self._update_soon()
 
     def keep_standby(self) -> None:
-        """Keep a connection to the next follower in turn, so that a failover needs no handshakes."""
+        """Keep a connection to the next follower in rotation, so that a failover needs no handshakes."""
         route = self.route
         if route is not None and self.is_confirmed and len(self.servers) > 1:
             followers = [each.endpoint for each in self.servers if each is not route.server]
             self._standby_rotation += 1
             self._connections.keep_open(followers[self._standby_rotation % len(followers)])
 
-    # Events of requests.
+    # Request events.
 
     def on_waiting(self, answer_due: float) -> None:
-        """A request was sent, or has begun to wait for a route."""
+        """Record that a request was sent, or has started waiting for a route."""
         route, due = self.route, self._timer.due
         if route is None or route.server.probe is not None:
             self._update_soon()
             return
         now = self._clock.seconds()
-        if answer_due > now:  # a long poll; without a connection, there will be one by then
+        if answer_due > now:  # a long poll; if there is no connection yet, there will be by then
             answer_due = min(answer_due, self._connections.ping_due(route.server.endpoint), now + PING_AFTER_SECONDS)
         if due is None or answer_due + SUSPECT_SECONDS < due:
             self._timer.start(max(0.0, answer_due - now) + SUSPECT_SECONDS, self._update)
@@ -240,7 +241,7 @@ class LeaderMonitor:
                     self._probe(server, LEADER_POLL_SECONDS)
 
     def on_idle(self) -> None:
-        """No request waits any more. Probes in flight continue, so that the next request can use their results.
+        """Record that no request is waiting. Probes in flight continue, so that the next request can use their results.
 
         A busy client keeps its timer, because one wake-up costs less than a new timer for each request.
         """
@@ -249,7 +250,7 @@ class LeaderMonitor:
             self._timer.stop()
 
     def on_executed(self, route: LeaderRoute, sent_at: float) -> None:
-        """The leader has answered a request on this route."""
+        """Record that the leader has answered a request on this route."""
         server = route.server
         self.heard_at = self._clock.seconds()
         server.is_down, server.round_trip = False, min(server.round_trip, self.heard_at - sent_at)
@@ -261,7 +262,7 @@ class LeaderMonitor:
             self._set_route(route, is_confirmed=True)
 
     def on_failed(self, route: LeaderRoute, answer: Any, answer_due: float) -> None:
-        """A request has failed on this route. Of several that fail together, only the first counts."""
+        """Record that a request failed on this route. Of several that fail together, only the first counts."""
         if route is not self.route:
             return
         server, named = route.server, getattr(answer, "leader", NOBODY)
@@ -271,7 +272,7 @@ class LeaderMonitor:
                 other.is_candidate = other.misfit is None and not other.is_down
             elif is_reached and other.ask_at == -inf:  # this server can name the leader
                 other.is_candidate = False
-        # The leader that it has named is asked first. The server itself follows if that needs no new connection.
+        # Ask the leader that the server named first, and then the server itself if that needs no new connection.
         self.servers.remove(server)
         self.servers.insert(len(self.servers) if server.is_down else 0, server)
         self.servers.sort(key=lambda each: named == NOBODY or each.node != named or each.is_down)
@@ -292,7 +293,7 @@ class LeaderMonitor:
             self._timer.start(0, self._update)
 
     def _update(self) -> None:
-        """Do what is due, and set the timer for the next step."""
+        """Send the probes that are due, and set the timer for the next step."""
         if self._answer_due() == inf:
             return
         now = self._clock.seconds() + ROUNDING_SECONDS
@@ -319,7 +320,7 @@ class LeaderMonitor:
         def due(server: KnownServer) -> float:
             return max(server.ask_at, ask_down_at if server.is_down else -inf)
 
-        # A follower that reaches the leader will also know its successor.
+        # A follower that can reach the leader will also know its successor.
         unasked = [each for each in ([self._relay.server] if self._relay else self.servers) if each.probe is None]
         if not unasked:
             return inf
@@ -333,7 +334,7 @@ class LeaderMonitor:
         return next_at
 
     def _stalled_at(self) -> float:
-        """Return when the handshakes of the probes stop explaining silence. Until then, more would only add load."""
+        """Return the time until which handshakes explain the probes' silence. More probes would only add load."""
         steps = [self._connections.handshake_due(each.endpoint) for each in self.servers if each.probe is not None]
         return max(steps, default=-inf) + SUSPECT_SECONDS
 
@@ -411,7 +412,7 @@ class LeaderMonitor:
         self._check_at = self.heard_at + CHECK_SECONDS
 
     def _on_hint(self, server: KnownServer, answer: ReachableLeader, asked_at: float) -> None:
-        """Check the leader that a follower reaches."""
+        """Check the leader that a follower reports it can reach."""
         relay = LeaderRoute(server, answer.leader)
         if self.route in (relay, LeaderRoute(server)):  # a controller forwards requests, and others reject them
             self._on_alive()

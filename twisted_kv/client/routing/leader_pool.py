@@ -1,6 +1,6 @@
 """Sends requests of a server to the leaders of other groups, and remembers each leader.
 
-Only for queries and for commands that can be repeated: it does not report whether an unanswered request was executed.
+Use it only for queries and idempotent commands, because it does not report whether an unanswered request was executed.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ CLIENTS_MAX: Final = 256
 
 
 class LeaderPool:
-    """Cache of leader clients; the least recently used one is evicted when it is full.
+    """A cache of leader clients. When it is full, the least recently used idle client is evicted.
 
     Args:
         cluster, extra_seconds: as for ``LeaderClient``.
-        on_other_cluster: called with the id of another cluster if all servers of a request belong to that one.
+        on_other_cluster: called with the ID of another cluster if all of a request's servers belong to it.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class LeaderPool:
         self._clients: dict[tuple[str, ...], LeaderClient] = {}
 
     def __call__(self, endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
-        """Send a request to the leader of these servers. Can be cancelled.
+        """Send a request to the leader of these servers. The request can be canceled.
 
         Fires with the answer, a value of transport/protocol; fails with a KVError. A transfer that makes progress can
         outlast the timeout.
@@ -54,7 +54,7 @@ class LeaderPool:
         return ensureDeferred(self._call(tuple(endpoints), verb, body, timeout))
 
     def unreached(self, endpoints: Sequence[str]) -> tuple[str, ...]:
-        """Return the servers that do not answer, while another one of these passes the requests on to the leader."""
+        """Return the unresponsive servers among these, if another one is relaying requests to the leader."""
         client = self._clients.get(tuple(endpoints))
         return () if client is None else client.unreached
 
