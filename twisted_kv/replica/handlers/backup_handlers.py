@@ -1,7 +1,7 @@
-"""Handles the requests of ``twisted-kv backup``, for all rows of a group as of one index, and of ``restore``.
+"""Handles the requests of ``twisted-kv backup``, which reads a group's rows as of one index, and of ``restore``.
 
-The snapshot contains every write that was acknowledged before the request: a linearizable read returns the index, and a
-checkpoint is written if the newest one is older.
+The snapshot contains every write that was acknowledged before the request. A linearizable read determines the index,
+and a checkpoint is written if the newest one is older.
 """
 
 from __future__ import annotations
@@ -39,18 +39,19 @@ from twisted_kv.transport.protocol import (
 )
 
 BACKUP_SECONDS_MAX: Final = 600.0
-"""Limits how long a backup prevents that the write-ahead log is truncated."""
+"""Limits how long a backup can prevent the write-ahead log from being truncated."""
 FULL_SECONDS: Final = 2.0
 _NO_KEYS: Final = Read(())
-"""A read without keys, for its index alone."""
+"""A read of no keys, used only to obtain a read index."""
 
 
 class BackupHandlers(Handlers):
-    """Request handlers for backups of one member of a group.
+    """The backup request handlers of one group member.
 
     Args:
-        checkpoints: returns None until the group has formed.
-        snapshots: not those for peers, so that a backup never closes a snapshot that a peer reads.
+        checkpoints: returns the member's checkpoints, or None until the group has formed.
+        snapshots: the snapshots for backups. They are separate from those for peers, so that a backup never closes a
+            snapshot that a peer is reading.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class BackupHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         answers: dict[str, AnswerFunction] = {
             ADM_CUT: self._checked(CUT_REQUEST, lambda _: ensureDeferred(self._cut())),
             ADM_ROWS: self.rows,
@@ -82,7 +83,7 @@ class BackupHandlers(Handlers):
         self._snapshots.stop()
 
     def free_disk_space(self) -> None:
-        """Close all snapshots; a backup has to begin again."""
+        """Close all snapshots. A running backup must then start again."""
         self._snapshots.close_all()
 
     async def _cut(self) -> Any:
@@ -107,7 +108,7 @@ class BackupHandlers(Handlers):
     async def _rows(self, request: RowsRequest) -> Any:
         try:
             page = await self._snapshots.page(request, request.after)
-        except StartRefused as error:  # the file is damaged: another member may have an intact one
+        except StartRefused as error:  # the file is damaged, but another member may have an intact one
             return ErrorAnswer(self._node, "Unavailable", str(error))
         records = {row.name: row.value for row in page.chunk if row.space == KEY_SPACE}
         created = {key: numbers_of(records[key])[1] for key in keys_that_offer_jobs(records)}
@@ -116,7 +117,7 @@ class BackupHandlers(Handlers):
 
 
 def _without_revision(row: Row) -> Row:
-    """Return a row as a backup gets it: a key with its value alone."""
+    """Return a row in its backup form, in which a key has only its value and no metadata."""
     if row.space != KEY_SPACE or row.value is None:
         return row
     return Row(row.shard, row.num, row.space, row.name, value_in(row.value))

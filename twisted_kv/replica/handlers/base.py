@@ -1,4 +1,4 @@
-"""Base of all request handlers: runs writes through the log and reads through a quorum, then encodes the answers.
+"""The base class of request handlers, which sends writes through the log and reads through a quorum.
 
 A request that cannot be executed gets an answer that says why (ErrorAnswer, NotLeading, Busy …), never an exception.
 """
@@ -47,15 +47,15 @@ NOT_READY_SECONDS: Final = 0.1
 assert 4 * OUTCOMES_CHARACTERS_MAX <= VALUE_BYTES_CEILING < WIRE_BODY_BYTES_MAX
 
 AnswerFunction = Callable[[bytes], "Deferred[Any]"]
-"""A handler that returns its answer as a value. It may raise Malformed, and nothing else."""
+"""A handler that returns an unencoded answer. The only exception that it may raise is Malformed."""
 RequestFunction = Callable[[Any], "Deferred[Any]"]
-"""The same for a decoded request."""
+"""Like AnswerFunction, but takes a decoded request."""
 Observer = Callable[[Any, bytes, float], None]
-"""Receives the answer or Failure of a request, its body, and its time of arrival."""
+"""Called with a request's answer or Failure, its body, and its arrival time."""
 
 
 class IRequestReplica(Protocol):
-    """A running replica (replica/log/ready_loop), as request handlers use it."""
+    """The interface that request handlers need from a running replica (replica/log/ready_loop)."""
 
     @property
     def identity(self) -> str: ...
@@ -107,15 +107,15 @@ class IRequestReplica(Protocol):
 
 @dataclass(frozen=True)
 class HandlerContext:
-    """What all request handlers of one member share.
+    """The state that all of a member's request handlers share.
 
     Attributes:
-        node, gid: the numbers of the member and of its group; the controllers have the gid 0.
-        replica: returns the running replica; None while the member may not answer.
-        long_polls: the long polls, which are checked after each change of state.
-        stats: receives the number of answers.
-        cluster: returns the id of this server's cluster; "" if it does not know it yet.
-        observer: returns the function that measures the requests of a verb, if any.
+        node, gid: the member's number and its group's ID. The controllers' gid is 0.
+        replica: returns the running replica, or None while the member may not answer requests.
+        long_polls: the long polls, which are checked after each state change.
+        stats: counts the answers.
+        cluster: returns the ID of this server's cluster, or "" if it is not known yet.
+        observer: returns the function that measures a verb's requests, if any.
     """
 
     node: int
@@ -127,14 +127,14 @@ class HandlerContext:
     observer: Callable[[str], Observer | None] | None = None
 
     def is_leader(self) -> bool:
-        """Return whether the member answers as the leader."""
+        """Return whether the member is serving as the leader."""
         replica = self.replica()
         return replica is not None and replica.is_leader
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Handlers:
-    """Request handlers of one member."""
+    """The base class for a member's request handlers."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._node = context.node
@@ -148,9 +148,9 @@ class Handlers:
         self._request_observer = context.observer
 
     def _checked(self, codec: Codec[Any], answering: RequestFunction, needs_leader: bool = False) -> AnswerFunction:
-        """Return a function that decodes a request, and passes it on if it has come to the right server.
+        """Return a function that decodes a request, and calls ``answering`` if the request is for this server.
 
-        The request must name a cluster, and it may name a group. Work that pauses must check the leadership again.
+        The request must name a cluster, and it may name a group. A handler that pauses must check for leadership again.
         """
 
         def answer(body: bytes) -> Deferred[Any]:
@@ -163,7 +163,7 @@ class Handlers:
         return answer
 
     def _handler(self, verb: str, answering: AnswerFunction) -> Handler:
-        """Return a handler that encodes, counts and measures the answers of another one."""
+        """Wrap ``answering`` in a handler that encodes, counts and measures its answers."""
         answered = self._stats.count_answer
         seconds: Callable[[], float] = self._clock.seconds
         observe = None if self._request_observer is None else self._request_observer(verb)
@@ -198,12 +198,12 @@ class Handlers:
         return handler
 
     def _wrong_cluster(self, asked: str) -> Deferred[Any] | None:
-        """Return the answer to a request for another cluster; None if it is for this one."""
+        """Return the answer to a request for another cluster, or None if the request is for this cluster."""
         own = asked and self._cluster()
         return self._answer(WrongCluster(self._node, own, asked)) if is_other_cluster(own, asked) else None
 
     def _wrong_server(self, asked: int) -> Deferred[Any] | None:
-        """Return the answer to a request for another group; None if it is for this one."""
+        """Return the answer to a request for another group, or None if the request is for this group."""
         return None if asked == self._gid else self._answer(WrongServer(self._node, self._gid, asked))
 
     def _submit(
@@ -214,9 +214,9 @@ class Handlers:
         caller: Caller | None = None,
         keys: int = 0,
     ) -> Deferred[Any]:
-        """Append a command to the log; ``make_answer`` makes the answer from the state machine's reply.
+        """Append a command to the log. ``make_answer`` converts the state machine's reply to the answer.
 
-        ``caller`` is needed only in a callback, where CALLER is not that of the request any more.
+        ``caller`` is needed only in a callback, where CALLER no longer holds the request's caller.
         """
         replica = self._replica()
         if replica is None:
@@ -230,11 +230,11 @@ class Handlers:
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
 
     def _submit_command(self, command: GroupCommand) -> Deferred[Any]:
-        """Append a request to the log of a group, and answer with the reply of the state machine."""
+        """Append a command to a group's log, and answer with the state machine's reply."""
         return self._submit(GROUP_COMMANDS.encode(command), unchanged)
 
     def _read(self, query: Any, make_answer: Callable[[Any], Any]) -> Deferred[Any]:
-        """Execute a linearizable read; ``make_answer`` makes the answer from the state machine's reply."""
+        """Execute a linearizable read. ``make_answer`` converts the state machine's reply to the answer."""
         replica = self._replica()
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
@@ -245,7 +245,7 @@ class Handlers:
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
 
     def _run(self, work: Work[Any], conflicts: Conflicts = always) -> Deferred[Any]:
-        """Answer with the result of some work on the local state."""
+        """Run work on the local state, and answer with its result."""
         replica = self._replica()
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
@@ -260,7 +260,10 @@ class Handlers:
         return self._on_overloaded(failure)
 
     def _refuse_if_overloaded(self, size: int) -> Deferred[Any] | None:
-        """Check long work before it begins, since its pieces are not refused any more."""
+        """Return a Busy answer if the replica is overloaded.
+
+        Long work checks this first: its pieces are not throttled.
+        """
         try:
             if (replica := self._replica()) is not None:
                 replica.throttle_write(size)
@@ -269,7 +272,7 @@ class Handlers:
         return None
 
     def _on_overloaded(self, failure: Failure) -> Any:
-        """Return the answer to a request that has waited in vain for its turn."""
+        """Convert an Overloaded failure to a Busy answer. Other failures pass through."""
         if isinstance(failure.value, Overloaded):
             return Busy(self._node, failure.value.retry_after, self._is_leader())
         return failure
@@ -278,10 +281,10 @@ class Handlers:
         return self._answer(ErrorAnswer(self._node, error, text))
 
     def _refer_to_leader(self) -> Deferred[Any] | None:
-        """Return the answer of a member that does not lead; None if it does.
+        """Return a redirect (NotLeading or Busy) if this member is not the leader, or None if it is.
 
-        Such a member may not know the present level, configuration and shards, above all if its disk is empty. Clients
-        stay with a server that refuses a request, and ask another one if it does not lead.
+        A follower may not know the current level, configuration and shards, especially if its disk is empty. It must
+        redirect instead of rejecting the request, because clients try another server only after a redirect.
         """
         replica = self._replica()
         if replica is None:
@@ -293,14 +296,14 @@ class Handlers:
         return self._refer_to_leader() or self._reject(Reason.OLD_SERVERS.value, "Unavailable")
 
     def _outcomes(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
-        """Return an answer with as many outcomes as fit, at least one; the client asks again for the others."""
+        """Return an answer with as many outcomes as fit, and at least one. The client asks again for the rest."""
         if len(outcomes) > 1 and _characters(outcomes) > OUTCOMES_CHARACTERS_MAX:
             sizes = [*accumulate([_characters((outcome,)) for outcome in outcomes])]
             outcomes = outcomes[: bisect_right(sizes, max(sizes[0], OUTCOMES_CHARACTERS_MAX))]
         return Outcomes(self._node, outcomes, 0, *self._group_facts())
 
     def _group_facts(self) -> tuple[int, int]:
-        """Return the fields ``servers_num`` and ``feature_level`` of ``Outcomes``."""
+        """Return the ``servers_num`` and ``feature_level`` fields for ``Outcomes``."""
         return 0, 0
 
     @staticmethod
@@ -309,7 +312,7 @@ class Handlers:
 
 
 def _characters(outcomes: tuple[Outcome, ...]) -> int:
-    """Return the total length of the values in some outcomes."""
+    """Return the total length of the values in these outcomes."""
     size = 0
     for outcome in outcomes:
         if type(outcome) is Done and (value := outcome.value) is not None:
@@ -321,5 +324,5 @@ def _characters(outcomes: tuple[Outcome, ...]) -> int:
 
 
 def unchanged(answer: Any) -> Any:
-    """Return the reply of the state machine as the answer."""
+    """Return the state machine's reply as the answer."""
     return answer

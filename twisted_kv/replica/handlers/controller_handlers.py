@@ -1,7 +1,7 @@
-"""Handles the requests to a controller: queries and changes of the configuration, of users and of the audit log.
+"""Handles a controller's requests, which read and change the configuration and the users, and read the audit log.
 
-A client may know only one controller, which need not be the leader. Then the request is forwarded to the leader, once,
-with the same body, so that it is executed only once.
+A client may know only one controller, which need not be the leader. That controller forwards the request to the leader,
+at most once and with the same body, so that it is executed only once.
 """
 
 from __future__ import annotations
@@ -88,14 +88,17 @@ from twisted_kv.transport.protocol import (
 LEADER_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 0.2
 LOW_LEVEL_POLL_SECONDS: Final = 0.2
-"""A new group soon raises its feature level. Until its next request says so, moves to it cannot be cancelled."""
+"""A short poll for a new group, which soon raises its feature level.
+
+Moves to the group cannot be canceled until its next request reports the new level.
+"""
 MAJORITY_RUNS: Final = (
     "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
     f"may lack. {NOT_LOST_ADVICE}"
 )
 NOT_LOST: Final = "the group is not lost: its servers still ask for configurations. Remove it with twisted-kv leave"
 FORWARDED: Final = "peer_"
-"""Prefix of verbs for forwarded requests, which are not forwarded again."""
+"""The verb prefix for forwarded requests, which are not forwarded again."""
 _LEVELS: Final[Mapping[type, int]] = {
     RecordRestore: RESTORES_LEVEL,
     Exchange: HOSTS_LEVEL,
@@ -106,11 +109,11 @@ _LEVELS: Final[Mapping[type, int]] = {
 
 
 class ControllerHandlers(Handlers):
-    """Request handlers of one controller.
+    """The request handlers of one controller.
 
     Args:
-        peers: node → endpoint of every controller.
-        wall: returns the seconds since 1970, for the audit log and for grace periods.
+        peers: the endpoint of every controller, by node.
+        wall: returns the Unix time, for the audit log and for grace periods.
     """
 
     def __init__(
@@ -124,7 +127,7 @@ class ControllerHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler, for clients and, with the prefix FORWARDED, for other controllers."""
+        """The request handlers, by verb. The verbs with the prefix FORWARDED are for other controllers."""
         requests: dict[str, tuple[Codec[Any], RequestFunction]] = {
             CTL_ENROLL: (OPEN_ADMIN_SESSIONS, self.enroll),
             CTL_CHANGE: (ADMIN_COMMANDS, self.change),
@@ -158,13 +161,13 @@ class ControllerHandlers(Handlers):
         return answer
 
     def _forward(self, answer: bytes, verb: str, body: bytes) -> bytes | Deferred[bytes]:
-        """Replace the answer NotLeading by that of the leader."""
+        """If the local answer is NotLeading, forward the request and return the leader's answer instead."""
         refusal = ANSWERS.decode(answer)
-        # While another epoch begins, the last leader may belong to the controllers no more.
+        # During an epoch change, the last known leader may no longer be a controller.
         if not isinstance(refusal, NotLeading) or refusal.leader == self._node or refusal.leader not in self._peers:
             return answer
         asked = self._network.call(self._peers[refusal.leader], FORWARDED + verb, body, LEADER_SECONDS)
-        # A frozen leader would never answer. The client cannot notice that, since this controller is responsive.
+        # A frozen leader would never answer. The client cannot notice that, because this controller is responsive.
         replaced = self._long_polls.wait_until(partial(self._is_replaced, refusal.leader), 2 * LEADER_SECONDS)
         replaced.addCallbacks(lambda _: asked.cancel() if self._is_replaced(refusal.leader) else None, lambda _: None)
         asked.addBoth(_cancel_other, replaced)
@@ -175,7 +178,7 @@ class ControllerHandlers(Handlers):
         return replica is not None and replica.soft_state.leader not in (leader, NOBODY)
 
     def _on_forwarded(self, forwarded: bytes, answer: bytes) -> bytes:
-        """Return the leader's answer, unless a controller of another cluster has its address now."""
+        """Return the leader's answer, unless a controller of another cluster now has its address."""
         with suppress(Malformed):
             if is_other_cluster(self._own_cluster(), cluster_of(ANSWERS.decode(forwarded))):
                 return answer
@@ -192,7 +195,7 @@ class ControllerHandlers(Handlers):
         return self._submit(CONTROLLER_COMMANDS.encode(command), lambda outcome: self._outcomes((outcome,)))
 
     def change(self, command: AdminCommand) -> Deferred[Any]:
-        """Handle CTL_CHANGE; the leader adds the time of the request."""
+        """Handle CTL_CHANGE. The leader adds the request's time to the command."""
         return ensureDeferred(self._change(msgspec.structs.replace(command, at=self._wall())))
 
     async def _change(self, command: AdminCommand) -> Any:
@@ -206,7 +209,7 @@ class ControllerHandlers(Handlers):
         return refused or await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
 
     async def _find_harm(self, replica: IRequestReplica, command: AdminCommand) -> ErrorAnswer | Busy | None:
-        """Return the refusal of a change that would harm a group."""
+        """Return an error if a change would harm a group, Busy if that is not known yet, or None if it is safe."""
         not_yet, reports = Busy(self._node, WAIT_SECONDS, leads=True), self._reports
         reports.lead(replica.soft_state.term)
         if command.claimant:
@@ -232,7 +235,7 @@ class ControllerHandlers(Handlers):
         return ErrorAnswer(self._node, "BadRequest", lost_configurations_text(gid, applied))
 
     def _refuse_overflow(self, newest: Configuration, change: ConfigurationChange) -> ErrorAnswer | None:
-        """Return the refusal of a change after which the shards of a group would not fit into its memory."""
+        """Return an error if a group's shards would not fit in its memory after a change."""
         after = apply_change(newest, change)
         found = (
             "" if isinstance(after, ErrorOutcome) else find_overflow(newest.shards, after.shards, self._reports.rooms())
@@ -248,22 +251,22 @@ class ControllerHandlers(Handlers):
         return self.read(request) if request.is_query else self._submit(CONTROLLER_COMMANDS.encode(request), unchanged)
 
     def query(self, query: QueryConfiguration) -> Deferred[Any]:
-        """Handle CTL_QUERY: linearizable, so that it reflects every change completed before."""
+        """Handle CTL_QUERY. The read is linearizable, so it reflects every completed change."""
         if query.users is not None:
             return self._reject("users are no part of a configuration")
         return self._read(query, self._with_controllers)
 
     def read(self, query: QueryUsers | QueryAudit | EndEpoch) -> Deferred[Any]:
-        """Handle CTL_USERS, whose answer contains no secrets, and CTL_AUDIT."""
+        """Handle CTL_USERS, whose answer contains no passwords, and CTL_AUDIT."""
         return self._read(query, unchanged)
 
     def _when_changed(self, ask: Handler, body: bytes) -> Deferred[bytes]:
-        """Handle CTL_NEXT: as CTL_QUERY, but the answer waits for that configuration, newer users or other controllers.
+        """Handle CTL_NEXT, a long-poll CTL_QUERY that waits for that configuration, newer users or new controllers.
 
-        It also comes if the controllers lack the voters or the feature level of the group.
+        It is also answered if the controllers need the group to report its voters or feature level.
 
-        It waits at most CONFIGURATION_POLL_SECONDS, and not at all on a controller that knows no leader: another one
-        may have the answer.
+        It waits at most CONFIGURATION_POLL_SECONDS. A controller that knows no leader answers immediately, because
+        another one may have the answer.
         """
         try:
             query = CONFIGURATION_QUERIES.decode(body)
@@ -286,7 +289,7 @@ class ControllerHandlers(Handlers):
         return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
 
     def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:
-        """Answer with a configuration and the table of users; only servers may ask for both."""
+        """Answer with a configuration and the user table. Only servers may ask for both."""
         return self._read(query, lambda answer: self._answer_group(query, answer))
 
     def _answer_group(self, query: QueryConfiguration, answer: ConfigurationAnswer | ErrorOutcome) -> Any:
@@ -300,7 +303,7 @@ class ControllerHandlers(Handlers):
         return self._with_controllers(answer)
 
     def _with_controllers(self, answer: ConfigurationAnswer | ErrorOutcome) -> Any:
-        """Return an answer with the present controllers, if these have ever changed."""
+        """Add the current controllers' endpoints to an answer, if the controllers have ever changed."""
         replica = self._replica()
         if not isinstance(answer, ConfigurationAnswer):
             return answer

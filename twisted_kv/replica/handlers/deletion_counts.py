@@ -1,4 +1,4 @@
-"""Derives from an operation and its result how many keys it deleted, and under which prefix, for deletion_log."""
+"""Determines how many keys an operation deleted, and under which prefix, for deletion_log."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from twisted_kv.state_machine.slices import KEY_WORK, Work
 from twisted_kv.state_machine.transactions import Step, Transaction
 
 MASS_KEYS: Final = 100
-"""Deletions of named keys are logged from this number on."""
+"""The minimum number of named keys that counts as a mass deletion."""
 
 
 class DeletedKeys(NamedTuple):
-    """A number of deleted keys, which lie between ``first`` and ``last``. For a range, both are its prefix.
+    """A count of deleted keys between ``first`` and ``last``. For a range deletion, both are the range's prefix.
 
     ``lease`` is the lease whose revocation deleted them, or 0. The names of such keys are unknown.
     """
@@ -35,7 +35,7 @@ class DeletedKeys(NamedTuple):
 
     @property
     def prefix(self) -> str:
-        """A prefix of all the keys. The last level of a named key is omitted, since it may be a secret."""
+        """A prefix of all the keys. The last level of a named key is omitted, because it may be a secret."""
         return self.first if self.is_range else whole_levels(common_prefix(self.first, self.last + "\0"))
 
 
@@ -65,18 +65,18 @@ def may_delete_many(transaction: Transaction, extent: Extent) -> bool:
 
 
 def deleted_by_bulk(bulk: BulkWrite, count: int) -> list[DeletedKeys]:
-    """Return what a bulk write deleted, given its result."""
+    """Describe the keys that a bulk write deleted, given its result."""
     return deleted_by_name([key for key, value in bulk.values.items() if value is None], count)
 
 
 def deleted_by_name(keys: Collection[str], count: int) -> list[DeletedKeys]:
-    """Describe the deletion of ``count`` of these keys. Pages of Redis collections are deleted routinely."""
+    """Describe the deletion of ``count`` of these keys, ignoring the routinely deleted pages of Redis collections."""
     keys = [key for key in keys if REDIS_PAGE_MARK not in key]
     return [DeletedKeys(min(count, len(keys)), min(keys), max(keys))] if keys and count else []
 
 
 def deleted_by_transaction(transaction: Transaction, result: bytes) -> Work[list[DeletedKeys]]:
-    """Return what a transaction deleted by name and in its ranges, given its encoded result."""
+    """Describe the named keys and ranges that a transaction deleted, given its encoded result."""
     named: list[str] = []
     ranges: list[tuple[str, str]] = []
     count = 0

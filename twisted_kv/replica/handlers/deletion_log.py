@@ -3,8 +3,8 @@
 The leader counts the results of its clients' writes. The state machine cannot do this, because it would log deletions
 again after a restart, with the wrong time. A leader that crashes loses the lines that it has not written yet.
 
-One call becomes many operations, so they are summed by user and prefix until they pause. When the rate limit is
-reached, the largest sums are logged first, so that routine deletions cannot hide a large one.
+One call becomes many operations, so their counts are summed by user and prefix until the deletions pause. When the rate
+limit is reached, the largest sums are logged first, so that routine deletions cannot hide a large one.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from twisted_kv.state_machine.transactions import Transaction
 PAUSE_SECONDS: Final = 1.0
 """A pause this long ends a sum. Named keys must reach MASS_KEYS within about the same time."""
 SUM_SECONDS_MAX: Final = 60.0
-"""The longest time for which a sum grows before it is logged, and for which it then waits for the rate limit."""
+"""The longest that a sum grows before it is logged, and the longest that it then waits for the rate limit."""
 DECISION_SECONDS_MAX: Final = 300.0
 SUMS_MAX: Final = 200
 REMEMBERED_MAX: Final = 2000
@@ -52,7 +52,7 @@ LINE_SECONDS: Final = 10.0
 _log: Final = Logger("twisted_kv.replica.deletion_log.DeletionLog")
 
 _SumName = tuple[str, bool, str | int]
-"""The caller; whether it deletes ranges; and their prefix, the first level of named keys, or a lease."""
+"""Identifies a sum by its caller, whether it is for ranges, and its prefix, first key level or lease."""
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ class _Sum:
 
 
 class _LineLimit:
-    """Allows BURST_LINES at once, and then one every LINE_SECONDS."""
+    """Allows a burst of BURST_LINES, and then one every LINE_SECONDS."""
 
     def __init__(self, now: float) -> None:
         self._full_at = now
@@ -81,7 +81,7 @@ class _LineLimit:
 
 
 class DeletionLog:
-    """The mass deletions and restores that one member of a group has served."""
+    """Logs the mass deletions and restores that one group member has served."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._long_polls = context.long_polls
@@ -104,7 +104,7 @@ class DeletionLog:
         shards: int,
         cross_shard: CrossShardTransactions,
     ) -> None:
-        """Count the deletions in a batch. ``decoded``: the index of an operation that may delete many → its value."""
+        """Count the deletions in a batch. ``decoded`` has the operations that may delete many keys, by their index."""
         caller = command.caller
 
         async def count_transaction(id_: TransactionId, transaction: Transaction, outcome: Outcome) -> None:
@@ -136,7 +136,7 @@ class DeletionLog:
         return True
 
     def add(self, caller: str, keys: DeletedKeys, requested_at: float) -> None:
-        """Add deleted keys to the sum of their user and prefix.
+        """Add deleted keys to the sum for their user and prefix.
 
         Each lease has a separate sum, so that routine lock releases do not add up to a mass deletion.
         """
@@ -158,7 +158,7 @@ class DeletionLog:
         return sorted(self._sums, key=lambda name: -self._sums[name].keys.number)
 
     def _flush(self) -> None:
-        """Log the sums that are complete, or all of them if the member stops."""
+        """Log the sums that are complete, or all of them if the member is stopping."""
         now, is_stopping = self._clock.seconds(), self._long_polls.is_closed
         for name in self._largest_first():
             each = self._sums[name]

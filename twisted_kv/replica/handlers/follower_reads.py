@@ -1,8 +1,7 @@
 """Lets followers answer reads linearizably (ReadIndex for followers, Ongaro's thesis §6.4).
 
-The follower asks the leader for an index, which a quorum confirms as for the leader's own reads, and answers when it
-has applied the entries up to there. Its state then also shows which shards the group serves, and the permissions of
-users.
+The follower asks the leader for a read index, which a quorum confirms as for the leader's own reads, and answers once
+it has applied the entries up to that index. Its state then also has the group's current shards and user permissions.
 
 Followers answer the later, longer pages of a scan. For a short page, the index would cost the leader more than the
 page.
@@ -26,7 +25,7 @@ from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, I
 
 INDEX_SECONDS: Final = 0.5
 APPLY_SECONDS: Final = 0.3
-"""A follower that lags behind for longer does not answer: the client asks the leader."""
+"""A follower that lags for longer than this does not answer, and the client asks the leader instead."""
 _NO_KEYS: Final = Read(())
 
 
@@ -34,20 +33,21 @@ class FollowerReads(Handlers):
     """Answers reads at a follower, and confirms their indexes at the leader.
 
     Args:
-        peers: node → endpoint of every member.
+        peers: the endpoint of every member, by node.
     """
 
     def __init__(self, context: HandlerContext, peers: Mapping[NodeID, str], network: INetwork) -> None:
         super().__init__(context)
         self._peers = peers
         self._network = network
-        # Reads that wait until the present request to the leader has ended: its index may be too old for them.
+        # Reads that are waiting for the next index request, because the one in flight may return an index too old for
+        # them.
         self._waiting: list[Deferred[int | None]] = []
         self._is_asking = False
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {PEER_INDEX: self._handler(PEER_INDEX, self.index)}
 
     def index(self, body: bytes) -> Deferred[Any]:
@@ -58,14 +58,14 @@ class FollowerReads(Handlers):
         return self._read(_NO_KEYS, lambda _: Done(0 if replica is None else replica.applied))
 
     def can_read(self) -> bool:
-        """Return whether this member follows a leader and is not behind by a snapshot."""
+        """Return whether this member follows a leader and is not installing a snapshot."""
         replica = self._replica()
         if replica is None or replica.is_replacing_state:
             return False
         return replica.soft_state.role is Role.FOLLOWER and replica.soft_state.leader in self._peers
 
     async def read(self, query: Any) -> Any:
-        """Return the answer of the state machine to a query, or NotLeading if the leader must be asked."""
+        """Return the state machine's answer to a query, or NotLeading if the leader must be asked."""
         index, replica = await self._confirmed_index(), self._replica()
         if index is not None and replica is not None:
             try:
@@ -75,7 +75,7 @@ class FollowerReads(Handlers):
         return NotLeading(self._node, 0 if replica is None else replica.soft_state.leader)
 
     def _confirmed_index(self) -> Deferred[int | None]:
-        """Fire with an index that the leader has confirmed since this call; None: it has not.
+        """Fire with an index that the leader confirmed after this call, or with None if it did not confirm one.
 
         All reads that arrive during a request share the next one.
         """
@@ -91,10 +91,10 @@ class FollowerReads(Handlers):
             served, self._waiting = self._waiting, []
             index = await self._ask_leader()
             if index is None:
-                # The leader has not answered these in time, and would not answer the others sooner.
+                # The leader did not answer for these reads in time, so the later ones need not wait either.
                 served, self._waiting = served + self._waiting, []
             for waiting in served:
-                # Later, so that the next request is on its way while these pages are read.
+                # Defer this, so that the next request is in flight while these pages are read.
                 self._clock.callLater(0, waiting.callback, index)
         self._is_asking = False
 
@@ -106,6 +106,6 @@ class FollowerReads(Handlers):
         body = INDEX_REQUESTS.encode(IndexRequest(self._gid, replica.identity))
         try:
             answer = ANSWERS.decode(await self._network.call(endpoint, PEER_INDEX, body, INDEX_SECONDS))
-        except (NotSent, LostAnswer, KVError, Malformed):  # a leader of an earlier version does not know the call
+        except (NotSent, LostAnswer, KVError, Malformed):  # an older leader does not support the call
             return None
         return answer.value if isinstance(answer, Done) else None

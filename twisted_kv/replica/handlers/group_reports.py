@@ -1,6 +1,6 @@
-"""What the leading controller knows of the groups by their requests: each asks for the next configuration all the time.
+"""Tracks the groups at the leading controller, using their continual polls for the next configuration.
 
-So it refuses changes that would harm a group, no matter which program requests them.
+This lets the controller reject changes that would harm a group, whichever program requests them.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from twisted_kv.memory.group_room import GroupRoom
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 NO_CONFIGURATION: Final = 1 << 53
-"""A configuration number that is never reached: a group that moves shards asks for users only."""
+"""A configuration number that is never reached. A group that is moving shards uses it to poll only for users."""
 REPORT_SECONDS: Final = CONFIGURATION_POLL_SECONDS + 1.0
-"""A group that reaches the controllers asks at least so often."""
+"""A group that can reach the controllers polls at least this often."""
 LOST_SECONDS: Final = 2 * REPORT_SECONDS
-"""A group that is silent for so long has lost its majority. One request may have been lost with a controller."""
+"""A group that is silent for this long has lost its majority. This allows for one poll lost with a controller."""
 
 
 class GroupReports:
-    """The requests of groups since this controller leads.
+    """The polls that groups have made since this controller became the leader.
 
     Attributes:
-        applied: gid → number of the configuration that the group has applied.
+        applied: the number of the configuration that each group has applied, by gid.
     """
 
     def __init__(self, seconds: Callable[[], float]) -> None:
@@ -32,22 +32,22 @@ class GroupReports:
         self._term = 0
         self._begun = 0.0
         self.applied: dict[int, int] = {}
-        # Gid → when the group has reported its memory, and that.
+        # The time and contents of each group's last memory report, by gid.
         self._rooms: dict[int, tuple[float, GroupRoom]] = {}
-        # Identity of a group → when it has asked last.
+        # The time of each group's last poll, by identity.
         self._asked: dict[str, float] = {}
-        # Identity of a group → since when somebody wants to know whether it runs.
+        # When ``is_running`` was first asked about each group, by identity.
         self._awaited: dict[str, float] = {}
 
     def lead(self, term: int) -> None:
-        """This controller leads in this term. In a new one, it begins anew."""
+        """Record that this controller leads in ``term``. A new term starts the collection of reports again."""
         if term != self._term:
             self._term, self._begun = term, self._seconds()
             self.applied.clear()
             self._awaited.clear()
 
     def add(self, query: QueryConfiguration, answer: ConfigurationAnswer) -> None:
-        """Record the request of a group's leader, unless another group has the claim of its gid."""
+        """Record a poll from a group's leader, unless another group has claimed its gid."""
         # Controllers that have lost configurations may have lost the claim, too.
         is_accepted = query.identity == answer.claimed_by if answer.claimed_by else query.cluster == answer.cluster
         if query.identity and is_accepted:
@@ -58,18 +58,18 @@ class GroupReports:
             self._rooms[query.gid] = self._seconds(), GroupRoom(query.capacity_bytes, needs)
 
     def rooms(self) -> dict[int, GroupRoom]:
-        """Return gid → memory, of the groups that have reported it lately."""
+        """Return the memory of the groups that have reported it recently, by gid."""
         return {gid: room for gid, (at, room) in self._rooms.items() if self._seconds() - at < LOST_SECONDS}
 
     def are_complete(self, gids: Collection[int]) -> bool:
-        """Return whether all of these groups have asked, except those that are down."""
+        """Return whether all these groups have polled, or have had enough time to poll unless they are down."""
         return self.applied.keys() >= {*gids} or self._seconds() >= self._begun + REPORT_SECONDS
 
     def is_running(self, identity: str) -> bool | None:
-        """Return whether the group of this identity has a leader, and so a majority; None: ask again a little later."""
+        """Return whether this group has a leader, and therefore a majority, or None if it is too early to tell."""
         now, asked = self._seconds(), self._asked.get(identity, -1.0)
         since = self._awaited.setdefault(identity, now)
-        if now > since + 2 * LOST_SECONDS:  # that was an earlier question
+        if now > since + 2 * LOST_SECONDS:  # the time is left over from an earlier question
             since = self._awaited[identity] = now
         # A request is counted when it is answered, which can be seconds after its sender has died.
         if asked > since + REPORT_SECONDS:

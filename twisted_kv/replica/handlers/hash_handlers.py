@@ -1,7 +1,7 @@
-"""Handles requests for the hashes of a member's shards, by which the members of a group are compared.
+"""Handles requests for the hashes of a member's shards, which are used to compare a group's members.
 
-Every member answers with its own state, without a quorum. The keys are hashed in slices, so that the reactor is not
-blocked; until that is done the answer is "counting", and the request has to be repeated.
+Every member answers from its own state, without a quorum. The keys are hashed in slices, so that the reactor is not
+blocked. Until that is done, the answer is "counting" and the request must be repeated.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from twisted_kv.transport.protocol import (
 HASH_WORK: Final = SLICE_WORK // 8
 """The size of a slice. It is small, because a write can wait for one slice at each of its steps."""
 PACE_SECONDS: Final = 0.015
-"""Pause between two slices when only peers wait, so that requests of clients have most of the processor."""
+"""The delay between slices when only peers are waiting, which leaves most of the CPU for client requests."""
 IDLE_SHARE: Final = 0.2
-"""The pause is so much shorter if no entry was applied during the last one."""
+"""The delay is multiplied by this factor if no entry was applied during the last one."""
 COUNT_SECONDS: Final = 0.5
 WAIT_SECONDS: Final = 1.0
 
 
 class HashHandlers(Handlers):
-    """Request handlers for hashes of one member of a group."""
+    """The hash request handlers of one group member."""
 
     def __init__(self, context: HandlerContext, machine: GroupMachine) -> None:
         super().__init__(context)
@@ -45,7 +45,7 @@ class HashHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {
             ADM_DIGESTS: self._handler(ADM_DIGESTS, partial(self.digests, pause=0.0)),
             PEER_DIGESTS: self._handler(PEER_DIGESTS, partial(self.digests, pause=PACE_SECONDS)),
@@ -59,12 +59,12 @@ class HashHandlers(Handlers):
         return self._wrong_cluster(request.cluster) or self.hashes(request.at, pause)
 
     def hashes(self, at: int, pause: float = PACE_SECONDS) -> Deferred[Any]:
-        """Return the hashes as of the entry at index ``at``; 0: the present ones.
+        """Return the hashes as of the entry at index ``at``, or the current hashes if it is 0.
 
         Fires with Digests, or with Busy until the group has formed.
 
         Args:
-            pause: seconds between two slices.
+            pause: the delay between slices, in seconds.
         """
         return ensureDeferred(self._digests(at, pause))
 
@@ -73,7 +73,7 @@ class HashHandlers(Handlers):
         if replica is None:
             return Busy(self._node, NOT_READY_SECONDS)
         deadline, applied = self._clock.seconds() + COUNT_SECONDS, 0
-        # Each slice is a job of its own, so that entries are applied in between.
+        # Each slice is a separate job, so that entries are applied in between.
         while await replica.between_jobs():
             if self._machine.content_hashes.advance(HASH_WORK):
                 return await self._as_of(replica, at) if at else self._now(replica)

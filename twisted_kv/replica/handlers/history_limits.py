@@ -1,12 +1,12 @@
 """Limits the histories of one member's shards by age and by size (state_machine/keys/history).
 
-Each member does this by its own clock and options, without an entry in the log. After a restart it counts the age of
-the stored changes from then on.
+Each member does this using its own clock and options, without a log entry. After a restart, the age of the stored
+changes is counted from the restart.
 
-The size is also checked after each MiB of new changes, since one command can record any amount.
+The size is also checked after each MiB of new changes, because one command can record any amount.
 
-Beyond the size, a member keeps the common part of each history, the largest revision of the last second, and the old
-values of the few ranges that clients of etcd are reading.
+In addition to the size limit, a member keeps the common part of each history, the largest revision of the last second,
+and the old values of the few ranges that etcd clients are reading.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ from twisted_kv.state_machine.slices import Work
 CHECK_SECONDS: Final = 0.5
 CHECK_BYTES: Final = MIB
 COMMON_BYTES_MAX: Final = 8 * MIB
-"""The common parts of all histories together."""
+"""The limit on the total size of the common parts of all histories."""
 AGED_PER_CHECK: Final = 20_000
-"""After a restart all revisions become too old at the same time. To drop them in one job would delay writes."""
+"""The number of revisions dropped per check.
+
+After a restart, they all expire at the same time, and dropping them in one job would delay writes.
+"""
 
 
 class HistoryLimits(NamedTuple):
-    """What a member keeps in addition to the common part of each history.
+    """How much history a member keeps in addition to each history's common part.
 
     Attributes:
-        seconds: the changes of this time.
-        bytes_max: but no more than this for all shards together.
+        seconds: how long changes are kept.
+        bytes_max: the maximum total size of those changes for all shards.
     """
 
     seconds: float = HISTORY_SECONDS_DEFAULT
@@ -46,11 +49,11 @@ DEFAULT_LIMITS: Final = HistoryLimits()
 
 
 class HistoryTrimmer:
-    """Drops what exceeds the limits.
+    """Drops the history that exceeds the limits.
 
     Args:
-        histories: returns shard → history, of the served shards that have one.
-        run: does work while no entry is applied, and no watch is read.
+        histories: returns the histories of the served shards, by shard.
+        run: runs work while no entry is being applied and no watch is being read.
     """
 
     def __init__(
@@ -64,7 +67,7 @@ class HistoryTrimmer:
         self._run = run
         self._clock = clock
         self._limits = limits
-        # A time, and shard → the revision that it had reached by then. The oldest come first.
+        # Samples of a time and each shard's revision at that time, oldest first.
         self._samples: deque[tuple[float, dict[int, int]]] = deque()
         self._too_old: dict[int, int] = {}
         self._timer = Timer(clock)
@@ -73,18 +76,18 @@ class HistoryTrimmer:
         self._largest = self._largest_before = 0
 
     def on_growth(self, history: History, size: int) -> Work[None] | None:
-        """To be called with the size of each new revision. Returns the work that makes room for it, if any."""
+        """Record the size of a new revision. Return the work that frees space for it, if any."""
         history.grown_at = self._recorded_bytes = self._recorded_bytes + size
         self._largest = max(self._largest, size)
         if self._recorded_bytes >= self._checked_bytes + CHECK_BYTES:
             self._checked_bytes = self._recorded_bytes
-            # One revision of any size stays for a moment, so that its readers can begin.
+            # Keep one revision of any size briefly, so that its readers can start.
             room = max(self._limits.bytes_max, COMMON_BYTES_MAX) + max(self._largest, self._largest_before)
             return _reduce(self._histories(), room, {})
         return None
 
     def check_soon(self) -> None:
-        """To be called when the state has changed."""
+        """Schedule a check. Call this whenever the state has changed."""
         if not self._timer.is_running:
             self._timer.start(CHECK_SECONDS, self._run, self._check())
 
@@ -94,7 +97,7 @@ class HistoryTrimmer:
 
     def _check(self) -> Work[None]:
         now, histories = self._clock.seconds(), self._histories()
-        # What came after the last check stays until the next one, so that its readers can begin.
+        # Keep changes made since the last check until the next one, so that their readers can start.
         checked = self._samples[-1][1] if self._samples else {}
         while self._samples and self._samples[0][0] + self._limits.seconds <= now:
             self._too_old = self._samples.popleft()[1]
@@ -111,12 +114,12 @@ class HistoryTrimmer:
 
 
 def _reduce(histories: Mapping[int, History], extra_bytes: int, last: Mapping[int, int]) -> Work[None]:
-    """Limit the common parts, and reduce what all histories have beyond them to this size.
+    """Limit the common parts, and reduce the rest of the histories to a total of ``extra_bytes``.
 
-    Only those lose changes that have more than their share, and first those whose last change is oldest.
+    Only histories that exceed their share lose changes, starting with the least recently changed.
 
     Args:
-        last: shard → revision. Later ones stay in any case.
+        last: the last revision that may be dropped, by shard.
     """
     for history in histories.values():
         history.limit_common_part(COMMON_BYTES_MAX // len(histories))
@@ -131,7 +134,7 @@ def _reduce(histories: Mapping[int, History], extra_bytes: int, last: Mapping[in
 
 
 def _share(sizes: Collection[int], total: int) -> int:
-    """Return the size to which the largest ones must be reduced, so that all fit into the total.
+    """Return the size to which the largest items must be reduced so that all fit in ``total``.
 
     >>> _share([10, 500, 900], 1000)
     495

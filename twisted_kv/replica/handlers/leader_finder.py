@@ -1,9 +1,10 @@
 """Answers FIND_LEADER, the probe of a client's monitor (client/routing/leader_monitor).
 
-A follower still knows a dead leader for some time, so it names a leader only after that has answered it. All waiting
-probes share one such call, so the work between the members does not grow with the number of clients.
+A follower remembers a dead leader for some time, so it names a leader only after that leader has answered a call. All
+waiting probes share one such call, so the traffic between members does not grow with the number of clients.
 
-A probe that names the current leader is held until this member loses or changes it (client/routing/leader_change).
+A probe that names the current leader is held until this member loses its leader or gets a new one
+(client/routing/leader_change).
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ CALL_SECONDS: Final = 0.8
 
 
 class LeaderFinder:
-    """The probes that one member holds.
+    """Holds and answers one member's probes.
 
     Args:
-        replica: returns the running replica; None until it answers requests.
-        long_polls: reports changes of state, and the end of the member.
+        replica: returns the running replica, or None until it answers requests.
+        long_polls: reports state changes and the member's shutdown.
     """
 
     def __init__(self, parts: MemberParts, replica: Callable[[], Replica | None], long_polls: LongPolls) -> None:
@@ -50,7 +51,7 @@ class LeaderFinder:
         self._replica = replica
         self._long_polls = long_polls
         self._polls: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_expired)
-        # Probes that wait for another leader than ``_known``.
+        # Probes that are waiting for a leader other than ``_known``.
         self._until_change: Deadlines[Deferred[bytes]] = Deadlines(parts.clock, self._on_unchanged)
         self._known = NOBODY
         # Probes that must not be held. They wait only for the call to the leader.
@@ -66,7 +67,7 @@ class LeaderFinder:
         if replica is None or self._long_polls.is_closed:
             return NOBODY
         leader = replica.soft_state.leader
-        # While another epoch begins, the last leader may no longer be a member.
+        # During an epoch change, the last leader may no longer be a member.
         return leader if (replica.is_leader if leader == self._parts.node else leader in self._parts.peers) else NOBODY
 
     def find(self, body: bytes) -> Deferred[bytes]:
@@ -89,7 +90,7 @@ class LeaderFinder:
         return answer
 
     def _report_change(self) -> None:
-        """Answer the probes that wait for a change, if there is one. Their clients check the leader themselves."""
+        """If the leader has changed, answer the probes that wait for that. Their clients verify the new leader."""
         known, self._known = self._known, self.leader()
         if known != self._known:
             answered, encoded = [*self._until_change.waiting], self._encode(self._known)

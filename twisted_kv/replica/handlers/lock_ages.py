@@ -1,7 +1,7 @@
-"""How long the leader has known each lock of two-phase commit. This is in memory only.
+"""Tracks, in memory only, how long the leader has known each two-phase commit lock.
 
-Most locks last for a few commits. An *old* lock may stay for long, because its coordinator shard is down. So the leader
-asks the coordinator shard about it, and lets no call that waits for it delay other calls.
+Most locks last for a few commits. An *old* lock may remain for a long time, because its coordinator shard is down. The
+leader therefore asks the coordinator shard about it, and does not let calls that wait for it delay other calls.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from twisted_kv.state_machine.keys.footprints import Access, AccessSet
 
 OLD_SECONDS = 0.5
 SILENT_SECONDS: Final = 1.0
-"""A coordinator shard is silent if it has not answered about a lock for so long."""
+"""A coordinator shard is silent if it has not answered about a lock for this long."""
 
 
 @dataclass(slots=True)
@@ -23,9 +23,9 @@ class SeenLock:
     """A lock that the leader knows.
 
     Attributes:
-        access: what it covers; None until it is old.
-        answered_at: when its coordinator shard has last answered; at first ``since``.
-        is_coordinator_silent: as of the last update.
+        access: the keys that the lock covers, or None until it is old.
+        answered_at: when its coordinator shard last answered. It is initially ``since``.
+        is_coordinator_silent: whether its coordinator shard was silent at the last update.
     """
 
     since: float
@@ -35,10 +35,10 @@ class SeenLock:
 
 
 class LockAges:
-    """The locks of one member of a group.
+    """The ages of one group member's locks.
 
     Attributes:
-        seen: the oldest first.
+        seen: the known locks, oldest first.
     """
 
     def __init__(self, cross_shard: CrossShardTransactions) -> None:
@@ -47,7 +47,7 @@ class LockAges:
         self.seen: dict[AskHome, SeenLock] = {}
 
     def has_silent_coordinator(self) -> bool:
-        """Return whether a lock waits for a group that does not answer."""
+        """Return whether any lock is waiting for an unresponsive group."""
         return any(seen.is_coordinator_silent for seen in self.seen.values())
 
     def is_behind_old_lock(self, access: Access) -> bool:
@@ -55,7 +55,7 @@ class LockAges:
         return bool(self.seen) and self._old.excludes(access)
 
     def update(self, now: float) -> list[tuple[AskHome, SeenLock]]:
-        """Compare the known locks with those of the state machine, and return the old ones."""
+        """Synchronize the known locks with the state machine, and return the old ones."""
         present = dict.fromkeys(self._cross_shard.locks())
         for lock in [lock for lock in self.seen if lock not in present]:
             if (access := self.seen.pop(lock).access) is not None:
@@ -69,6 +69,6 @@ class LockAges:
         return [(lock, seen) for lock, seen in self.seen.items() if seen.access is not None]
 
     def clear(self) -> None:
-        """Forget all locks: this member does not lead."""
+        """Forget all locks, because this member is not the leader."""
         if self.seen:
             self._old, self.seen = AccessSet(), {}

@@ -1,12 +1,12 @@
-"""Locks and finishes the parts of long transactions a few shards at a time, so that other calls pass in between.
+"""Locks and finishes the parts of long transactions a few shards at a time, so that other calls can run in between.
 
-The protocol does not change (docs/internals/two-phase-commit.md): each shard has a lock of its own in any case, and a
-part can be locked or finished in only some of its shards if others are moving. A shard whose own work is long is held.
+The protocol is unchanged (docs/internals/two-phase-commit.md). Each shard has its own lock anyway, and a part can
+already be locked or finished in only some of its shards while others are moving. A shard whose own work is long is
+held.
 
-A request locks pieces only for a short time, and then answers UNDECIDED for the parts that are not complete. The
-coordinator shard repeats it if the transaction is still open. So the coordinator shard sees the progress, and the work
-of an aborted transaction ends. The leader keeps the decoded part and the votes of its shards in between, so the next
-request repeats no work.
+A request locks pieces only for a short time, and then answers UNDECIDED for the incomplete parts. The coordinator shard
+repeats the request if the transaction is still open, so it sees the progress, and the work for an aborted transaction
+stops. Between requests, the leader keeps the decoded part and its shards' votes, so that no work is repeated.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 LOCKING_SECONDS: Final = 0.3
 LOCKING_BYTES_PER_SECOND: Final = MIB
-"""A request takes locks for LOCKING_SECONDS, and longer if its parts are large, since each repetition sends them."""
+"""A request takes locks for LOCKING_SECONDS, and longer if its parts are large, because each retry resends them."""
 PIECES_AT_ONCE: Final = 2
-"""Of one request: one is applied while the next one is saved."""
+"""The number of one request's pieces in flight: one is applied while the next is saved."""
 
 
 class ShardWork(NamedTuple):
-    """The work of one step of a request in one shard.
+    """The work that one step of a request causes in one shard.
 
     Attributes:
-        position: of the step in the request.
+        position: the step's index in the request.
     """
 
     position: int
@@ -56,13 +56,13 @@ class ShardWork(NamedTuple):
 
 
 class CheckedPart:
-    """A valid LockPart, and the progress of locking it in pieces.
+    """A validated LockPart, and the progress of locking it in pieces.
 
     Attributes:
         call: its keys and shards for the lock queue.
-        shards: key → shard; empty until the part is divided.
-        left: each shard that has not voted → its steps and their extent.
-        votes: those of the other shards. They stay valid, because locked keys do not change.
+        shards: the shard of each key. It is empty until the part is divided.
+        left: the steps and extent of each shard that has not voted yet.
+        votes: the votes of the other shards. They stay valid, because locked keys do not change.
     """
 
     def __init__(self, step: LockPart, transaction: Transaction, call: QueuedCall, level: int) -> None:
@@ -81,10 +81,10 @@ class CheckedPart:
 
 
 class LongParts(Handlers):
-    """Executes steps of two-phase commit in pieces. The methods return the answer to the request.
+    """Executes two-phase commit steps in pieces. The methods return the answer to the request.
 
     Args:
-        keys: orders and counts the keys of ranges.
+        keys: sorts and counts the keys in ranges.
     """
 
     def __init__(self, context: HandlerContext, machine: GroupMachine, keys: GroupHandlers) -> None:
@@ -99,7 +99,7 @@ class LongParts(Handlers):
         return self._machine.servers_num, self._machine.level
 
     def take_unfinished(self, step: LockPart) -> CheckedPart | None:
-        """Return the part with which a repeated step continues, if there is one. Only one request gets it."""
+        """Remove and return the unfinished part that a repeated step continues, if any. Only one request gets it."""
         part = self._unfinished.pop(step.id, None)
         return part if part is not None and part.step == step else None
 
@@ -115,14 +115,14 @@ class LongParts(Handlers):
         needed.
 
         Args:
-            refused: the position of each part that the lock queue has not admitted → its outcome.
-            needed: whether each may take locks. Otherwise it is only voted on.
+            refused: the outcome of each part that the lock queue did not admit, by position.
+            needed: whether each part may take locks. Otherwise, it is only voted on.
         """
         steps = [part.step for part in parts]
         failed, admitted = dict(refused), [position not in refused for position in range(len(parts))]
         work = await run_in_slices(self._divide(parts, admitted), self._clock)
         await self._keys.prepare([each.extent for each in work])
-        # After a change of leader, some shards have a lock but no vote. The missing locks come first.
+        # After a leader change, some shards have a lock but no vote. Take the missing locks first.
         work.sort(key=lambda each: self._cross_shard.has_lock(steps[each.position].id, (each.shard,)))
 
         def vote_on(piece: Sequence[ShardWork]) -> Work[None]:
@@ -164,7 +164,7 @@ class LongParts(Handlers):
         return self._outcomes(tuple(outcomes))
 
     def _divide(self, parts: Sequence[CheckedPart], admitted: Sequence[bool]) -> Work[list[ShardWork]]:
-        """Divide the admitted parts by shard, unless an earlier request has, and return the work that is left."""
+        """Divide the admitted parts by shard, unless an earlier request did, and return the remaining work."""
         work: list[ShardWork] = []
         for position, part in compress(enumerate(parts), admitted):
             if not part.shards:
@@ -177,7 +177,7 @@ class LongParts(Handlers):
         return work
 
     def work_to_finish(self, steps: Sequence[FinishPart | Decide]) -> list[ShardWork]:
-        """Return the work for the locks that these steps name."""
+        """Return the work needed to finish the locks that these steps name."""
         return [
             ShardWork(position, shard, self._cross_shard.extent_of_lock(step.id, shard))
             for position, step in enumerate(steps)
@@ -211,7 +211,7 @@ class LongParts(Handlers):
     async def _in_pieces(
         self, work: Sequence[ShardWork], execute: Callable[[Sequence[ShardWork]], Deferred[Any]]
     ) -> Any:
-        """Execute all pieces. Each has the result None or a refusal; return the first refusal, if there is one."""
+        """Execute all pieces, each of which returns None or an error answer. Return the first error, if any."""
         pieces = in_pieces(work, _count_keys)
 
         async def execute_some() -> Any:
@@ -235,7 +235,7 @@ class LongParts(Handlers):
         piece: Sequence[ShardWork],
         vote_on: Callable[[Sequence[ShardWork]], Work[None]],
     ) -> Deferred[Any]:
-        """Log the locks of a piece, and vote on it. Fire with None, or with the refusal of the whole request."""
+        """Log a piece's locks, and vote on it. Fire with None, or with an error answer for the whole request."""
         command = GROUP_COMMANDS.encode(CommitSteps(tuple(locks))) if locks else NOTHING
         if hold := _hold_of(piece, lambda _: vote_on(piece)):
             return self._submit_piece(command, unchanged, piece, hold)
@@ -252,5 +252,5 @@ def _count_keys(work: ShardWork) -> int:
 
 
 def _hold_of(piece: Sequence[ShardWork], then: Callable[[Any], Work[Any]] = returning) -> Hold | None:
-    """Return the hold of a piece that is long. Such a piece has only one shard."""
+    """Return the Hold for a long piece, which has only one shard, or None for a short piece."""
     return Hold(frozenset([piece[0].shard]), then) if piece[0].extent.is_long else None

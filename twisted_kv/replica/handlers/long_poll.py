@@ -1,4 +1,4 @@
-"""Holds requests until a condition is true, or a timeout is over, so that clients need not poll often."""
+"""Holds requests until a condition is true or a timeout expires, so that clients need not poll often."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 POLLS_MAX: Final = 10_000
-"""More are answered at once: long polls use memory."""
+"""Additional requests are answered immediately, because long polls use memory."""
 
 
 class LongPolls:
@@ -28,11 +28,11 @@ class LongPolls:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the member stops."""
+        """Whether the member is stopping."""
         return self._closed
 
     def wait_until(self, is_ready: Callable[[], bool] | None, seconds: float) -> Deferred[bool]:
-        """Fire when ``is_ready()`` is true or the time is over; with False if the member stops.
+        """Fire with True when ``is_ready()`` is true or the timeout expires, or with False if the member stops.
 
         Without ``is_ready``, the request waits for ``release`` instead, and costs nothing meanwhile.
         """
@@ -45,7 +45,7 @@ class LongPolls:
         return waiting
 
     def observe(self, observer: Callable[[], None]) -> None:
-        """Call ``observer`` after each change of state, and when the member stops."""
+        """Call ``observer`` after each state change, and when the member stops."""
         self._observers.append(observer)
 
     def on_close(self, function: Callable[[], None]) -> None:
@@ -53,7 +53,7 @@ class LongPolls:
         self._closers.append(function)
 
     def check(self) -> None:
-        """Check all conditions again, after a change of state."""
+        """Check all conditions again, after a state change."""
         for observer in self._observers:
             observer()
         for waiting, is_ready in list(self._conditions.items()):
@@ -69,7 +69,7 @@ class LongPolls:
             observer()
 
     def release(self, waiting: Deferred[bool]) -> None:
-        """Answer a request, if it is still held."""
+        """Answer a long poll, if it is still waiting."""
         if waiting in self._polls:
             self._forget(waiting)
             waiting.callback(not self._closed)

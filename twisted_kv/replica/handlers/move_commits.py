@@ -15,21 +15,21 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import CTL_CLAIM
 
 COMMIT_SECONDS: Final = 1.0
-"""Shorter than the timeout of the destination's request, which waits for this one."""
+"""Shorter than the timeout of the destination's request, which is waiting for the commit."""
 
 Commit = Callable[[CommitMove, str], Awaitable[bool]]
-"""``commit_move`` for one group."""
+"""``commit_move`` with one group's arguments already bound."""
 
 
 async def commit_move(
     gid: int, machine: GroupMachine, ask_controllers: AskControllers, move: CommitMove, identity: str
 ) -> bool:
-    """Return True if a move can no longer be cancelled; False if it was cancelled, or the controllers do not respond.
+    """Commit a move, so that it can no longer be canceled. Return False if it was canceled or there is no response.
 
-    The request is part of a Claim. So controllers that are too old to cancel a move ignore it, and agree.
+    The request is part of a Claim, so controllers that are too old to cancel moves ignore it and report success.
 
     Args:
-        identity: that of this group.
+        identity: this group's identity.
     """
     member = newest_member(machine.configuration, gid)
     if member is not None:

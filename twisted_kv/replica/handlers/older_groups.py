@@ -12,13 +12,13 @@ _log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
 
 
 class OlderGroups:
-    """Logs once for each group that no shards move to or from it, because it has another format."""
+    """Logs, once per group, that no shards can move to or from the group because it has a different format."""
 
     def __init__(self) -> None:
         self._logged: set[int] = set()
 
     def report(self, gid: int) -> str:
-        """Return the reason for a refusal."""
+        """Log the problem if it is new, and return the error message."""
         reason = OTHER_FORMAT.format(gid)
         if gid not in self._logged:
             self._logged.add(gid)

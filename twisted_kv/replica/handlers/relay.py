@@ -1,7 +1,7 @@
-"""Passes a request on to the leader for a caller that cannot reach it (client/routing/leader_monitor).
+"""Relays a request to the leader for a caller that cannot reach it (client/routing/leader_monitor).
 
-The leader gets the original request, so it is passed on once, and a repeated write is recognized by its session. If the
-caller was authenticated, the leader also gets its name, and checks its permissions as for a direct call
+The leader receives the original request, so it is relayed only once, and a repeated write is recognized by its session.
+If the caller was authenticated, the leader also receives its name, and checks its permissions as for a direct call
 (access/broker).
 """
 
@@ -36,13 +36,13 @@ MARGIN_SECONDS: Final = 0.8
 CALL_SECONDS_MAX: Final = 2 * WATCH_POLL_SECONDS
 CALLS_MAX: Final = 2048
 BYTES_MAX: Final = WIRE_BODY_BYTES_MAX + 2 * MIB
-"""Both limits are below those of the connection to the leader, which the listeners of this server use too."""
+"""Both limits are lower than the limits of the connection to the leader, which this server's listeners also use."""
 WATCHES_MAX: Final = CALLS_MAX * 3 // 4
 BUSY_SECONDS: Final = 0.1
 
 
 class RelayHandlers:
-    """The handlers of one member for callers that cannot reach its leader.
+    """A member's handlers for callers that cannot reach its leader.
 
     Args:
         leader: returns the leader that this member knows, or NOBODY.
@@ -56,11 +56,11 @@ class RelayHandlers:
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {RELAY: lambda body: ensureDeferred(self._relay(body))}
 
     async def _relay(self, body: bytes) -> bytes:
-        """Return the answer of the leader, or a refusal that says whether the leader may have got the request."""
+        """Return the leader's answer, or an error that shows whether the leader may have received the request."""
         node, leader = self._parts.node, self._leader()
         try:
             request = RELAYS.decode(body)
@@ -88,7 +88,7 @@ class RelayHandlers:
 
     async def _call(self, endpoint: str, request: Relay, encoded: bytes) -> bytes:
         verb, body = (request.verb, request.body) if request.sender is None else (PEER_RELAY, encoded)
-        # The leader may hold the request also after its caller has given up, so it is counted until then.
+        # The leader may still hold the request after its caller has given up, so count it until the poll ends.
         seconds = min(max(request.seconds, POLL_SECONDS.get(request.verb, 0.0) + MARGIN_SECONDS), CALL_SECONDS_MAX)
         self._calls += 1
         self._bytes += len(encoded)

@@ -1,8 +1,8 @@
-"""Answers the requests of clients that watch keys: holds each request until there are changes.
+"""Answers watch requests, holding each one as a long poll until there are changes.
 
 Only the leader answers, from its applied state, so a change is never reported before it is committed. New changes are
-read once for all requests; an index finds those that they concern. The history of a shard (state_machine/keys/history)
-begins with the first watch, and ends when nobody has watched the shard for a while.
+read once for all requests, and an index finds the requests that they affect. A shard's history
+(state_machine/keys/history) starts with the first watch, and ends when the shard has not been watched for a while.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
 
 class WatchHandlers(Handlers):
-    """Request handler for watches of one member of a group."""
+    """The watch request handler of one group member."""
 
     def __init__(self, context: HandlerContext, machine: GroupMachine, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         super().__init__(context)
@@ -52,7 +52,7 @@ class WatchHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         watch = self._checked(WATCHES, lambda query: ensureDeferred(self._watch(query)))
         return {KV_WATCH: self._handler(KV_WATCH, watch)}
 
@@ -64,7 +64,7 @@ class WatchHandlers(Handlers):
             if not isinstance(started, Done):
                 return started
         if any(position.revision == FROM_NOW_ON for position in query.positions):
-            # The client needs the present revisions at once: if an answer is lost, it continues from there.
+            # The client needs the current revisions immediately, so that it can resume from them if an answer is lost.
             return await self._read(query, unchanged)
         self._stats.watches += 1
         try:
@@ -100,21 +100,20 @@ class WatchHandlers(Handlers):
 
 
 POLLS_MAX: Final = 50_000
-"""More are answered at once: long polls use memory."""
+"""Additional requests are answered immediately, because long polls use memory."""
 POLL_SECONDS_MIN: Final = 5.0
 HISTORY_KEPT_SECONDS: Final = 600.0
 ANSWERS_PER_ITERATION: Final = 100
-"""If a change, or the loss of the leadership, concerns very many clients, the other answers are sent in later reactor
-iterations."""
+"""If a change or a loss of leadership affects more clients than this, the rest are answered in later iterations."""
 
 
 class _Poll:
-    """The request of a watching client, until it is answered.
+    """A watch request that has not been answered yet.
 
     Attributes:
-        poll_set: contains it, while it waits for changes.
-        ahead: positions that this member has not reached: a former leader may have answered with later changes.
-        readable: the caller's permissions when it began to wait, as in ChangesPage.
+        poll_set: the set that contains the request while it waits for changes.
+        ahead: the positions that this member has not reached, because a previous leader may have sent later changes.
+        readable: the caller's permissions when the request started waiting, as in ChangesPage.
     """
 
     def __init__(self, query: ReadChanges, answer: Deferred[ChangesPage | None]) -> None:
@@ -127,7 +126,7 @@ class _Poll:
 
     @property
     def ranges(self) -> Sequence[KeyRange]:
-        """The ranges of keys that are watched."""
+        """The watched key ranges."""
         return self.query.ranges or ((self.query.start, self.query.end),)
 
 
@@ -151,14 +150,14 @@ class _PollSet:
 
 
 class WatchPolls:
-    """The long polls of one member.
+    """The watch long polls of one member.
 
     Args:
-        run: does work while no entry is applied; fires with None if that is impossible.
-        read: answers a request from the applied state; None: this member does not lead.
-        stop_history: called with shards that nobody watches any more.
-        limits: a request is held for at most half the time for which changes are kept. Its answer renews the positions
-            of its client, from which the next leader must be able to continue.
+        run: runs work while no entry is being applied. It fires with None if that is impossible.
+        read: answers a request from the applied state, or returns None if this member is not the leader.
+        stop_history: called with shards that are no longer watched.
+        limits: the history limits. A request is held for at most half the time for which changes are kept. Its answer
+            refreshes the client's positions, from which the next leader must be able to continue.
     """
 
     def __init__(
@@ -177,12 +176,12 @@ class WatchPolls:
         self._read = read
         self._stop_history = stop_history
         self._poll_sets: dict[tuple[int, ...], _PollSet] = {}
-        # Shard → the long polls that it concerns.
+        # The poll sets that include each shard.
         self._by_shard: dict[int, dict[_PollSet, None]] = {}
         self._count = 0
-        # The version of the user table up to which no long poll has other permissions.
+        # The version of the user table against which all long polls' permissions have been checked.
         self._users_version = 0
-        # Shard → the revision up to which no long poll has changes to return.
+        # For each shard, the revision up to which no long poll has changes to return.
         self._revisions: dict[int, int] = {}
         self._watched_at: dict[int, float] = {}
         self._next_cleaning = clock.seconds() + HISTORY_KEPT_SECONDS / 10
@@ -193,18 +192,18 @@ class WatchPolls:
         return self._count
 
     def wait(self, query: ReadChanges) -> Deferred[ChangesPage | None]:
-        """Fire with the next changes, or without any when the time is over; None: this member does not lead."""
+        """Fire with the next changes, with an empty page on timeout, or with None if this member is not the leader."""
         poll = _Poll(query, Deferred(lambda _: self._forget(poll)))
 
         def answer(page: ChangesPage | None) -> None:
-            if poll.timeout is None and not poll.answer.called:  # it was never held
+            if poll.timeout is None and not poll.answer.called:  # it never became a long poll
                 poll.answer.callback(page)
 
         self._run(self._start_poll(poll)).addCallbacks(answer, poll.answer.errback)
         return poll.answer
 
     def _start_poll(self, poll: _Poll) -> Work[ChangesPage | None]:
-        """Hold a request, or return its answer."""
+        """Return a request's answer, or register it as a long poll and return None."""
         query = poll.query
         shards = tuple([position.shard for position in query.positions])
         self._watched_at.update(dict.fromkeys(shards, self._clock.seconds()))
@@ -231,17 +230,17 @@ class WatchPolls:
         return None
 
     def check(self) -> None:
-        """Answer those for whom there are changes. To be called when the state has changed."""
+        """Answer the watches that have new changes. Call this whenever the state has changed."""
         if self._revisions:
             self._run(self._check_shards(self._revisions))
         self._clean_regularly()
 
     def release(self, at_once: bool = True) -> None:
-        """Answer all requests, because this member does not lead any more.
+        """Answer all requests, because this member is no longer the leader.
 
-        ``at_once``: in this reactor iteration, because the member stops.
+        With ``at_once``, all are answered in this reactor iteration, because the member is stopping.
         """
-        self._watched_at.clear()  # the watches go to another member, so these times are wrong if this one leads again
+        self._watched_at.clear()  # the watches move to another member, so these times would be stale
         for poll_set in list(self._poll_sets.values()):
             for poll in list(poll_set.polls):
                 self._forget(poll)
@@ -252,7 +251,7 @@ class WatchPolls:
             self._send(len(self._unsent) if at_once else ANSWERS_PER_ITERATION)
 
     def _check_shards(self, known: Mapping[int, int]) -> Work[None]:
-        """Answer those for whom there are changes in some shards, given as in ``_revisions``."""
+        """Answer the watches that have new changes in some shards. ``known`` has the same form as ``_revisions``."""
         yield from self._check_permissions()
         present = self._machine.revisions(known)
         if present != tuple(known.values()):
@@ -260,9 +259,9 @@ class WatchPolls:
             yield from self._check_changed({shard: now for (shard, before), now in revisions if now != before})
 
     def _check_permissions(self) -> Work[None]:
-        """Answer the requests whose callers have other permissions now.
+        """Answer the requests whose callers' permissions have changed.
 
-        They are read again from their own positions, since changes may have been skipped under the old permissions.
+        They are read again from their own positions, because changes may have been skipped under the old permissions.
         """
         users = self._machine.users
         if users.version == self._users_version:
@@ -278,10 +277,10 @@ class WatchPolls:
             self._send(ANSWERS_PER_ITERATION)
 
     def _check_changed(self, present: dict[int, int]) -> Work[None]:
-        """Find the requests that the new changes concern. All others wait for what follows these changes.
+        """Answer the requests that the new changes affect. All others keep waiting for later changes.
 
         Args:
-            present: shard → revision of those that have changed.
+            present: the current revision of each shard that has changed.
         """
         answers: list[tuple[_Poll, ChangesPage | None]] = []
         for poll_set in dict.fromkeys(poll_set for shard in present for poll_set in self._by_shard.get(shard, ())):
@@ -330,7 +329,7 @@ class WatchPolls:
             self._sending.start(0, self._send, ANSWERS_PER_ITERATION)
 
     def _read_new(self, poll_set: _PollSet, poll: _Poll) -> Work[ChangesPage | None]:
-        """Read what no request has got yet. So the history need not reach back to the request."""
+        """Read the changes that no request has received yet, so the history need not reach back to the request."""
         positions = {shard: ShardPosition(shard, self._revisions[shard] + 1) for shard in poll_set.shards}
         positions |= {at.shard: at for at in self._ahead(poll.ahead)}
         query = poll.query
@@ -339,11 +338,14 @@ class WatchPolls:
         )
 
     def _ahead(self, positions: Iterable[ShardPosition]) -> tuple[ShardPosition, ...]:
-        """Return those of the positions that this member has not reached."""
+        """Return the positions that this member has not reached."""
         return tuple([at for at in positions if (at.revision, at.key) > (self._revisions[at.shard] + 1, "")])
 
     def _answer_late(self, poll: _Poll) -> None:
-        """The time of a request is over. It stays held until its job begins, so that it misses no change."""
+        """Answer a request that has timed out.
+
+        It stays registered until its job starts, so that it misses no change.
+        """
 
         def read() -> Work[ChangesPage | None]:
             yield from self._check_permissions()
@@ -372,14 +374,14 @@ class WatchPolls:
             poll.timeout.cancel()
 
     def _clean_regularly(self) -> None:
-        """End the histories of shards that nobody has watched for a while."""
+        """Periodically stop the histories of shards that have not been watched for a while."""
         now = self._clock.seconds()
         if now < self._next_cleaning:
             return
         self._next_cleaning = now + HISTORY_KEPT_SECONDS / 10
         polled = {shard for shards in self._poll_sets for shard in shards}
         kept = {*self._machine.shards_with_history()}
-        # A new leader does not know when a shard was last watched: it begins to count.
+        # A new leader does not know when a shard was last watched, so it counts from now.
         self._watched_at = {shard: now if shard in polled else self._watched_at.get(shard, now) for shard in kept}
         unused = [shard for shard, at in self._watched_at.items() if now - at >= HISTORY_KEPT_SECONDS]
         if unused:

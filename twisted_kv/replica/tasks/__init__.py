@@ -1,4 +1,4 @@
-"""The background work of a leader: it applies configurations, moves shards, expires keys and compares replicas.
+"""A leader's background tasks, which apply configurations, move shards, expire keys and compare replicas.
 
-Begin with ``reconciler``, which runs the tasks that the state machine asks for, then read ``group_tasks``.
+Start with ``reconciler``, which runs the tasks that the state machine asks for, then read ``group_tasks``.
 """

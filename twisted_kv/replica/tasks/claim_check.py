@@ -1,8 +1,8 @@
-"""Checks whether a group has the claim of its gid (state_machine/claims).
+"""Checks whether a group owns the claim to its gid (state_machine/claims).
 
-A group that was recovered (replica/membership/recovery) may lack writes that other servers still have. So it does
-nothing for clients and other groups before an administrator has given it the claim of the former group. From then on,
-servers of the former group that come back must stop, and learn it here.
+A recovered group (replica/membership/recovery) may be missing writes that other servers still have. It therefore serves
+neither clients nor other groups until an administrator has given it the previous group's claim. After that, any servers
+of the previous group that come back must stop, which they detect here.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ _log: Final = Logger("twisted_kv.replica.claim_check.ClaimCheck")
 
 
 class ClaimCheck:
-    """Compares the claims that the controllers have with the identity of this group.
+    """Compares the claims recorded by the controllers with this group's identity.
 
     Args:
-        members: of this group, by the record of this server. It knows of a recovery before the log is applied.
-        fetch: returns the configuration with this number, -1: the newest one, and who has the claim in it.
-        claim: claims the gid for this group, as this member of a cluster; returns the identity of the one that has it.
+        members: the group's members according to this server's record, which shows a recovery before the log is
+            applied.
+        fetch: returns the configuration with the given number (-1 for the newest), and the owner of the claim in it.
+        claim: claims the gid for this group, given its entry and the cluster. It returns the identity of the claim's
+            owner.
         on_failed: called if the server must stop, because the group was recovered without it.
     """
 
@@ -55,14 +57,14 @@ class ClaimCheck:
 
     @property
     def state(self) -> ClaimState:
-        """What this server knows of the claim."""
+        """What this server knows about the claim."""
         if self._is_confirmed:
             return ClaimState.CONFIRMED
         identity = self._recovered_identity or self._machine.recoveries.identity
         return ClaimState.ASSUMED if identity == self._machine.claimed_identity else ClaimState.MISSING
 
     def status(self) -> dict[str, bool]:
-        """Return why the group serves nothing, for ``twisted-kv status``."""
+        """Return the fields of ``twisted-kv status`` that explain why the group serves nothing."""
         applied, needs_claim = self._machine.applied, self._machine.needs_claim
         is_joined = self._gid in applied.configuration.groups
         if is_joined and (not applied.mine or (needs_claim and self.state is ClaimState.MISSING)):
@@ -70,11 +72,10 @@ class ClaimCheck:
         return {"recovering": True} if needs_claim and self.state is not ClaimState.MISSING else {}
 
     async def is_mine(self, answer: ConfigurationAnswer) -> bool:
-        """Return whether the group of this gid in a configuration is this one. If nobody has the claim, this group
-        gets it.
+        """Return whether this gid refers to this group in a configuration. An unclaimed gid is claimed first.
 
         Raises:
-            NotReady: as ``confirm``.
+            NotReady: as for ``confirm``.
         """
         member = answer.configuration.member(self._gid)
         if member is None or self._gid == NO_GROUP:
@@ -91,23 +92,23 @@ class ClaimCheck:
         return claimed_by == self._identity
 
     async def confirm(self) -> None:
-        """Check that no other group has a claim under which this one has served.
+        """Check that no other group owns a claim under which this group has served.
 
         Raises:
-            NotReady: the former group still has it, or this server must stop.
+            NotReady: the previous group still owns the claim, or this server must stop.
         """
         known = [self._machine.applied.configuration, (await self._fetch(-1)).configuration]
         members = {each.joined: each for one in known for each in one.former + one.members if each.gid == self._gid}
         for joined, member in members.items():
             answer = await self._fetch(joined)
-            if answer.configuration.num == joined:  # else the controllers have lost it
+            if answer.configuration.num == joined:  # otherwise, the controllers have lost that configuration
                 self._compare(member, answer.claimed_by)
         self._is_confirmed = True
 
     def _compare(self, member: GroupEntry, claimed_by: str) -> None:
         is_mine = claimed_by in ("", self._identity)
         has_served = not is_mine and self._has_served_as(member)
-        # It can also belong to a group that was recovered from another directory of the same group.
+        # The claim can also belong to a group that was recovered from another directory of the same group.
         if claimed_by in self._machine.recoveries.former_identities or (has_served and self._machine.needs_claim):
             if not self._has_reported:
                 self._has_reported = True
@@ -123,7 +124,7 @@ class ClaimCheck:
             raise NotReady
 
     def _has_served_as(self, member: GroupEntry) -> bool:
-        """Return whether this group had the claim of a member."""
+        """Return whether this group once owned the claim for this configuration entry."""
         applied = self._machine.applied
         present = applied.configuration.member(member.gid)
         is_present = applied.mine and present is not None and present.joined == member.joined

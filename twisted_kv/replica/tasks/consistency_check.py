@@ -1,11 +1,11 @@
-"""Compares the data of a group's members regularly; a member that differs from a majority stops.
+"""Periodically compares the data of a group's members. A member that differs from the majority stops.
 
-The leader asks all members for their hashes as of the same entry, finds those of a majority and sends them to all. Each
-member, the leader included, compares them with its own and stops if they differ. Without a majority that agrees, none
-stops. A majority is one of all voters; a voter without an answer counts for neither side. Learners are compared, but
-have no vote.
+The leader asks all members for their hashes as of the same entry, finds the hashes on which a majority agrees, and
+sends them to all members. Each member, including the leader, compares them with its own and stops if they differ. If no
+majority agrees, no member stops. The majority is counted among all voters, so a voter that does not answer counts for
+neither side. Learners are compared, but have no vote.
 
-Members of different versions compare their hashes too. So a change of the hash function needs a new verb; otherwise an
+Members of different versions compare their hashes too, so a change to the hash function needs a new verb. Otherwise, an
 upgrade would stop healthy members.
 """
 
@@ -47,11 +47,11 @@ from twisted_kv.transport.protocol import (
 _log: Final = Logger("twisted_kv.replica.consistency_check.ConsistencyCheck")
 NEVER: Final = -1
 FIRST_SECONDS: Final = 60.0
-"""A new leader compares within about this time: it may have been stopped for wrong data, and restarted with them."""
+"""A new leader compares within about this time, because it may have been restarted with the data it was stopped for."""
 AGAIN_SECONDS: Final = 0.1
 ANSWER_SECONDS: Final = 5.0
 COUNTING_SECONDS_MAX: Final = 1200.0
-"""Enough for about ten million keys while clients write."""
+"""Enough for about ten million keys while clients are writing."""
 ATTEMPTS: Final = 12
 Result = Literal["same", "differ", "undecided", "skipped"]
 
@@ -60,18 +60,18 @@ AHEAD_TIMES: Final = 4
 
 
 class DataDiffers(StartRefused):
-    """A member stops because its data differ from those of a majority."""
+    """Stops a member whose data differs from the majority's."""
 
 
 class Comparison(NamedTuple):
     """The result of a comparison.
 
     Attributes:
-        result: "same": all answers are equal; "differ": those of a majority are, others differ; "undecided": a majority
-            has answered, but no majority agrees; "skipped": no majority has answered.
-        agreed: the voters that agree with the majority, ascending.
+        result: "same" if all answers are equal, "differ" if a majority agrees but others differ, "undecided" if a
+            majority answered but no majority agrees, or "skipped" if no majority answered.
+        agreed: the voters that agree with the majority, in ascending order.
         differ: the other members that answered.
-        copies: the hashes of the majority.
+        copies: the majority's hashes.
     """
 
     result: Result
@@ -104,7 +104,7 @@ def compare(answers: Mapping[NodeID, Digests], voters: frozenset[NodeID]) -> Com
 
 
 def must_stop(majority: MajorityHashes, own: tuple[CopyDigest, ...], node: NodeID, voters: frozenset[NodeID]) -> bool:
-    """Return whether a member must stop, because its own hashes differ from those of a majority.
+    """Return whether a member must stop, because its own hashes differ from the majority's.
 
     Args:
         own: the member's hashes as of the entry that ``majority`` names.
@@ -113,7 +113,7 @@ def must_stop(majority: MajorityHashes, own: tuple[CopyDigest, ...], node: NodeI
 
 
 def differing_shards(own: tuple[CopyDigest, ...], others: tuple[CopyDigest, ...]) -> tuple[int, ...]:
-    """Return the shards whose hashes differ, ascending.
+    """Return the shards whose hashes differ, in ascending order.
 
     >>> differing_shards((CopyDigest(3, 1, 2, 99, True), CopyDigest(4, 1, 0, 0, True)), (CopyDigest(4, 1, 0, 0, True),))
     (3,)
@@ -124,12 +124,13 @@ def differing_shards(own: tuple[CopyDigest, ...], others: tuple[CopyDigest, ...]
 def next_index(applied: Mapping[NodeID, int], attempt: int) -> int:
     """Return the index of the entry to compare at.
 
-    Alternately the last one that any member has applied, which suits an idle group, and one further ahead each time,
-    which suits a group under load: it must not be applied before all members have received the request.
+    Attempts alternate between two choices. The last index that any member has applied suits an idle group. An index
+    further ahead each time suits a busy group, because the entry must not be applied before all members have received
+    the request.
 
     Args:
-        applied: last applied index of every member that answered, at least one.
-        attempt: counted from 0.
+        applied: the last applied index of each member that answered. It must not be empty.
+        attempt: the attempt number, from 0.
 
     >>> [next_index({1: 90, 2: 100}, attempt) for attempt in range(6)]
     [100, 108, 100, 132, 100, 228]
@@ -139,11 +140,12 @@ def next_index(applied: Mapping[NodeID, int], attempt: int) -> int:
 
 
 class ConsistencyCheck(Handlers):
-    """The part of one member in the comparisons.
+    """One member's part in the comparisons.
 
     Args:
-        hashes: computes the hashes of this member.
-        seconds: approximate time between two comparisons; NEVER: this member starts none, but answers those of others.
+        hashes: computes this member's hashes.
+        seconds: the approximate interval between comparisons. With NEVER, this member starts none, but still takes part
+            in them.
         failed: called with the reason if this member must stop.
     """
 
@@ -174,7 +176,7 @@ class ConsistencyCheck(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {PEER_VERDICT: self._handler(PEER_VERDICT, self.on_majority_hashes)}
 
     def start(self, replica: Replica, voters: frozenset[NodeID]) -> None:
@@ -183,10 +185,10 @@ class ConsistencyCheck(Handlers):
         self._wait(self._seconds)
 
     def set_voters(self, voters: frozenset[NodeID]) -> None:
-        """Compare with these voters from now on."""
+        """Use these voters from now on."""
         self._voters = voters
         if self._running is None and not self._timer.is_running:
-            self._wait(self._seconds)  # this was the only member before
+            self._wait(self._seconds)  # until now, this was the only member
 
     def stop(self) -> None:
         """Stop comparing."""
@@ -196,7 +198,7 @@ class ConsistencyCheck(Handlers):
             self._running.cancel()
 
     def on_role_change(self, is_leader: bool) -> None:
-        """The role of this member may have changed; that can happen before ``start``."""
+        """Handle a possible change of this member's role. This can be called before ``start``."""
         before, self._was_leader = self._was_leader, is_leader
         due = self._timer.due
         if is_leader and not before and due is not None and due - self._clock.seconds() > FIRST_SECONDS:
@@ -228,7 +230,7 @@ class ConsistencyCheck(Handlers):
         self._wait(self._seconds)
 
     async def compare(self) -> MajorityHashes | None:
-        """Compare all members once, and send the result to the others; return it if a majority agrees."""
+        """Compare all members once, and send the result to the others. Return it if a majority agrees."""
         at, comparable = await self._collect_hashes()
         finding = compare(comparable, self._voters)
         self._stats.comparisons[finding.result] += 1
@@ -283,7 +285,7 @@ class ConsistencyCheck(Handlers):
         return best
 
     async def _wait_until_hashed(self) -> dict[NodeID, Digests]:
-        """Return the answers of all members when they have hashed all keys, or after COUNTING_SECONDS_MAX."""
+        """Return all members' answers once they have hashed all their keys, or after COUNTING_SECONDS_MAX."""
         deadline = self._clock.seconds() + COUNTING_SECONDS_MAX
         while True:
             answers = await self._ask_all(0)
@@ -293,7 +295,7 @@ class ConsistencyCheck(Handlers):
             await deferLater(self._clock, AGAIN_SECONDS)
 
     async def _ask_all(self, at: int) -> dict[NodeID, Digests]:
-        """Return node → hashes of every member that answers."""
+        """Return the hashes of every member that answers, by node."""
         body = DIGESTS_REQUEST.encode(DigestsRequest(self._gid, at, self._machine.cluster))
         peers = dict(self._peers)  # the members may change before all have answered
         asked = [
@@ -330,7 +332,7 @@ class ConsistencyCheck(Handlers):
             self._fail(Failure(DataDiffers(_message(majority, own))))
 
     def _own_hashes(self, at: int) -> tuple[CopyDigest, ...] | None:
-        """Return the hashes of this member as of an entry; None if they are not known."""
+        """Return this member's hashes as of an entry, or None if they are not known."""
         contents, replica = self._machine.content_hashes, self._running_replica
         if replica is None or replica.is_replacing_state or replica.applied < at or at not in contents.requests:
             return None
@@ -344,7 +346,7 @@ def _ignore(failure: Failure) -> None:
 
 
 def _message(majority: MajorityHashes, own: tuple[CopyDigest, ...]) -> str:
-    """Return the error message of a member that must stop."""
+    """Return the error message for a member that must stop."""
     shards = differing_shards(own, majority.copies)
     named = ", ".join(map(str, shards[:8])) + (" and others" if len(shards) > 8 else "")
     return (

@@ -1,10 +1,10 @@
-"""Advances the clock of a group while it has sessions, or keys that expire (state_machine/keys/expiry).
+"""Advances a group's clock while the group has sessions or expiring keys (state_machine/keys/expiry).
 
-The leader logs how far the clock should be: its last time, and what has passed since that was logged, as far as this
-member knows. So a new leader counts the time before its election too, and the clock never runs ahead of real
-time. It counts whole milliseconds; the remaining fraction carries over to the next entry, so that it does not drift.
+The leader logs the clock's new value: its last value, plus the time that this member has seen pass since that was
+logged. A new leader therefore also counts the time before its election, and the clock never runs ahead of real time.
+The clock counts whole milliseconds, and the remainder carries over to the next entry, so that it does not drift.
 
-If many keys are due, each entry advances only some of the shards, in turn. The others catch up at later entries.
+If many keys are due, each entry advances only some of the shards, in rotation. The others catch up at later entries.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 CHECK_SECONDS: Final = 0.5
 SHARE_LOGGED: Final = 8
-"""The clock advances at the next deadline, and before that after this share of the time until then, but not more often
-than every LOGGED_MS_MIN and at least every LOGGED_MS_MAX: what is not logged is lost if all members restart. If keys
-expire, a new leader begins with LOGGED_MS_MIN and doubles it, so that they do even if the group never runs for long."""
+"""The clock advances at the next deadline, and before that whenever 1/SHARE_LOGGED of the remaining time has passed.
+
+The interval is kept between LOGGED_MS_MIN and LOGGED_MS_MAX, because unlogged time is lost if all members restart. If
+any keys expire, a new leader starts at LOGGED_MS_MIN and doubles it, so that they expire even if the group never runs
+for long.
+"""
 LOGGED_MS_MIN: Final = 1000
 LOGGED_MS_MAX: Final = 60_000
 
 
 class ExpiryClock(Periodic):
-    """Checks regularly whether the clock of the group must advance, and logs that while its replica leads."""
+    """Periodically checks whether the group's clock must advance, and logs the advance while its replica leads."""
 
     def __init__(self, replica: Replica, machine: GroupMachine, clock: IReactorTime) -> None:
         super().__init__(clock, CHECK_SECONDS, self.check)
@@ -45,12 +48,12 @@ class ExpiryClock(Periodic):
         self._reached = clock.seconds()
         self._is_logging = False
         self._interval = LOGGED_MS_MIN
-        # The shard with which the next entry begins, without a hold (False) and during one (True). With only one
-        # position, the entries during holds would move it past the shards that they leave out, again and again.
+        # The first shard of the next entry, outside a hold (False) and during one (True). With a single position,
+        # entries during holds would repeatedly move it past the shards that they skip.
         self._next_shard = {False: 0, True: 0}
 
     def check(self) -> None:
-        """Log the time if that is due. Also called when a hold has ended, because the clock leaves held shards out."""
+        """Log the time if that is due. This is also called when a hold ends, because the clock skips held shards."""
         if self._machine.clock != self._time:
             self._time, self._reached = self._machine.clock, self._clock.seconds()
         if not self._replica.is_leader:
@@ -69,9 +72,9 @@ class ExpiryClock(Periodic):
         return self._time + int(1000 * (self._clock.seconds() - self._reached))
 
     def _next_piece(self, now: int) -> tuple[list[int], bool]:
-        """Return the shards that the next entry advances, and whether more can follow at once.
+        """Return the shards that the next entry advances, and whether more can follow immediately.
 
-        During a hold, the shards that would need a hold of their own are left out.
+        During a hold, the shards that would need their own hold are skipped.
         """
         machine, is_held = self._machine, bool(self._machine.held)
         if machine.level < PIECES_LEVEL:
@@ -86,7 +89,7 @@ class ExpiryClock(Periodic):
     def _log(self, now: int) -> None:
         machine, reached = self._machine, self._reached + (now - self._time) / 1000
         piece, has_more = self._next_piece(now)
-        # The command must not wait for a hold: the times to live of puts that passed it would begin too early.
+        # The command must not wait for a hold, or the TTLs of puts that overtook it would start too early.
         if machine.held and not piece:
             return
         must_hold = machine.level >= PIECES_LEVEL and len(piece) == 1 and is_long(machine.count_due(piece[0], now))

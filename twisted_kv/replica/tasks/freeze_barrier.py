@@ -1,11 +1,11 @@
-"""Postpones the first freeze for a new group until it has copied all shards that it receives.
+"""Postpones a new group's first freeze until the group has copied all the shards that it receives.
 
 A frozen shard depends on its destination. Without the barrier, a new group that died halfway through its join would
-take half of its shards with it. With it, the sources serve all of them until a short last phase.
+take half of its shards with it. With it, the sources serve all of them until a short final phase.
 
-A shard whose source has left does not wait: it may be parked, or its source may be failing.
+A shard whose source has left does not wait, because it may be parked, or its source may be failing.
 
-The barrier is only the policy of the present leader. It is not replicated, and no safety rule relies on it.
+The barrier is only the current leader's policy. It is not replicated, and no safety rule relies on it.
 """
 
 from __future__ import annotations
@@ -20,21 +20,23 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import Pull, Task
 
 STALLED_SECONDS: Final = 3.0
-"""The barrier opens after so long without progress, because the remaining shards may not fit or have no working source.
-An election at a source takes less."""
+"""The barrier opens after this long without progress, which is longer than an election at a source.
+
+The remaining shards may not fit, or may have no working source.
+"""
 
 
 class FreezeBarrier:
-    """The barrier of one group."""
+    """The freeze barrier of one group."""
 
     def __init__(self, machine: GroupMachine, clock: IReactorTime) -> None:
         self._machine = machine
         self._clock = clock
         self._tasks: Sequence[Task] = ()
-        # The shards that have not been copied once yet, and when the last chunk of one arrived.
+        # The shards whose first full copy is incomplete, and when the last chunk of any of them arrived.
         self._uncopied: set[int] = set()
         self._progress_at: float | None = None
-        # The waiting copies. None of them was frozen at its last chunk.
+        # The copies that are waiting at the barrier. None of them was frozen at its last chunk.
         self._delayed: set[tuple[int, int]] = set()
         self._exempt: set[tuple[int, int]] = set()
 
@@ -52,7 +54,7 @@ class FreezeBarrier:
         return self._clock.seconds() - self._progress_at < STALLED_SECONDS
 
     def exempt(self, blocking: Iterable[tuple[int, int]]) -> None:
-        """Let the copies pass that block the next configuration. Their moves can no longer be cancelled anyway."""
+        """Exempt the copies that block the next configuration. Their moves can no longer be canceled anyway."""
         self._exempt = {*blocking}
 
     def on_progress(self) -> None:
@@ -60,16 +62,16 @@ class FreezeBarrier:
         self._progress_at = self._clock.seconds()
 
     def on_caught_up(self, task: Pull) -> None:
-        """Record that a shard is not frozen, and may be ready for that."""
+        """Record that an unfrozen shard has caught up. If the barrier is closed, the shard now waits at it."""
         if self.is_closed(task):
             self._delayed.add((task.shard, task.num))
 
     def holds(self, task: Pull) -> bool:
-        """Return whether a task has to wait."""
+        """Return whether a task must wait at the barrier."""
         return task.freeze and (task.shard, task.num) in self._delayed and self.is_closed(task)
 
     def release(self, task: Pull) -> bool:
-        """Return whether a task may request the freeze at once. After a wait, it fetches the new changes first."""
+        """Return whether a task may request the freeze immediately. If it has waited, it must catch up first."""
         has_waited = (task.shard, task.num) in self._delayed
         self._delayed.discard((task.shard, task.num))
         return task.freeze and not has_waited and not self.is_closed(task)

@@ -1,4 +1,4 @@
-"""Background tasks of a group's leader: apply configurations, update the users, move shards, commit transactions."""
+"""The background tasks of a group's leader, for configurations, users, shard moves and transactions."""
 
 from __future__ import annotations
 
@@ -60,28 +60,30 @@ from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY
 
 _log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
 UNHELD_POLLS_MAX: Final = 3
-"""The first polls of a new group end at once, because the controllers need its reports."""
+"""The number of polls that may end immediately before the task pauses.
+
+A new group's first polls do, because the controllers need its reports.
+"""
 NEW_OWNER_TIMEOUT_SECONDS = 10.0
 """Long enough for the new owner to elect a leader. A shard that is frozen early is unavailable until it is copied."""
 NEWEST_SECONDS: Final = 1.0
-"""While a new owner is silent, the controllers are asked so often whether a later configuration waits."""
+"""While a new owner is silent, the controllers are asked this often whether a later configuration is waiting."""
 CUT_OFF_SECONDS = 10.0
-"""The status of a leader says so if the controllers have not answered it for so long."""
+"""A leader's status reports it as cut off if the controllers have not answered for this long."""
 
 
 class GroupTasks(Tasks):
-    """The tasks of a group: apply configurations, copy shards from other groups, and have the old copies deleted.
+    """A group's tasks: applying configurations, copying shards from other groups, and deleting the old copies.
 
     Args:
-        ask: sends a request to the leader among some endpoints.
-        asked_at: gid of a group that gets shards of this one → when it last asked for one. The request handlers update
-            it.
+        ask: sends a request to the leader among the given endpoints.
+        asked_at: when each destination group last asked for a shard, by gid. The request handlers update it.
         on_failed: called if the server must stop, because the group was recovered without it.
-        take_steps: executes steps of two-phase commit in this group.
-        pauses: during which no shard is copied.
+        take_steps: executes two-phase commit steps in this group.
+        pauses: the backup pauses, during which no shard is copied.
 
     Attributes:
-        coordinator: runs beside the other tasks, of which only a few run at once.
+        coordinator: the transaction coordinator. It runs separately from the other tasks, whose concurrency is limited.
     """
 
     def __init__(
@@ -182,14 +184,14 @@ class GroupTasks(Tasks):
         return {name: value for name, value in found.items() if value} | self._memory_watch.status()
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
-        """Execute a task. A recovered group executes none before it has the claim of its gid."""
+        """Execute a task. A recovered group executes none until it owns the claim to its gid."""
         if self.claim is ClaimState.MISSING:
             await self._replica.read(Read(()))
             await self._claim.confirm()
         await function(task)
 
     async def next_configuration(self, task: NextConfiguration) -> None:
-        """Fetch the next configuration, check that its group of this gid is this one, and append it to the log."""
+        """Fetch the next configuration, check whether this gid refers to this group, and append it to the log."""
         answer = await self._poll(task)
         # A new leader may not have applied its whole log, which can end with a recovery of the group.
         await self._replica.read(Read(()))
@@ -213,7 +215,7 @@ class GroupTasks(Tasks):
         """Wait for a configuration. The polls also deliver new permissions, so there is normally no pause between them.
 
         Raises:
-            NotReady: the controllers keep answering without holding the request.
+            NotReady: the controllers keep answering immediately instead of holding the poll.
         """
         unheld = 0
         while unheld < UNHELD_POLLS_MAX:
@@ -229,9 +231,9 @@ class GroupTasks(Tasks):
         raise NotReady
 
     async def _check_not_lost(self, fetched: Configuration) -> None:
-        """Raise NotReady if the controllers have lost the applied configuration, and made another one with its number.
+        """Raise NotReady if the controllers lost the applied configuration and reused its number.
 
-        Later ones could take shards from this group for one that has already handed them over.
+        Later configurations could assign this group's shards to a group that has already handed them over.
         """
         applied = self._machine.applied.configuration
         if not applied.num or fetched.num < applied.num:
@@ -250,18 +252,19 @@ class GroupTasks(Tasks):
         _log.error("Configuration {num} was refused: {reply}", event="configuration_refused", num=num, reply=reply)
 
     async def follow_users(self, task: FollowUsers) -> None:
-        """Fetch a newer table of users, and append it to the log.
+        """Fetch a newer user table, and append it to the log.
 
-        This group applies no configuration meanwhile, so only this shows that it was recovered without its servers.
+        The group applies no configuration meanwhile, so only this task can detect that it was recovered without these
+        servers.
         """
         await self._replica.read(Read(()))
         await self._claim.confirm()
         await self._fetch_configuration(NO_CONFIGURATION, task.users)
 
     async def _fetch_configuration(self, num: int, users: int) -> ConfigurationAnswer:
-        """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
+        """Wait for configuration ``num``, or for a user table newer than version ``users``, which is then logged."""
         known = self._machine.controllers.num
-        # A new group adopts its first table at level 0, which drops previous passwords. So it is fetched once more.
+        # A new group adopts its first table at level 0, which drops previous passwords, so fetch it once more.
         has_level = self._machine.level >= ROTATION_LEVEL
         refetches = has_level and users > 1 and not self._has_whole_users
         group = (self._identity, self._replica.members.epoch)
@@ -294,7 +297,7 @@ class GroupTasks(Tasks):
         return (await self._configuration(-1, self._gid)).configuration
 
     async def _get_claim(self, member: GroupEntry, cluster: str) -> str:
-        """Claim the gid; return the identity of the group that has the claim."""
+        """Claim the gid, and return the identity of the group that owns the claim."""
         claim = CONTROLLER_COMMANDS.encode(Claim(self._gid, member.joined, self._identity, cluster))
         granted = await self._ask_controllers(CTL_CLAIM, claim, ASK_SECONDS)
         if not isinstance(granted, Done):
@@ -302,7 +305,7 @@ class GroupTasks(Tasks):
         return str(granted.value)
 
     async def _find_blocking(self) -> list[tuple[int, int]]:
-        """Return the copies that block the next configuration; none if there is no next one."""
+        """Return the copies that block the next configuration, or an empty list if there is none."""
         num = self._machine.configuration.num + 1
         answer = await self._configuration(num, self._gid)
         if not answer.configuration.num == num == self._machine.configuration.num + 1:
@@ -320,7 +323,7 @@ class GroupTasks(Tasks):
         return answer
 
     async def freeze_abandoned(self, task: HandOver) -> None:
-        """Freeze the shards that block the next configuration, if their new owner has asked for none of them for long.
+        """Freeze the shards that block the next configuration, if their new owner has stopped asking for them.
 
         These are moves that cannot be cancelled, usually because one of the groups was too old for that.
         """

@@ -1,4 +1,4 @@
-"""The endpoints of the controllers, as a group knows them."""
+"""The controllers' endpoints, as known to a group."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 
 class KnownControllers(Sequence[str]):
-    """The endpoints that the group has received, then those given to this server. Changes with the state machine.
+    """A live list of the endpoints in the group's state machine, followed by the endpoints given to this server.
 
-    The latter may be proxies, or of servers that were replaced.
+    The latter may be proxies, or belong to servers that were replaced.
 
     Args:
-        machine: of the group.
-        given: endpoints given to this server.
+        machine: the group's state machine.
+        given: the endpoints given to this server.
     """
 
     def __init__(self, machine: GroupMachine, given: Sequence[str]) -> None:

@@ -1,8 +1,8 @@
-"""Raises the feature level of a group when all its members support the next one (state_machine/feature_level).
+"""Raises a group's feature level when all its members support a higher one (state_machine/feature_level).
 
-The leader checks that often. A member that has not sent a message since this process started counts as one with
-level 0. So a group with a dead member keeps its level until that member, or a learner in its place, is back, or until
-an administrator replaces it.
+The leader checks this frequently. A member that has sent no message since this process started counts as level 0. A
+group with a dead member therefore keeps its level until that member, or a learner in its place, is back, or until an
+administrator replaces it.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 _log: Final = Logger("twisted_kv.replica.level_raiser.LevelRaiser")
 CHECK_SECONDS: Final = 0.2
 FIRST_RAISE_SECONDS: Final = 1.0
-"""How long the first leader of a new group waits to hear the levels of the other members."""
+"""How long a new group's first leader waits to learn the other members' levels."""
 
 
 class LevelRaiser:
-    """Raises the level while its replica is leader.
+    """Raises the level while its replica is the leader.
 
     Args:
-        level: returns the present level of the group.
-        peer_levels: returns node → feature level that its program supports.
-        others: returns the other nodes of the group.
+        level: returns the group's current level.
+        peer_levels: returns the feature level that each node's version supports.
+        others: returns the group's other nodes.
         log_fields: fields that name this member in log messages.
         understood: the level that this program supports.
     """
@@ -62,7 +62,7 @@ class LevelRaiser:
         self._timer = Timer(clock)
 
     def start(self) -> None:
-        """Check regularly until the group has the level of this program."""
+        """Check periodically until the group has the level that this version supports."""
         if not self._stopped and self._level() < self._supported:
             self._timer.start(CHECK_SECONDS, self._check)
 
@@ -82,7 +82,7 @@ class LevelRaiser:
             self._timer.start(0, self._check)
 
     def stop(self) -> None:
-        """Stop checking, also when a pending command ends."""
+        """Stop checking, and do not resume when a pending command ends."""
         self._stopped = True
         self._timer.stop()
 
@@ -92,7 +92,7 @@ class LevelRaiser:
             self.start()
             return
         try:
-            # This command is encoded in the same way for controllers.
+            # The controllers use the same encoding for this command.
             raised = self._replica.submit(GROUP_COMMANDS.encode(RaiseLevel(understood, __version__)))
         except (NotLeader, Overloaded):
             self.start()

@@ -54,7 +54,7 @@ class LossReporter:
         self._running.cancel()
 
     def on_answer(self, answer: ConfigurationAnswer) -> None:
-        """Note what the controllers know. After a recovery, they may have lost earlier reports."""
+        """Record what the controllers know. After a recovery, they may have lost earlier reports."""
         if answer.recoveries != self._recoveries:
             self._reported = set()
         self._revision_floor, self._recoveries, self._checked_tasks = answer.revision_floor, answer.recoveries, None

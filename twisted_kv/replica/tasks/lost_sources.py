@@ -1,4 +1,4 @@
-"""Follows the holders of a shard past the groups that an administrator has abandoned (``twisted-kv abandon``)."""
+"""Traces a shard's holders past the groups that an administrator has abandoned (``twisted-kv abandon``)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.configuration import ShardOwner
 
 ALIVE_SECONDS: Final = 1.0
-"""For how long ``check`` does not ask again, since each shard that waits calls it ten times a second."""
+"""How long ``check`` caches a negative answer, because each waiting shard calls it ten times a second."""
 
 
 class LostGroups:
@@ -31,11 +31,11 @@ class LostGroups:
         return self.is_known_lost(owner)
 
     def is_known_lost(self, owner: ShardOwner) -> bool:
-        """Return whether an earlier call has found that, so that no other shard needs to wait for a timeout."""
+        """Return whether a group is already known to be abandoned, so that other shards need not time out."""
         return (owner.gid, owner.joined) in self._lost
 
     async def check(self, owner: ShardOwner) -> bool:
-        """Like ``is_lost``, but a negative answer can be a little outdated."""
+        """Like ``is_lost``, but a negative answer may be slightly out of date."""
         if self._clock.seconds() < self._alive_until.get((owner.gid, owner.joined), -inf):
             return False
         if not (is_lost := await self.is_lost(owner)):
@@ -43,7 +43,7 @@ class LostGroups:
         return is_lost
 
     async def find_source(self, shard: int, source: ShardOwner) -> ShardOwner | None:
-        """Return ``source``, or the last holder before it that was not abandoned; None if no such holder has a copy.
+        """Return ``source``, or the last earlier holder that was not abandoned, or None if no such holder has a copy.
 
         A holder that is known to have deleted its copy is not returned, because it may have been shut down.
         """
@@ -54,7 +54,7 @@ class LostGroups:
         return found
 
     async def find_successor(self, shard: int, lost: ShardOwner, holder: ShardOwner | None) -> ShardOwner | None:
-        """Return the first holder after ``lost``, up to ``holder``, that was not abandoned; None if there is none."""
+        """Return the first holder after ``lost``, up to ``holder``, that was not abandoned, or None."""
         found = None
         while holder is not None and holder.num > lost.num:
             found = found if await self.is_lost(holder) else holder

@@ -1,6 +1,6 @@
-"""Sends requests to the groups that have the data of moving shards, also if they have other addresses than before.
+"""Sends requests to the old owners of moving shards, even if their addresses have changed.
 
-A shard that is being copied blocks the configuration that would contain the new address of its old owner.
+A shard that is being copied blocks the configuration that would contain its old owner's new address.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from twisted_kv.state_machine.move_commands import OldPullAnswer, PullAnswer
 
 ASK_SECONDS = 2.0
 SOURCE_TIMEOUT_SECONDS = 1.0
-"""If the old owner sends nothing for so long, another group may listen at its address: look for a newer address."""
+"""After the old owner has refused for this long, look for a newer address: another group may have its old one."""
 
 
 FetchConfiguration = Callable[[int, int], Awaitable[ConfigurationAnswer]]
-"""Returns a configuration by its number, -1: the newest one, and who has claimed a gid in it."""
+"""Returns a configuration by number (-1 for the newest), and the owner of a gid's claim in it."""
 
 
 class OldOwners:
     """The old owners of all shards that a group receives.
 
     Args:
-        ask: sends a request to the leader among some endpoints.
+        ask: sends a request to the leader among the given endpoints.
     """
 
     def __init__(self, ask: LeaderCall, clock: IReactorTime, configuration: FetchConfiguration) -> None:
@@ -41,18 +41,18 @@ class OldOwners:
         self._configuration = configuration
         self._older_groups = OlderGroups()
         self._refused_since: dict[tuple[int, int], float] = {}
-        # (gid, joined) of an old owner → endpoints at which it was found, after those of the task were asked in vain.
+        # The endpoints at which each old owner was found after the task's endpoints failed, by (gid, joined).
         self._found_at: dict[tuple[int, int], tuple[str, ...]] = {}
 
     def endpoints(self, task: Pull | AskDrop) -> tuple[str, ...]:
-        """Return where the old owner of a shard was last found."""
+        """Return the endpoints at which a shard's old owner was last found."""
         return self._found_at.get((task.source.gid, task.source.joined), task.endpoints)
 
     async def ask(self, task: Pull | AskDrop, verb: str, request: bytes) -> Any:
         """Ask the old owner of a shard at its known endpoints, then at newer ones.
 
         Raises:
-            KVError: it does not answer, or runs an older version.
+            KVError: the old owner does not answer, or runs an older version.
         """
         answer = await self._ask_anywhere(task, verb, request)
         if isinstance(answer, OldPullAnswer):
@@ -82,7 +82,7 @@ class OldOwners:
 
     async def _ask_at(self, owner: tuple[int, int], endpoints: tuple[str, ...], verb: str, request: bytes) -> Any:
         answer = await self._ask(endpoints, verb, request, ASK_SECONDS)
-        # Otherwise each chunk of a shard would first be requested in vain, which takes a second.
+        # Otherwise, each chunk would first be requested from the outdated endpoints, which takes a second.
         self._found_at[owner] = endpoints
         return answer
 
@@ -99,7 +99,7 @@ class OldOwners:
         return True
 
     async def _other_endpoints(self, task: Pull | AskDrop, asked: tuple[str, ...]) -> Sequence[tuple[str, ...]]:
-        """Return where the old owner may be by the newest configuration, without the endpoints that were asked."""
+        """Return the old owner's possible endpoints according to the newest configuration, except for ``asked``."""
         source = task.source
         newest = (await self._configuration(-1, source.gid)).configuration
         found = [newest.endpoints_of(source)]

@@ -1,7 +1,7 @@
-"""Runs the background tasks of a state machine while this replica is leader, and repeats those that fail.
+"""Runs a state machine's background tasks while this replica is the leader, and retries the failed ones.
 
 The tasks are derived from the state (state_machine/leader_tasks) and stored nowhere, so a crash or a new leader needs
-no recovery. Two leaders at a time do no harm: every decision is a log command that names its configuration.
+no recovery. Two concurrent leaders do no harm, because every decision is a log command that names its configuration.
 """
 
 from __future__ import annotations
@@ -30,21 +30,22 @@ TASKS_AT_ONCE = 9
 
 
 class NotReady(Exception):
-    """The other side is not ready; repeat the task after a pause."""
+    """The other side is not ready, so the task should be retried after a delay."""
 
 
 _WAITS: Final = (NotReady, NotLeader, LeadershipLost, ReadAbandoned, Overwritten)
 _FAILED_CALLS: Final = (KVError, Malformed)
 REPEATED_ERRORS: Final = _WAITS + _FAILED_CALLS
-"""After one of these, the work of a leader can succeed later."""
+"""The temporary errors after which a leader retries its work."""
 
 
 class Reconciler:
     """Runs the tasks of one state machine.
 
     Args:
-        tasks: returns the tasks of the present state (interfaces.IStateMachine); the same object until they change.
-        work: type of a task → coroutine function that executes it; it fails if it should be repeated.
+        tasks: returns the current state's tasks (interfaces.IStateMachine). It returns the same object until they
+            change.
+        work: maps each task type to the coroutine function that executes it. A task that fails is retried.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class Reconciler:
         self._cancel(list(self._running))
 
     def poke(self) -> None:
-        """The state has changed: start new tasks, and cancel those that are no longer needed."""
+        """Start new tasks after a state change, and cancel the tasks that are no longer needed."""
         if self._stopped:
             return
         before, self._last_tasks = self._last_tasks, self._tasks() if self._replica.is_leader else ()
@@ -86,7 +87,7 @@ class Reconciler:
         wanted = {task_key(task): task for task in self._last_tasks}
         self._cancel([key for key in self._running if key not in wanted])
         self._logged.intersection_update(wanted)
-        # A HandOver only waits, for as long as its destination is down.
+        # A HandOver gets an extra slot, because it only waits, possibly for as long as its destination is down.
         self._slots = TASKS_AT_ONCE + sum([isinstance(task, HandOver) for task in wanted.values()])
         now = self._clock.seconds()
         for key, task in sorted(wanted.items(), key=self._failed_at):
@@ -96,7 +97,7 @@ class Reconciler:
                 self._start_task(key, task)
 
     def _failed_at(self, wanted: tuple[Any, Any]) -> float:
-        """Return the place of a task in the order: shards whose other group is silent must not delay all others."""
+        """Return a task's sort key. Failed moves go last, so that an unresponsive group does not delay all others."""
         key, task = wanted
         return self._paused_until.get(key, 0.0) if isinstance(task, Pull | AskDrop) else 0.0
 
@@ -134,19 +135,19 @@ class Reconciler:
 
 
 def task_key(task: Any) -> Any:
-    """Return what identifies a task while it runs: one copies all chunks of a shard, and one waits for a new owner."""
+    """Return a running task's identity. One task copies all of a shard's chunks, and one waits for each new owner."""
     if isinstance(task, HandOver):
         return HandOver, task.destination.gid
     return (task.shard, task.num) if isinstance(task, Pull) else task
 
 
 class ClaimState(Enum):
-    """What a server knows of the claim of its group's gid (replica/tasks/claim_check).
+    """What a server knows about the claim to its group's gid (replica/tasks/claim_check).
 
     Attributes:
-        CONFIRMED: no other group has it. Always so for the controllers, which need none.
-        ASSUMED: the controllers have not told that to this server since its start.
-        MISSING: the group was recovered and may lack writes, so it does nothing for clients and other groups.
+        CONFIRMED: no other group owns the claim. This always applies to the controllers, which need no claim.
+        ASSUMED: the controllers have not confirmed the claim since this server started.
+        MISSING: the group was recovered and may be missing writes, so it serves neither clients nor other groups.
     """
 
     CONFIRMED = auto()
@@ -159,29 +160,32 @@ class Tasks:
 
     @property
     def work(self) -> Mapping[type, Callable[[Any], Any]]:
-        """Type of a task → coroutine function."""
+        """The coroutine function for each task type."""
         return {}
 
     def start(self) -> None:
-        """Start the work that does not follow from the state."""
+        """Start the work that is not derived from the state."""
 
     def stop(self) -> None:
         """Stop that work."""
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
-        """These entries were applied."""
+        """Called after these entries were applied."""
 
     def on_role_change(self) -> None:
-        """The role of the replica may have changed."""
+        """Called when the replica's role may have changed."""
 
     def on_members_changed(self) -> None:
-        """The members of the replica's group have changed."""
+        """Called when the group's members have changed."""
 
     @property
     def claim(self) -> ClaimState:
-        """What the tasks have learned of the claim."""
+        """What the tasks have learned about the claim."""
         return ClaimState.CONFIRMED
 
     def status(self, role_since: float) -> dict[str, Any]:
-        """Return their findings for ``twisted-kv status``; the replica has had its role since this time."""
+        """Return the tasks' fields for ``twisted-kv status``.
+
+        ``role_since`` is when the replica got its current role.
+        """
         return {}

@@ -1,7 +1,7 @@
-"""What a group does with shards that moved while the directory was off from which it was recovered.
+"""Handles the shard moves that a recovered group missed while the directory that it was recovered from was offline.
 
-The lost servers may have taken over a shard: then it is gone at its old owner. Or they may have handed one over: then
-nobody will ask this group again to delete its copy.
+The lost servers may have taken over a shard, which is then gone from its old owner. They may also have handed one over,
+in which case no group will ask this one to delete its copy again.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from twisted_kv.transport.protocol import SHARD_PULL
 
 _log: Final = Logger("twisted_kv.replica.recovered_shards.RecoveredShards")
 LOST_SHARD_SECONDS = 60.0
-"""Time to correct a wrong address of the old owner, before a recovered group gives up a shard that is gone there."""
+"""The time allowed for correcting an old owner's address, before a recovered group gives up on a shard that is gone."""
 TAKEN_SECONDS = 3.0
-"""The groups that got shards of this one are asked so often whether they have them."""
+"""How often the destinations of this group's shards are asked whether they have received them."""
 NO_ROWS = Cursor(walked=True, since=1 << 62)
-"""After all changes of a shard, so that the answer contains nothing."""
+"""A cursor past all of a shard's changes, so that the answer contains no rows."""
 
 
 class RecoveredShards:
-    """The shards of a group that was recovered.
+    """Handles the shard moves of a recovered group.
 
     Args:
-        ask: sends a request to the leader among some endpoints.
+        ask: sends a request to the leader among the given endpoints.
         commit: commits a move at the controllers.
     """
 
@@ -68,28 +68,28 @@ class RecoveredShards:
         self._commit = commit
         self._lost_groups = lost_groups
         self._stale_copies = StaleCopies(machine, configuration)
-        # (shard, configuration number) → since when the old owner has said that it has no such copy any more.
+        # When the old owner first reported that it no longer has a copy, by (shard, configuration number).
         self._gone_since: dict[tuple[int, int], float] = {}
         self._given_up: set[tuple[int, int]] = set()
 
     @property
     def gone(self) -> list[int]:
-        """The shards that this group should receive, and their old owners no longer have."""
+        """The shards that this group should receive, but that their old owners no longer have."""
         pulls = [task for task in self._machine.tasks() if isinstance(task, Pull)]
         return sorted({task.shard for task in pulls if (task.shard, task.num) in self._gone_since})
 
     def on_found(self, task: Pull) -> None:
-        """The old owner of a shard has it, or will have it."""
+        """Record that a shard's old owner has it, or will have it."""
         self._gone_since.pop((task.shard, task.num), None)
 
     async def on_gone(self, task: Pull, gone: PullAnswer) -> PullAnswer:
-        """Return a chunk of an older copy of this group, in place of one that only the lost servers had taken over.
+        """Return a chunk of this group's older copy of a shard, in place of the copy that only the lost servers had.
 
-        Without an end of the shard, a recovered group could never apply another configuration.
+        Without completing the shard, a recovered group could never apply another configuration.
 
         Raises:
             NotReady: no lost server can have taken it over, it is too early, the answer is not from the old owner, or
-                the rows of the older copy are not in order yet.
+                the rows of the older copy are not sorted yet.
         """
         copy, now = (task.shard, task.num), self._clock.seconds()
         if copy not in self._gone_since:
@@ -125,15 +125,16 @@ class RecoveredShards:
         return await self._stale_copies.rewrite(task, answer)
 
     async def _is_kept(self, shard: int, source_num: int, destination: ShardOwner | None) -> bool:
-        """Return whether a move was not cancelled. A copy is also missing if its group has given it up."""
+        """Return whether a move was not canceled, which would be another reason for a missing copy."""
         if destination is None or self._machine.level < MOVES_LEVEL:
             return True
         return await self._commit(CommitMove(shard, source_num, destination), self._replica.members.identity)
 
     async def delete_taken(self, task: DropTaken) -> None:
-        """Delete the copies that other groups have received, by their own account.
+        """Delete the copies that their destinations say they have received.
 
-        Usually the destination requests this. But lost servers may have got that request, or had yet to send it.
+        Usually, the destination requests the deletion. However, the lost servers may have received that request, or may
+        have been the ones to send it.
         """
         if not any(self._machine.may_be_lost(copy.destination.num) for copy in task.copies):
             await deferLater(self._clock, TAKEN_SECONDS)
@@ -145,7 +146,7 @@ class RecoveredShards:
                 if destination is None or not await self._has_taken(copy.shard, destination, newest):
                     continue
                 if await self._is_kept(copy.shard, copy.num, destination):
-                    if self._machine.level >= MOVES_LEVEL:  # the copy may only be offered
+                    if self._machine.level >= MOVES_LEVEL:  # the copy may be offered, but not yet frozen
                         freeze = Freeze(copy.shard, copy.num, destination=copy.destination)
                         await self._replica.submit(GROUP_COMMANDS.encode(freeze))
                     drop = Drop(copy.shard, copy.num, self._gid, copy.destination.gid, self._machine.cluster)
@@ -153,7 +154,7 @@ class RecoveredShards:
         await deferLater(self._clock, TAKEN_SECONDS)
 
     async def _find_silent_destination(self, copy: TakenCopy, newest: Configuration) -> ShardOwner | None:
-        """Return the group that gets the data of a copy, if it may never request the deletion."""
+        """Return the group that receives a copy's data if it may never request the deletion, or None otherwise."""
         if self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(copy.destination):
             return await self._lost_groups.find_successor(copy.shard, copy.destination, newest.holders[copy.shard])
         return copy.destination if self._machine.may_be_lost(copy.destination.num) else None
@@ -168,12 +169,13 @@ class RecoveredShards:
         except KVError:
             return False
         if not isinstance(answer, PullAnswer):
-            return isinstance(answer, ErrorOutcome)  # it has to hand the shard over to another group
+            return isinstance(answer, ErrorOutcome)  # the group has to hand the shard over to another group
         if answer.state == "gone":
             return await self.is_from(destination, answer)
         return answer.state != "wait" or answer.last
 
     async def is_from(self, owner: ShardOwner, gone: PullAnswer) -> bool:
-        """Return whether the group that had a copy says that it is gone, and not another one with its gid."""
-        # Without a claim, the controllers have lost it: a group claims its gid before it applies that configuration.
+        """Return whether a "gone" answer came from the group that had the copy, not from another group with its gid."""
+        # An empty claim means that the controllers lost it, because a group claims its gid before applying that
+        # configuration.
         return (await self._configuration(owner.joined, owner.gid)).claimed_by in ("", gone.identity)

@@ -23,14 +23,14 @@ from twisted_kv.transport.protocol import CTL_CLAIM
 
 REPORT_SECONDS: Final = 10.0
 STALLED_SECONDS: Final = 0.1
-"""A member that lacks committed entries, and has received none for so long, is reported at once."""
+"""A member that is missing committed entries, and has received none for this long, triggers an immediate report."""
 
 
 class Reporter:
-    """Reports regularly, and at once if the group goes on without a member: a recovery from there would lose writes.
+    """Reports periodically, and immediately if a member falls behind, because recovering from it would lose writes.
 
     Args:
-        fetch_newest: returns the newest configuration, and who has the claim of this gid in it.
+        fetch_newest: returns the newest configuration, and the owner of this gid's claim in it.
         applied: returns the number of the configuration that the group has applied.
     """
 
@@ -61,7 +61,7 @@ class Reporter:
         self._watching.cancel()
 
     async def report(self, answer: ConfigurationAnswer, at_once: bool = False) -> None:
-        """Report what the controllers lack by this answer: the voters, the level, and sometimes a committed entry."""
+        """Report what this answer shows the controllers to be missing: the voters, the level or a committed entry."""
         members, member = self._replica.members, answer.configuration.member(self._gid)
         lacks_level = answer.lacks_level and self._replica.level >= MOVES_LEVEL
         is_due = at_once or answer.lacks_voters or lacks_level or self._clock.seconds() >= self._next_report
@@ -69,7 +69,7 @@ class Reporter:
             return
         self._next_report = self._clock.seconds() + REPORT_SECONDS
         committed = await self._find_committed()
-        # Only a confirmed leader reports voters: the controllers conclude that no later epoch had begun before.
+        # Only a confirmed leader reports voters, because the controllers conclude that no later epoch has started.
         if committed[1] and (answer.lacks_voters or lacks_level or committed > answer.committed):
             voters = voters_of(members, answer.recoveries) if answer.lacks_voters else None
             asks_after = self._applied() if lacks_level else None
@@ -77,9 +77,10 @@ class Reporter:
             await self._ask_controllers(CTL_CLAIM, CONTROLLER_COMMANDS.encode(report), ASK_SECONDS)
 
     async def _find_committed(self) -> tuple[int, int]:
-        """Return (term, index) of an entry that this leader has just committed; (0, 0) if it leads no longer."""
+        """Return the (term, index) of an entry that this leader has just committed, or (0, 0) if it no longer leads."""
         replica, term = self._replica, self._replica.soft_state.term
-        await replica.read(Read(()))  # it has committed an entry of its own term, and applied all before it
+        # Ensures that it has committed an entry of its own term, and applied all earlier ones.
+        await replica.read(Read(()))
         return (term, replica.applied) if replica.is_leader and replica.soft_state.term == term else (0, 0)
 
     async def _watch(self) -> None:
@@ -94,7 +95,7 @@ class Reporter:
                     reported = stalled
 
     def _find_behind(self) -> set[tuple[int, NodeID, int]]:
-        """Return term, number and last entry of each member that lacks committed entries."""
+        """Return the (term, node, last matched index) of each member that is missing committed entries."""
         if not self._replica.is_leader:
             return set()
         status = self._replica.status()

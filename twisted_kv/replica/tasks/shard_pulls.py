@@ -41,18 +41,20 @@ from twisted_kv.transport.protocol import SHARD_DROP, SHARD_PULL
 
 _log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
 WAITING_SECONDS = 3.0
-"""While shards of other groups are copied, the old owners of the waiting ones get a request so often: after
-NEW_OWNER_TIMEOUT_SECONDS without one they might freeze them."""
+"""How often a waiting shard's old owner gets a request while other groups' shards are being copied.
+
+After NEW_OWNER_TIMEOUT_SECONDS without one, it might freeze the shard.
+"""
 NO_ROOM_SECONDS = 0.4
-"""The pause before a shard that does not fit into the memory is asked for again."""
+"""The delay before requesting a shard again that did not fit in memory."""
 
 
 class ShardPulls:
-    """Executes the tasks Pull and AskDrop.
+    """Executes Pull and AskDrop tasks.
 
     Args:
-        ask: sends a request to the leader among some endpoints.
-        pauses: during which no shard is copied.
+        ask: sends a request to the leader among the given endpoints.
+        pauses: the backup pauses, during which no shard is copied.
         find_blocking: returns the copies that block the next configuration.
 
     Attributes:
@@ -90,18 +92,20 @@ class ShardPulls:
         self._lost_groups = lost = LostGroups(configuration, clock)
         commit = partial(commit_move, gid, machine, parts.ask_controllers)
         self.recovered = RecoveredShards(gid, replica, machine, ask, clock, configuration, commit, lost)
-        # (shard, configuration number) → when the first chunk after its freeze was requested.
+        # When the first chunk after the freeze was requested, by (shard, configuration number).
         self._frozen_at: dict[tuple[int, int], float] = {}
-        # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
+        # The (gid, joined) of the old owner of each shard being copied, and of the owners that were waiting at the last
+        # check.
         self._copying: list[tuple[int, int]] = []
         self._waiting: set[tuple[int, int]] = set()
         self._next_check = 0.0
         self._announcements: Deferred[Any] = succeed(None)
 
     async def pull(self, task: Pull) -> None:
-        """Copy a shard: fetch its chunks and append them to the log. While one is logged, the next one is requested.
+        """Copy a shard by fetching its chunks and logging them. The next chunk is requested while one is being logged.
 
-        This ends when the freeze has to be requested, when the state did not expect a chunk, or for a backup.
+        The task ends when the freeze must be requested, when the state machine did not expect a chunk, or when a backup
+        starts.
         """
         if self._pauses.is_paused():
             self.barrier.on_progress()
@@ -125,7 +129,7 @@ class ShardPulls:
     async def _replace_lost_source(self, task: Pull) -> None:
         """Continue with the copy that was frozen for the abandoned source."""
         source = await self._lost_groups.find_source(task.shard, task.source)
-        newest = await self._require_not_cancelled(task)  # it would get an empty shard
+        newest = await self._require_not_cancelled(task)  # a canceled move would get an empty shard
         for present in self._pulls_like(task):
             if source is None:
                 await self._start_empty(present)
@@ -135,7 +139,7 @@ class ShardPulls:
                 await self._log_chunk(present, PullAnswer("ahead"), Rescue(source, endpoints))
 
     async def _require_not_cancelled(self, task: Pull) -> Configuration:
-        """Raise NotReady if a later configuration may cancel a move; otherwise return the newest one."""
+        """Raise NotReady if a later configuration may cancel a move. Otherwise, return the newest configuration."""
         newest = (await self._configuration(-1, self._gid)).configuration
         if newest.num > self._machine.configuration.num and (task.shard, task.num) not in await self._find_blocking():
             raise NotReady
@@ -163,8 +167,8 @@ class ShardPulls:
                 self._announce_waiting()
                 answer = await self._check_chunk(task, await self._request_chunk(task))
                 await self._require_room(task, answer)
-                # Another leader may have logged a chunk of the same number that ends elsewhere: this one would leave a
-                # gap after it.
+                # Another leader may have logged a chunk with the same number but a different end, so this chunk would
+                # leave a gap.
                 if not await logged:
                     return
                 if answer.state == "ahead" and task.chunk > first and self._needs_freeze(task):
@@ -189,7 +193,7 @@ class ShardPulls:
                 self._announcements.cancel()
 
     async def _require_room(self, task: Pull, answer: Any) -> None:
-        """Raise NotReady unless a shard of the size in this answer fits into the memory.
+        """Raise NotReady unless a shard of the size in this answer fits in memory.
 
         The source then continues to serve it. A frozen shard is always completed, because nothing serves it meanwhile.
         """
@@ -201,7 +205,7 @@ class ShardPulls:
             raise NotReady
 
     def _announce_waiting(self) -> None:
-        """Every WAITING_SECONDS, send a request without effect to old owners that have waited since the last time."""
+        """Every WAITING_SECONDS, send a no-op request to the old owners that have been waiting since the last time."""
         if self._clock.seconds() < self._next_check:
             return
         self._next_check = self._clock.seconds() + WAITING_SECONDS
@@ -225,15 +229,15 @@ class ShardPulls:
         return PULLS.encode(msgspec.structs.replace(request, **facts))
 
     def _needs_freeze(self, task: Pull) -> bool:
-        """Return whether the state says now that a shard must be frozen, because changes come too fast."""
+        """Return whether the state machine now requires the shard to be frozen, because it is changing too fast."""
         return any(each.freeze for each in self._pulls_like(task))
 
     def _pulls_like(self, task: Pull) -> list[Pull]:
-        """Return the present task for the same copy, if there still is one."""
+        """Return the current task for the same copy, if there still is one."""
         return [each for each in self._machine.tasks() if isinstance(each, Pull) and task_key(each) == task_key(task)]
 
     async def _log_chunk(self, task: Pull, answer: PullAnswer, rescue: Rescue | None = None) -> bool:
-        """Append a chunk to the log; return whether it was the next one of the state."""
+        """Append a chunk to the log. Return whether it was the chunk that the state machine expected next."""
         facts = (answer.runs, answer.cursor, answer.caught_up, answer.last, answer.total_bytes)
         install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts, rescue))
         self._replica.throttle_write(len(install))
@@ -246,21 +250,23 @@ class ShardPulls:
         return await self._old_owners.ask(task, SHARD_PULL, request)
 
     async def _check_chunk(self, task: Pull, answer: Any) -> PullAnswer:
-        """Return an answer that contains a chunk.
+        """Validate the source's answer, and return an answer that contains a chunk.
 
         Raises:
-            NotReady: the source has none yet.
-            Malformed: a run was changed.
+            NotReady: the source has no chunk yet.
+            Malformed: a run is corrupt.
         """
         if isinstance(answer, PullAnswer) and answer.state != "gone":
             self.recovered.on_found(task)
         if not isinstance(answer, PullAnswer) or answer.state not in ("rows", "ahead", "gone"):
             raise NotReady
         if answer.state == "gone":
-            # A new leader may not have applied its whole log: after a linearizable read the shard may be complete here.
+            # A new leader may not have applied its whole log. After a linearizable read, the shard may be complete
+            # here.
             await self._replica.read(Read(()))
             if self._machine.level >= MOVES_LEVEL:
-                await self._require_not_cancelled(task)  # then the shard may have gone elsewhere, which is no error
+                # A canceled move may have sent the shard elsewhere, which is not an error.
+                await self._require_not_cancelled(task)
             if task.is_rescue and self._pulls_like(task) and await self.recovered.is_from(task.source, answer):
                 await self._start_empty(task)
                 raise NotReady
@@ -285,7 +291,7 @@ class ShardPulls:
             self._stats.move_pauses.observe(self._clock.seconds() - self._frozen_at.pop(copy, self._clock.seconds()))
 
     async def delete_at_source(self, task: AskDrop) -> None:
-        """Have the old owner delete a shard that was taken over, and record that in the log."""
+        """Ask the old owner to delete a shard that this group has taken over, and log the deletion."""
         if task.endpoints and not self._lost_groups.is_known_lost(task.source):
             whose = task.source.gid, self._gid, self._machine.cluster
             drop = GROUP_COMMANDS.encode(Drop(task.shard, task.source.num, *whose))

@@ -26,7 +26,7 @@ from twisted_kv.state_machine.sessions import COUNTER_ROW
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE
 
 SMALL_GAP: Final = 1 << 34
-"""More than a shard's changes and sessions since its last jump, yet small enough to be added once for each shard."""
+"""More than a shard's changes and sessions since its counters last jumped, yet small enough to add once per shard."""
 
 
 class StaleCopies:

@@ -1,6 +1,6 @@
-"""Sends the steps of two-phase commit to the groups that serve their shards, this group included.
+"""Sends two-phase commit steps to the groups that serve their shards, this group included.
 
-The steps of one kind for one group that are sent in one reactor iteration share a request.
+Steps of the same kind for the same group share a request if they are sent in the same reactor iteration.
 """
 
 from __future__ import annotations
@@ -39,22 +39,23 @@ REQUEST_STEPS_MAX: Final = 256
 LOCKED_BYTES_PER_SECOND = 128 * KIB
 LARGE_SECONDS_MAX: Final = 20.0
 FORGET_SECONDS: Final = 0.1
-"""Nobody waits for a Forget, so many of them share a log entry."""
+"""Nothing waits for a Forget, so it is delayed to let many share a log entry."""
 REFRESH_SECONDS: Final = 0.2
-"""The controllers are asked for the newest configuration at most so often."""
+"""The controllers are asked for the newest configuration at most this often."""
 
 _Batch = list[tuple[CommitStep, "Deferred[Outcome]", int]]
 
 
 class StepSender:
-    """Finds shards by the rule in state_machine/shard_routes, and sends steps there.
+    """Locates shards by the rule in state_machine/shard_routes, and sends steps to their groups.
 
-    Groups are named by their gids. A source whose gid has joined again at other addresses gets the negative gid.
+    Groups are identified by gid. A source whose gid has since rejoined at other addresses is identified by the negated
+    gid.
 
     Args:
         take_steps: executes steps in this group (replica/handlers/transaction_handlers).
-        ask: sends a request to the leader among some endpoints.
-        newest: fetches the newest configuration. The applied one can be old, while a move blocks the next one.
+        ask: sends a request to the leader among the given endpoints.
+        newest: fetches the newest configuration. The applied one can be out of date while a move blocks the next one.
         extra_seconds: as in MemberParts.
 
     Attributes:
@@ -80,7 +81,7 @@ class StepSender:
         self._extra_seconds = extra_seconds
         self._fetched = Configuration()
         self._fetched_at = -REFRESH_SECONDS
-        # Shard → the group that another one has named, and the configuration that was known then.
+        # For each shard, the group that a redirect named, and the configuration number that was known at the time.
         self._hints: dict[int, tuple[int, int]] = {}
         self._former: dict[int, Address] = {}
         self._batches: dict[tuple[int, type, bool], tuple[_Batch, IDelayedCall]] = {}
@@ -89,11 +90,11 @@ class StepSender:
         self.silent: set[int] = set()
 
     def seconds_for(self, size: int) -> float:
-        """Return how much longer a vote on so many bytes may take than one on a small part in a fast cluster."""
+        """Return how much longer a vote on ``size`` bytes may take than a vote on a small part in a fast cluster."""
         return self._extra_seconds + min(size / LOCKED_BYTES_PER_SECOND, LARGE_SECONDS_MAX)
 
     def gid_of(self, shard: int) -> int:
-        """Return the group that probably serves a shard; 0: none."""
+        """Return the group that probably serves a shard, or 0 if there is none."""
         if self._machine.serves(shard):
             return self._gid
         configuration = self._configuration
@@ -109,12 +110,12 @@ class StepSender:
         is_probe: bool = False,
         weight: int = 0,
     ) -> Deferred[Outcome]:
-        """Send a step once. Fires with its outcome, or with a ErrorOutcome that says why there is none.
+        """Send a step once. Fires with its outcome, or with an ErrorOutcome that says why there is none.
 
         Args:
-            seconds: how long a LockPart may wait in the queue of the leader. It then has a request of its own.
+            seconds: how long a LockPart may wait in the leader's queue. If it is not 0, the step gets its own request.
             age, is_probe: as in CommitSteps.
-            weight: in a batch, a Conclude counts for this many bytes.
+            weight: the number of bytes that a Conclude counts for in a batch.
         """
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
@@ -128,7 +129,7 @@ class StepSender:
         return outcome
 
     def cancel(self) -> None:
-        """End all requests. Their steps get no outcome."""
+        """Cancel all requests. Their steps get no outcome."""
         for _, timer in self._batches.values():
             timer.cancel()
         self._batches.clear()
@@ -225,7 +226,7 @@ class StepSender:
                 self._requests.start(self._ask_source(gid, shards))
 
     async def _ask_source(self, gid: int, shards: Sequence[int]) -> None:
-        """Find the shards that a silent group has not taken over yet, by a question about no transaction."""
+        """Find the shards that a silent group has not taken over yet, by asking the source a dummy question."""
         steps, num = tuple([AskHome((shard, 0, 0), shard, 0) for shard in shards]), self._configuration.num
         self._asked_sources.add(gid)
         try:
