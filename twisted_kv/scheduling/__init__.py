@@ -1,1 +1,4 @@
-"""Timers, tasks, Deferreds and the callers that share a leader. Each module can be read alone."""
+"""Helpers for timers, background tasks, backoff, Deferreds, and the callers that share a leader.
+
+Start with ``tasks``, which most of the package uses. The other modules can be read independently.
+"""

@@ -1,7 +1,7 @@
-"""Many deadlines with one timer of the reactor.
+"""Tracks many deadlines with a single reactor timer.
 
-Most items are removed before their deadline, which then costs a change of a dictionary only. So the items are put into
-a heap only when the timer fires, and the heap is given up when most of its items are gone.
+Most items are removed before their deadline, which should cost only a dictionary update. Items are therefore put in a
+heap only when the timer fires, and the heap is discarded when most of its items are gone.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ T = TypeVar("T")
 
 
 class Deadlines(Generic[T]):
-    """Items with a deadline each.
+    """A set of items, each with a deadline.
 
     Args:
-        on_expired: called with each item that is still present at its deadline, after its removal.
+        on_expired: called with each item that reaches its deadline, after the item is removed.
 
     Attributes:
-        waiting: item → deadline, in seconds of the clock.
+        waiting: the deadline of each item, as a time on ``clock``.
     """
 
     def __init__(self, clock: IReactorTime, on_expired: Callable[[T], object]) -> None:
@@ -31,7 +31,8 @@ class Deadlines(Generic[T]):
         self._on_expired = on_expired
         self._timer: IDelayedCall | None = None
         self._due = 0.0
-        # Deadline, number of arrival and item. Unless it is empty, it has all that wait, and some that were removed.
+        # Entries of (deadline, arrival number, item). Unless the heap is empty, it has all waiting items and some
+        # removed ones.
         self._heap: list[tuple[float, int, T]] = []
         self._count = 0
         self.waiting: dict[T, float] = {}
@@ -46,7 +47,7 @@ class Deadlines(Generic[T]):
             self._schedule(deadline)
 
     def drop(self, item: T) -> bool:
-        """Remove an item; return whether it was present."""
+        """Remove an item. Return whether it was present."""
         was_present = self.waiting.pop(item, None) is not None
         if self._heap and len(self._heap) > 2 * len(self.waiting):
             self._heap = []
@@ -64,7 +65,7 @@ class Deadlines(Generic[T]):
         self._timer = self._clock.callLater(max(0.0, due - self._clock.seconds()), self._expire)
 
     def _expire(self) -> None:
-        """Remove the expired items; the timer may also fire for an item that was removed long ago."""
+        """Remove the expired items. The timer may also fire for an item that was removed long ago."""
         self._timer = None
         now, waiting, heap = self._clock.seconds(), self.waiting, self._heap
         if not heap or len(heap) > 2 * len(waiting):

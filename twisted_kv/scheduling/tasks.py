@@ -1,7 +1,7 @@
-"""Starts and stops work in the background: timers, regular checks, running tasks, and callers that wait for an event.
+"""Helpers that start and stop background work: timers, periodic checks, running tasks, and waits for events.
 
-Stopping is always allowed, also twice or before the start. The few timers that every put or get passes use the reactor
-directly, which saves calls.
+Stopping is always safe, even twice or before starting. The few timers on the path of every put or get use the reactor
+directly, to save function calls.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 T = TypeVar("T")
 
 ROUNDING_SECONDS: Final = 1e-6
-"""A time this close counts as reached, since a timer's delay and the clock are rounded separately."""
+"""A deadline this close counts as reached, because a timer's delay and the clock are rounded separately."""
 
 
 class CancelledUnsent(CancelledError):
@@ -24,7 +24,7 @@ class CancelledUnsent(CancelledError):
 
 
 class Timer:
-    """At most one delayed call."""
+    """Holds at most one delayed call."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
@@ -32,34 +32,34 @@ class Timer:
 
     @property
     def is_running(self) -> bool:
-        """Whether its call is still to come."""
+        """Whether a call is pending."""
         return self._call is not None and self._call.active()
 
     @property
     def due(self) -> float | None:
-        """The time of the call that is still to come; None if there is none."""
+        """The time of the pending call, or None if there is none."""
         return self._call.getTime() if self._call is not None and self._call.active() else None
 
     def start(self, seconds: float, function: Callable[..., object], *arguments: object) -> None:
-        """Call a function after a delay, and cancel the pending call.
+        """Call a function after a delay, replacing any pending call.
 
-        A negative delay counts as zero: a deadline can pass while the caller computes the time that is left.
+        A negative delay counts as zero, because a deadline can pass while the caller computes the remaining time.
         """
         self.stop()
         self._call = self._clock.callLater(max(0.0, seconds), function, *arguments)
 
     def stop(self) -> None:
-        """Cancel the call that is still to come."""
+        """Cancel the pending call, if any."""
         if self._call is not None and self._call.active():
             self._call.cancel()
         self._call = None
 
 
 class Periodic:
-    """Calls a function every so many seconds.
+    """Calls a function at a fixed interval.
 
-    Unlike Twisted's LoopingCall it goes on after an exception of the function, and it counts each interval from the
-    call before. So a number of calls is never reached early after a pause of the process.
+    Unlike Twisted's LoopingCall, it continues after the function raises an exception, and it measures each interval
+    from the previous call. A count of calls is therefore never reached early after the process was paused.
     """
 
     def __init__(self, clock: IReactorTime, seconds: float, function: Callable[[], object]) -> None:
@@ -69,11 +69,11 @@ class Periodic:
 
     @property
     def is_running(self) -> bool:
-        """Whether it was started, and not stopped since."""
+        """Whether it has been started and not stopped."""
         return self._timer.is_running
 
     def start(self, now: bool = False) -> None:
-        """Call the function after each interval; with ``now`` also at once."""
+        """Call the function after each interval, and also immediately if ``now`` is true."""
         self._timer.start(self._seconds, self.start, True)
         if now:
             self._function()
@@ -95,11 +95,11 @@ class RunningTasks:
         return running.addBoth(self._forget, running)
 
     def start(self, work: Coroutine[Any, Any, None]) -> Deferred[None]:
-        """Run a coroutine for which a cancellation is a normal end."""
+        """Run a coroutine, ignoring its cancellation."""
         return self.add(Deferred.fromCoroutine(work)).addErrback(_ignore_cancellation)
 
     def cancel(self) -> None:
-        """Cancel those that run now, the oldest first."""
+        """Cancel the currently running Deferreds, oldest first."""
         for running in [*self._running]:
             running.cancel()
 
@@ -113,25 +113,25 @@ def _ignore_cancellation(failure: Failure) -> Any:
 
 
 class Occurrence:
-    """Fires a Deferred for each caller that waits. It can be awaited again after it has happened."""
+    """An event that fires a Deferred for each waiting caller. It can be awaited again after it has happened."""
 
     def __init__(self) -> None:
         self._observers: dict[Deferred[Any], None] = {}
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a caller waits."""
+        """Whether any caller is waiting."""
         return bool(self._observers)
 
     def wait(self) -> Deferred[Any]:
-        """Return a new Deferred that fires when it happens next. It can be cancelled."""
+        """Return a new, cancelable Deferred that fires the next time the event happens."""
         observer: Deferred[Any] = Deferred(self._observers.pop)
         self._observers[observer] = None
         return observer
 
     def happen(self, result: object = None) -> None:
-        """Fire the Deferreds of all that wait with a result, which can be a Failure."""
+        """Fire all waiting Deferreds with ``result``, which can be a Failure."""
         observers, self._observers = self._observers, {}
         for observer in [*observers]:
-            if observer in observers:  # else the program has cancelled it because of one before
+            if observer in observers:  # otherwise, an earlier observer's callback has canceled it
                 observer.callback(result)

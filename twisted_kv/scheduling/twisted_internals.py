@@ -1,6 +1,7 @@
-"""Every use of a private name of Twisted, so that a new release of Twisted needs one review.
+"""Collects every use of Twisted's private names, so that only this module needs review for a new Twisted release.
 
-Where a name is missing, Twisted's own behaviour applies. tests/scheduling/test_twisted_internals.py fails in that case.
+If a name is missing, the code falls back to Twisted's own behavior, and tests/scheduling/test_twisted_internals.py
+fails in that case.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from twisted.python.failure import Failure
 
 _KINDS: Final[list[type]] = getattr(defer, "_DEFERRED_SUBCLASSES", [])
 _APPLICATION_DATA: Final = b"\x17\x03\x03"
-"""The beginning of such a record in TLS 1.2 and 1.3. Its length follows in two bytes."""
+"""The start of an application data record in TLS 1.2 and 1.3. The record's length follows in two bytes."""
 _IS_FAST: Final = bool(_KINDS) and all(
     hasattr(Deferred(), name) for name in ("_callbacks", "_canceller", "_runCallbacks", "_runningCallbacks")
 )
@@ -31,9 +32,9 @@ def has_callbacks(deferred: Deferred[Any]) -> bool:
 
 
 class FastDeferred(Deferred[Any]):
-    """A Deferred for the results that every call needs, whose callbacks can run in compiled code (setup.py).
+    """A Deferred for the hot path, which can run its callbacks in compiled code (setup.py).
 
-    It runs callbacks itself as long as their results are plain values. Twisted does the rest.
+    It runs callbacks itself as long as their results are plain values. Twisted handles all other cases.
     """
 
     def callback(self, result: Any) -> None:
@@ -60,7 +61,8 @@ class FastDeferred(Deferred[Any]):
             self.result = result
         self._runningCallbacks = False
         if callbacks:
-            # If a callback has paused it, Twisted would run the next ones all the same, but would not begin with them.
+            # If a callback paused this Deferred, Twisted would continue its loop but not start one, so unpause it until
+            # then.
             callbacks.insert(0, ((self._pause_again, (self.paused,), {}), None))
             self.paused = 0
             self._runCallbacks()
@@ -75,11 +77,11 @@ def _second(_: Any, result: Any) -> Any:
 
 
 def early_writer(transport: Any) -> Callable[[bytes], None]:
-    """Return the function to write to a transport: ``write``, unless it is a socket whose state can be checked.
+    """Return a function that writes to a transport without delay, or its ``write`` if its state cannot be checked.
 
-    It writes to the socket at once if nothing is queued, whereas ``write`` waits for the next reactor iteration. So
-    the followers receive an entry before the leader syncs its own log (Raft thesis §10.2.1), and each message needs
-    fewer system calls.
+    The function writes to the socket immediately if nothing is queued, whereas ``write`` waits for the next reactor
+    iteration. The followers therefore receive an entry before the leader syncs its own log (Raft thesis §10.2.1), and
+    each message needs fewer system calls.
     """
     write: Callable[[bytes], None] = transport.write
     if hasattr(transport, "_aggregator"):
@@ -88,7 +90,7 @@ def early_writer(transport: Any) -> Callable[[bytes], None]:
         return write
 
     def send(data: bytes) -> None:
-        # Not if data are queued, which must be sent first, nor after ``startTLS``.
+        # Do not bypass queued data, which must be sent first, or the encryption after ``startTLS``.
         if transport.connected and not (
             transport._tempDataBuffer or transport.dataBuffer or transport.disconnecting or transport.TLS
         ):
@@ -99,14 +101,14 @@ def early_writer(transport: Any) -> Callable[[bytes], None]:
             if taken == len(data):
                 return
             data = data[taken:]
-        # Also after a lost connection, which the reactor reports later.
+        # This also handles a lost connection, which the reactor reports later.
         write(data)
 
     return send
 
 
 def _tls_writer(transport: Any) -> Callable[[bytes], None]:
-    """Twisted's TLS collects data for one iteration, and the socket below it waits for a further one."""
+    """Return an early writer for TLS. Twisted's TLS buffers data for one iteration, and its socket for another."""
     flush, encrypt = transport._aggregator.flush, type(transport).write
     transport.transport.write = early_writer(transport.transport)
 
@@ -118,10 +120,10 @@ def _tls_writer(transport: Any) -> Callable[[bytes], None]:
 
 
 def shorten_tls_reads(transport: Any) -> None:
-    """Let a TLS transport whose handshake is complete decrypt a single record with one read. Others are left alone.
+    """Make an established TLS transport decrypt a single record with one read. Other transports are unchanged.
 
-    Twisted reads until OpenSSL raises an error for lack of data, and then asks it in vain for data to send. Most
-    messages arrive as exactly one record, for which both calls are needless.
+    Twisted reads until OpenSSL raises an error for lack of data, and then asks it for data to send. Most messages
+    arrive as exactly one record, for which both calls are unnecessary.
     """
     if not hasattr(transport, "_flushReceiveBIO") or not hasattr(transport, "_tlsShutdownFinished"):
         return
@@ -130,7 +132,7 @@ def shorten_tls_reads(transport: Any) -> None:
     receive_any = transport.dataReceived
 
     def receive(data: bytes) -> None:
-        # The rest of an earlier record is random, and begins with these five bytes once in 2**40 cases.
+        # The rest of a split record is random, so it matches these five bytes only once in 2**40 cases.
         if len(data) <= 5 or data[:3] != _APPLICATION_DATA or data[3] * 256 + data[4] != len(data) - 5:
             receive_any(data)
             return
@@ -138,7 +140,7 @@ def shorten_tls_reads(transport: Any) -> None:
         connection.bio_write(data)
         try:
             decrypted = connection.recv(len(data))
-        except (WantReadError, ZeroReturnError):  # the record was for TLS itself, such as a ticket or the end
+        except (WantReadError, ZeroReturnError):  # a TLS-level record, such as a session ticket or close_notify
             transport._flushReceiveBIO()
         except Error:
             transport._tlsShutdownFinished(Failure())  # type: ignore[no-untyped-call]
@@ -155,31 +157,31 @@ def can_poll(reactor: Any) -> bool:
 
 
 def poll(reactor: Any, timeout: float | None, now: Callable[[], float]) -> tuple[int, float]:
-    """Serve the connections that are ready, without a context of Twisted's old log for each.
+    """Serve the ready connections, without creating a legacy log context for each as Twisted does.
 
     Returns:
-        their number, and the time at which the wait for them ended.
+        the number of ready connections, and the time at which the wait for them ended.
     """
     events = reactor._poller.poll(-1 if timeout is None else timeout, len(reactor._selectables))
     woke_at = now()
     for descriptor, event in events:
-        if (selectable := reactor._selectables.get(descriptor)) is not None:  # else an earlier event has closed it
+        if (selectable := reactor._selectables.get(descriptor)) is not None:  # or an earlier event closed it
             reactor._doReadOrWrite(selectable, descriptor, event)
     return len(events), woke_at
 
 
 def has_log_begun() -> bool:
-    """Return whether the program has begun Twisted's log."""
+    """Return whether the program has started Twisted's logging."""
     return getattr(globalLogBeginner, "_temporaryObserver", None) is None
 
 
 def has_loop_timer(reactor: Any) -> bool:
-    """Return whether a reactor for asyncio has a timer in its event loop that ``advance_loop_timer`` can restart."""
+    """Return whether an asyncio reactor has a timer in its event loop that ``advance_loop_timer`` can restart."""
     return getattr(reactor, "_scheduledAt", None) is not None and hasattr(reactor, "_reschedule")
 
 
 def advance_loop_timer(reactor: Any, loop: Any) -> None:
-    """Restart that timer if a delayed call is due earlier.
+    """Restart an asyncio reactor's loop timer if a delayed call is due earlier.
 
     Twisted compares the two times exactly, although they come from separate clock readings. It therefore restarts the
     timer for nearly every new call.
@@ -189,17 +191,17 @@ def advance_loop_timer(reactor: Any, loop: Any) -> None:
 
 
 def cancel_loop_timer(reactor: Any) -> None:
-    """Remove the timer of a reactor for asyncio from its event loop."""
+    """Remove an asyncio reactor's timer from its event loop."""
     timer: Any = getattr(reactor, "_timerHandle", None)
     if timer is not None:
         timer.cancel()
 
 
 def with_tls_clock(factory: Any, clock: Any) -> Any:
-    """Return the factory of a connection, after making TLS inside it use this clock.
+    """Make any TLS layer inside a connection factory use this clock, and return the factory.
 
-    Twisted's endpoints give TLS the clock of the global reactor, which may never run, and small writes would wait
-    for it.
+    Twisted's endpoints give TLS the global reactor's clock. That reactor may never run, and small writes would wait for
+    it.
     """
     tls: Any = sys.modules.get("twisted.protocols.tls")
     inner: Any = factory if tls is not None else None

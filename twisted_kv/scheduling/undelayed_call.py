@@ -1,7 +1,7 @@
-"""A call of a reactor without a delay.
+"""A cheap replacement for a reactor's delayed call with a delay of zero.
 
-Each request has such calls, which wait for the other requests of the same iteration. As timers, they would cost a tenth
-of a read, since Twisted and asyncio keep all timers in heaps.
+Every request uses such calls to wait for other requests in the same iteration. As timers, they would cost a tenth of a
+read, because Twisted and asyncio keep all timers in heaps.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ _log: Final = Logger()
 
 
 class UndelayedCall:
-    """An IDelayedCall. A program that embeds a service shares its reactor, and may postpone such a call.
+    """An IDelayedCall with no delay. A program that embeds a service shares its reactor, and may postpone the call.
 
     Args:
-        call: the function, its arguments and its keywords.
+        call: the function, its arguments and its keyword arguments.
         clock: the reactor.
-        call_later: makes a real timer.
+        call_later: creates a real timer.
     """
 
     __slots__ = ("_call", "_call_later", "_clock", "_is_cancelled", "_timer")
@@ -36,29 +36,29 @@ class UndelayedCall:
 
     @property
     def is_due(self) -> bool:
-        """Whether it waits to be run, and is no timer."""
+        """Whether the call is waiting to run and has not been converted to a timer."""
         return self._call is not None
 
     def active(self) -> bool:
-        """Return whether it has neither run nor been cancelled."""
+        """Return whether the call has neither run nor been cancelled."""
         return self._call is not None or (self._timer is not None and self._timer.active())
 
     def getTime(self) -> float:
-        """Return the present time, unless it was postponed."""
+        """Return the current time, or the scheduled time if the call was postponed."""
         return float(self._clock.seconds() if self._timer is None else self._timer.getTime())
 
     def cancel(self) -> None:
-        """Do not run it. Raises AlreadyCalled or AlreadyCancelled."""
+        """Cancel the call. Raises AlreadyCalled or AlreadyCancelled."""
         if self._call is None:
             self._as_timer().cancel()
         self._call, self._is_cancelled = None, True
 
     def delay(self, secondsLater: float) -> None:
-        """Run it so much later."""
+        """Postpone the call by ``secondsLater``."""
         self._as_timer().delay(secondsLater)
 
     def reset(self, secondsFromNow: float) -> None:
-        """Run it after so long."""
+        """Reschedule the call for ``secondsFromNow``."""
         self._as_timer().reset(secondsFromNow)
 
     def run(self) -> None:

@@ -1,4 +1,4 @@
-"""Waits for calls that run at the same time."""
+"""Helpers that wait for concurrent calls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 def gather(deferreds: Sequence[Deferred[T]]) -> Deferred[list[T]]:
-    """Fire with all results in order, or fail as soon as one fails. The others go on, and their errors are dropped.
+    """Fire with all results in order, or fail as soon as one fails. The others continue, and their errors are dropped.
 
     Twisted's ``gatherResults`` wraps the error in ``FirstError``, so that callers do not recognize a cancellation, and
     by default it also logs the error as unhandled.
@@ -26,7 +26,7 @@ def _first_error(failure: Failure) -> Failure:
 
 
 async def wait_for_all(deferreds: Sequence[Deferred[Any]]) -> list[Any]:
-    """Wait until all have ended, and return their results in order; raise the first failure, if there is one."""
+    """Wait for all Deferreds to fire, and return their results in order. Raise the first failure, if any."""
     ended = await DeferredList(deferreds, consumeErrors=True)
     for succeeded, result in ended:
         if not succeeded:
