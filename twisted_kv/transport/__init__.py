@@ -1,5 +1,5 @@
-"""Network connections over Perspective Broker: requests and answers as bytes, with limits and optional TLS.
+"""Network connections over Perspective Broker, which carry requests and answers as bytes, with optional TLS.
 
-Begin with ``protocol``, which names all requests, then read ``network``. ``connection`` is the calling side, and
-``listener`` and ``dispatcher`` are the answering side.
+Start with ``protocol``, which lists all requests, then read ``network``. ``connection`` is the client side, and
+``listener`` and ``dispatcher`` are the server side.
 """

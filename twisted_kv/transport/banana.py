@@ -1,9 +1,9 @@
-"""Encodes and decodes Banana, the format of Perspective Broker, with limits on bytes, items and depth.
+"""Encodes and decodes Banana, Perspective Broker's wire format, with limits on bytes, items and depth.
 
-Twisted's decoder limits each element but not their sum, so that an unauthenticated client can make it use seconds and
-hundreds of megabytes. This one counts the *declared* length of lists and refuses at the first token beyond the limit.
-It is also faster, as it does not copy the rest of the buffer for every token, and the encoder does not hash long
-strings.
+Twisted's decoder limits each element but not their total, so an unauthenticated client can make it use seconds of CPU
+time and hundreds of megabytes. This decoder counts the *declared* length of lists, and fails at the first token beyond
+the limit. It is also faster, because it does not copy the rest of the buffer for every token, and the encoder does not
+hash long strings.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Expression = Any
 """bytes, int, float, or a list of expressions."""
 
 PREFIX_MAX: Final = 10
-"""Maximum digits (base 128) of a length or an integer: 70 bits. That also limits how many integers share a hash."""
+"""The maximum number of base-128 digits in a length or integer (70 bits). This also limits integer hash collisions."""
 
 LIST: Final = 0x80
 INT: Final = 0x81
@@ -30,7 +30,7 @@ LONGNEG: Final = 0x86
 VOCAB: Final = 0x87
 
 VOCABULARY: Final[Mapping[bytes, int]] = Banana.outgoingVocabulary
-"""Strings that the profile "pb" sends as numbers."""
+"""Strings that the "pb" profile sends as numbers."""
 
 _WORDS: Final = {number: word for word, number in VOCABULARY.items()}
 _WORD_BYTES_MAX: Final = max(map(len, VOCABULARY))
@@ -39,7 +39,7 @@ _LONGINT_LIMIT: Final = 1 << 7 * 64
 
 
 class Budget(NamedTuple):
-    """Limits of one expression: bytes, declared list items, and nesting."""
+    """The limits on one expression's bytes, declared list items and nesting depth."""
 
     bytes_max: int
     items_max: int
@@ -64,16 +64,16 @@ DecodeFrequent = Callable[[bytes, int, Budget], tuple[int, Expression | None] | 
 
 
 class ProtocolViolation(Exception):
-    """The other side violated the protocol or a limit; the connection must be closed."""
+    """The other side violated the protocol or a limit, so the connection must be closed."""
 
 
 def encode(expression: Expression, words: Mapping[bytes, int] = VOCABULARY) -> bytes:
-    """Encode an expression; tuples become lists.
+    """Encode an expression. Tuples become lists.
 
     Args:
-        words: strings that are sent as numbers; none before the profile is negotiated.
+        words: the strings to send as numbers. There are none until the profile is negotiated.
     Raises:
-        BananaError: a string or list is too long for Twisted's decoder, or a value has another type.
+        BananaError: a string or list is too long for Twisted's decoder, or a value has an unsupported type.
     """
     pieces: list[bytes] = []
     _encode(expression, words, pieces.append)
@@ -133,12 +133,12 @@ class Decoder:
     """Decodes a stream of bytes.
 
     Args:
-        budget: limits of each expression; may be replaced between two of them.
-        receive: called with each complete expression; may be replaced between two of them.
+        budget: the limits on each expression. It may be replaced between expressions.
+        receive: called with each complete expression. It may be replaced between expressions.
         recognize: decodes frequent messages in one step.
 
     Attributes:
-        size: bytes of the current or last expression.
+        size: the size in bytes of the current or last expression.
         closed: if set, all further input is ignored.
     """
 
@@ -152,22 +152,22 @@ class Decoder:
         self._recognize = recognize
         self._lists: list[tuple[int, list[Expression]]] = []
         self._items = 0
-        # An incomplete token, and how many bytes are needed to continue. The pieces are joined only then: a long string
-        # that arrives byte by byte must not be copied each time.
+        # The pieces of an incomplete token, and the number of bytes needed to continue. They are joined only once that
+        # many have arrived, so that a long string that arrives byte by byte is not copied each time.
         self._pieces: list[bytes] = []
         self._held = 0
         self._needed = 1
 
     @property
     def unfinished(self) -> bool:
-        """Whether an expression has been received in part."""
+        """Whether an expression has been partly received."""
         return bool(self._held or self._lists)
 
     def feed(self, data: bytes) -> None:
         """Decode the next bytes.
 
         Raises:
-            Violation: a token is unknown or exceeds a limit. The decoder must not be used any more.
+            ProtocolViolation: a token is unknown or exceeds a limit. The decoder must not be used any more.
         """
         if self._held:
             self._pieces.append(data)
@@ -182,7 +182,7 @@ class Decoder:
             self._pieces.append(data[position:])
 
     def _decode(self, data: bytes) -> int:
-        """Decode complete tokens; return the start of the first incomplete one."""
+        """Decode complete tokens, and return the start of the first incomplete one."""
         start, end = 0, len(data)
         while start < end and not self.closed:
             if not self._lists and self._recognize is not None:

@@ -1,18 +1,18 @@
 """One end of a Perspective Broker connection, with limits that Twisted's own broker lacks.
 
 It is compatible with Twisted's broker (profile "pb", version 6), so scripts need only Twisted. A server accepts the
-commands *version* and *message*, for the object "root" alone; a client *version*, *answer* and *error*. Any other
-command and everything beyond a limit closes the connection.
+commands *version* and *message*, the latter only for the "root" object. A client accepts *version*, *answer* and
+*error*. Any other command, or anything that exceeds a limit, closes the connection.
 
 Differences from Twisted's broker:
 
-- Size and depth of each message are limited, to a few bytes until the other side has negotiated.
+- The size and depth of each message are limited. Until negotiation completes, the limit is a few bytes.
 - Only plain values are transferred, never classes or objects (transport/jelly).
 - callRemote never raises: the Deferred fails, and nothing remains in the table of pending calls.
 - An answer that is too large becomes an error. Twisted's broker would close the connection or never answer.
-- Data are written to the socket at once (``early_writer``).
+- Data is written to the socket immediately (``early_writer``).
 - Unread answers are counted and limited, and no further requests are read from a client that does not read.
-- Pending calls are limited in number and bytes; others are answered with Overloaded.
+- Pending calls are limited in number and bytes. Additional calls are answered with Overloaded.
 - Errors caused by clients are logged at a limited rate.
 """
 
@@ -64,17 +64,17 @@ REASON_CHARACTERS_MAX = 200
 
 
 class Limits(NamedTuple):
-    """Limits of one connection at a server.
+    """The limits on one connection to a server.
 
     Attributes:
-        calls_max: pending calls.
-        call_bytes_max: bytes of their requests.
-        unread_bytes_max: unread answers for longer than ``unread_seconds``.
-        unread_bytes_ceiling: unread answers at any time.
+        calls_max: the maximum number of pending calls.
+        call_bytes_max: the maximum total size of their requests.
+        unread_bytes_max: the size of unread answers that may be exceeded only for ``unread_seconds``.
+        unread_bytes_ceiling: the size of unread answers that may never be exceeded.
         unread_seconds: see ``unread_bytes_max``.
-        unread_bytes_together: unread answers of all connections of the server; beyond it, a connection is closed if it
-            has more of them than our own clients ever request at once.
-        reading_stops_bytes: with more unread answers than this, no further requests are read.
+        unread_bytes_together: the limit on unread answers across all of the server's connections. Above it, a
+            connection is closed if it has more unread data than our own clients ever request at one time.
+        reading_stops_bytes: the size of unread answers above which no more requests are read.
     """
 
     calls_max: int = 4096
@@ -90,7 +90,7 @@ LIMITS: Final = Limits()
 
 
 class Unread:
-    """Unread answers of all connections of a server, in bytes."""
+    """The total size of the unread answers on all of a server's connections, in bytes."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -100,14 +100,14 @@ class LimitedBroker(pb.Broker):
     """One end of a connection.
 
     Attributes:
-        is_negotiated: whether Perspective Broker is negotiated.
+        is_negotiated: whether the Perspective Broker negotiation is complete.
         is_authenticated: whether the other side is authenticated, or need not be.
-        received_at: time of the last received data.
-        called_at: time of the last call of the other side that was no ping.
-        drained_at: time when the transport last accepted data again.
-        queued_bytes: data that wait because the transport is full.
-        calls: number of pending calls of the other side.
-        end_reason: why TLS or a timeout ended the connection, else "".
+        received_at: when data was last received.
+        called_at: when the other side last made a call other than a ping.
+        drained_at: when the transport last resumed accepting data.
+        queued_bytes: the size of the data that is queued because the transport is full.
+        calls: the number of pending calls from the other side.
+        end_reason: why TLS or a timeout ended the connection, or "".
         awaits_login: whether clients must authenticate, and this one has not made a call yet.
         on_handshake_step: called after a client's first TLS data, the TLS handshake, the negotiation, its first call,
             and its authentication. Other input is not reported, so it cannot prolong a handshake.
@@ -116,7 +116,7 @@ class LimitedBroker(pb.Broker):
     transport: Any
     factory: Any
     _write: Callable[[bytes], None]
-    # Number of a call → Deferred of its answer; None once the connection is lost.
+    # The Deferred for each call's answer, by call number. It is None once the connection is lost.
     waitingForAnswers: Any
 
     def __init__(
@@ -140,7 +140,7 @@ class LimitedBroker(pb.Broker):
             self._commands |= {b"answer": (2, self._answer), b"error": (2, self._error)}
         else:
             self._commands[b"message"] = (6, self._message)
-        # Number of a cancelled call → Deferred of its late answer, if somebody wants that.
+        # The Deferred for each canceled call's late answer, by call number, if the caller wants that answer.
         self._cancelled: dict[int, Deferred[Any]] = {}
         self.is_negotiated = False
         self.is_authenticated = welcome is None
@@ -153,7 +153,7 @@ class LimitedBroker(pb.Broker):
         self._call_bytes = 0
         self._queue: deque[bytes] = deque()
         self.queued_bytes = 0
-        # Of these, the rest of a message that was larger than WRITE_BYTES_MAX; it is first in the queue.
+        # The queued bytes that belong to a message larger than WRITE_BYTES_MAX, which is first in the queue.
         self._large_bytes = 0
         self._unread = unread or Unread()
         self._transport_full = False
@@ -171,7 +171,7 @@ class LimitedBroker(pb.Broker):
         pb.Broker.connectionMade(self)
 
     def handshakeCompleted(self) -> None:
-        """The TLS handshake is complete (IHandshakeListener)."""
+        """Report that the TLS handshake is complete (IHandshakeListener)."""
         self.on_handshake_step()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -193,7 +193,7 @@ class LimitedBroker(pb.Broker):
 
     @property
     def has_partial_message(self) -> bool:
-        """Whether a message has been received in part."""
+        """Whether a message has been partly received."""
         return self._decoder.unfinished
 
     @property
@@ -213,13 +213,13 @@ class LimitedBroker(pb.Broker):
         self.transport.loseConnection()
 
     def abort(self) -> None:
-        """Close at once and discard queued data."""
+        """Close immediately, and discard queued data."""
         self._decoder.closed = True
         if not self.disconnected:
             self.transport.abortConnection()
 
     def cut(self, reason: str) -> None:
-        """Abort because of an error of the other side, and log the reason at a limited rate."""
+        """Abort because of an error by the other side, and log the reason at a limited rate."""
         if not self._decoder.closed:
             self._logger.warn(
                 "cut the connection of {peer}: {reason}", event="connection_cut", peer=self._peer(), reason=reason
@@ -228,7 +228,10 @@ class LimitedBroker(pb.Broker):
 
     @property
     def _logger(self) -> RateLimitedLogger:
-        """Unauthenticated clients have a separate rate limit, so that they cannot suppress messages about others."""
+        """The logger to use.
+
+        Unauthenticated clients have their own rate limit, so they cannot suppress other messages.
+        """
         return (
             self._authenticated_logger if self.is_negotiated and self.is_authenticated else self._unauthenticated_logger
         )
@@ -285,7 +288,7 @@ class LimitedBroker(pb.Broker):
             self._welcome(self)
 
     def on_authenticated(self) -> None:
-        """The other side is authenticated: the limits for requests apply from now on."""
+        """Record that the other side is authenticated, and apply the normal request limits from now on."""
         self.is_authenticated = True
         self._decoder.budget = REQUEST
         self.on_handshake_step()
@@ -318,7 +321,7 @@ class LimitedBroker(pb.Broker):
             self._send_result(result, request, answered, size)
 
     def _send_result(self, result: Any, request: int, answered: Any, size: int) -> None:
-        """Send the answer of a call, or its error."""
+        """Send a call's answer or error."""
         self.calls -= 1
         self._call_bytes -= size
         if isinstance(result, Failure):
@@ -354,10 +357,10 @@ class LimitedBroker(pb.Broker):
     def _sendMessage(
         self, prefix: bytes, perspective: object, target: bytes, name: bytes, args: Any, kw: dict[str, Any]
     ) -> Deferred[PlainValue] | None:
-        """Send a call; callRemote calls this. With ``pbanswer=False`` it is one-way: returns None and ignores errors.
+        """Send a call for callRemote. With ``pbanswer=False``, the call is one-way, returns None and ignores errors.
 
-        The Deferred fires with a plain value, and fails with the KVError of the other side, with NotSent or with
-        LostAnswer. It may be cancelled; a later answer is passed to the function ``late``, or ignored without one.
+        The Deferred fires with a plain value, or fails with the other side's KVError, NotSent or LostAnswer. If it is
+        canceled, a later answer is passed to the ``late`` function, if one was given.
         """
         answered, late = kw.pop("pbanswer", True), kw.pop("late", None)
         request = self.newRequestID()
@@ -404,7 +407,7 @@ class LimitedBroker(pb.Broker):
             waiting.errback(from_wire(jelly))
 
     def _waiting(self, request: Any) -> Deferred[PlainValue] | None:
-        """Return the Deferred for an answer; None if nobody wants it, since the call was cancelled."""
+        """Return the Deferred for an answer, or None if the call was canceled and the answer is not wanted."""
         if type(request) is not int or not 0 < request <= self.currentRequestID:
             raise ProtocolViolation("an answer to nothing")
         waiting: Deferred[PlainValue] | None = self.waitingForAnswers.pop(request, None)
@@ -432,7 +435,7 @@ class LimitedBroker(pb.Broker):
             self._write(data)
             return
         else:
-            # In pieces, so that what the other side does not read is counted.
+            # Queue it in pieces, so that the part that the other side does not read is counted.
             self._large_bytes = len(data)
             self.drained_at = self._clock.seconds()
             for start in range(0, len(data), WIRE_PART_BYTES):
@@ -456,11 +459,11 @@ class LimitedBroker(pb.Broker):
             self._write(data)
 
     def pauseProducing(self) -> None:
-        """The transport is full."""
+        """Stop writing, because the transport is full."""
         self._transport_full = True
 
     def resumeProducing(self) -> None:
-        """The transport accepts data again."""
+        """Resume writing, because the transport accepts data again."""
         self._transport_full = False
         self.drained_at = self._clock.seconds()
         self._write_queue()
@@ -473,7 +476,7 @@ class LimitedBroker(pb.Broker):
     def _limit_unread(self) -> None:
         """Limit unread answers: stop reading requests, then close the connection after a while.
 
-        One large answer may exceed the limits of a connection. It counts for those of all together.
+        One large answer may exceed the per-connection limits, but it counts toward the server-wide limit.
         """
         waiting = self.queued_bytes - self._large_bytes
         if waiting > self._limits.reading_stops_bytes and not self._reading_stopped:
@@ -505,7 +508,7 @@ class LimitedBroker(pb.Broker):
     def _peer(self) -> str:
         return str(self.transport.getPeer())
 
-    # Methods of Twisted's broker that are not used here; overridden in case something calls them.
+    # These methods of Twisted's broker are not used here. They are overridden in case something calls them.
 
     def serialize(
         self, object: Any, perspective: Any = None, method: Any = None, args: Any = None, kw: Any = None
@@ -523,7 +526,7 @@ def _notify_of_first_data(tls: Any, notify: Callable[[], None]) -> None:
     """Call ``notify`` when a TLS transport first receives data, which the protocol above it does not see."""
 
     def receive(data: bytes) -> None:
-        del tls.dataReceived  # the method of its class applies again
+        del tls.dataReceived  # restores the class's method
         notify()
         tls.dataReceived(data)
 
@@ -535,7 +538,7 @@ def _refuse_command(*ignored: object) -> NoReturn:
 
 
 def tls_reason(reason: Failure) -> str:
-    """Return why TLS has ended a connection; "" if it did not. This works without the extra ``tls``.
+    """Return why TLS ended a connection, or "" if it did not. This works without the ``tls`` extra.
 
     >>> class Error(Exception):
     ...     "As OpenSSL raises it."

@@ -1,18 +1,19 @@
-"""Transfers requests and answers of more than WIRE_PART_BYTES in parts, so that small ones can overtake them.
+"""Transfers requests and answers larger than WIRE_PART_BYTES in parts, so that small ones can overtake them.
 
 A large body would delay the heartbeats behind it, so it is sent in parts of 32 to 256 KiB.
 
-A large request is uploaded with ``wire_part`` calls; then ``wire_whole`` names the verb and the upload, and only that
-call executes it. A large answer is kept by the server, which answers (number, size); the client fetches it with
-``wire_fetch`` calls. ``wire_cancel`` and ``wire_forget`` end a transfer early. This is the server's side; the caller's
-is transport/transfers.
+A large request is uploaded with ``wire_part`` calls, and is executed only when a ``wire_whole`` call names its verb and
+upload. For a large answer, the server keeps the data and answers (number, size), and the client fetches it with
+``wire_fetch`` calls. ``wire_cancel`` and ``wire_forget`` end a transfer early. This module is the server side, and
+transport/transfers is the client side.
 
-A server limits the number of unfinished transfers per connection and their bytes for all connections. They expire, and
-end with their connection. Only a few large requests arrive or are executed at a time, since many would share the server
-and all end late. It refuses the first part of a further one, whose caller then waits with ``wire_turn``. A
-request that locks keys for another group skips this wait with ``wire_urgent``, since its vote has a deadline.
+A server limits the number of unfinished transfers per connection, and their total size across connections. Transfers
+expire, and end with their connection. Only a few large requests have a *slot* to be uploaded and executed at a time,
+because many would share the server and all finish late. The server rejects the first part of any other, whose caller
+then waits for a slot with ``wire_turn``. A request that locks keys for another group skips this wait with
+``wire_urgent``, because its vote has a deadline.
 
-A caller that has heard nothing for a while checks its connection with ``wire_ping``.
+A caller that has received nothing for a while checks its connection with ``wire_ping``.
 """
 
 from __future__ import annotations
@@ -41,23 +42,23 @@ FORGET: Final = "wire_forget"  # answer, one way
 PING: Final = "wire_ping"  # nothing → None
 
 UNFINISHED_MAX: Final = 64
-"""On one connection in each direction. Beyond it, a request gets Overloaded, and an answer OutcomeUnknown."""
+"""The limit per connection and direction. Beyond it, a request gets Overloaded, and an answer gets OutcomeUnknown."""
 TRANSFER_IDLE_SECONDS: Final = 30.0
-"""A transfer that makes no progress for so long is dropped."""
+"""A transfer that makes no progress for this long is dropped."""
 TRANSFER_BYTES_MAX: Final = 6 * WIRE_BODY_BYTES_MAX
-"""Of all unfinished transfers at a server. Beyond it, a request waits, and an answer gets OutcomeUnknown."""
+"""The limit on all of a server's unfinished transfers. Beyond it, requests wait, and answers get OutcomeUnknown."""
 ARRIVING_BYTES_MAX: Final = 16 * MIB
-"""The size of the large requests that have a slot. A slot lasts from the first part until the answer."""
+"""The maximum total size of the large requests that have a slot. A slot lasts from the first part until the answer."""
 SLOT_SECONDS: Final = 2.0
-"""A slow request goes on after so long, but the next one does not wait for it any more."""
+"""After this long, a slow request continues, but the next one no longer waits for it."""
 PART_BYTES = WIRE_PART_BYTES
-"""Largest size of a part. This is no constant: some simulated runs use small parts."""
+"""The maximum size of a part. It is not Final because some simulations use small parts."""
 PARTS_MAX = 2 * WIRE_BODY_BYTES_MAX // PART_BYTES
-"""Maximum parts of one request: very small parts would use much more memory than is counted."""
+"""The maximum number of parts per request. Very small parts would use much more memory than is counted."""
 
 
 class MemoryBudget:
-    """The memory that all transfers of a server share."""
+    """The memory that all of a server's transfers share."""
 
     def __init__(self, bytes_max: int = TRANSFER_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
@@ -66,21 +67,21 @@ class MemoryBudget:
 
     @property
     def used(self) -> int:
-        """Bytes in use."""
+        """The number of bytes in use."""
         return self._bytes_max - self.free
 
     def has_room(self, size: int) -> bool:
-        """Return whether so many bytes are free."""
+        """Return whether ``size`` bytes are free."""
         return not request_memory.exceeds(self.used + size, self._bytes_max)
 
     def use(self, size: int, extra_bytes: int = 0) -> None:
-        """Use some bytes; raise Overloaded if fewer are free, even with ``extra_bytes`` beyond the limit."""
+        """Reserve ``size`` bytes. Raises Overloaded if that would exceed the limit by more than ``extra_bytes``."""
         if not self.has_room(size - extra_bytes):
             raise Overloaded("no room for more large bodies")
         self.free -= size
 
     def release(self, size: int) -> None:
-        """Free some bytes."""
+        """Free ``size`` bytes."""
         self.free += size
         while self._waiting and (size > 0 or not self.used):
             wanted, released = self._waiting.popleft()
@@ -88,7 +89,7 @@ class MemoryBudget:
             released.callback(None)
 
     def wait_for_release(self, size: int) -> Deferred[None]:
-        """Fire when about so many bytes were freed after those for earlier callers, or when all are free."""
+        """Fire when about ``size`` bytes have been freed beyond what earlier waiters need, or when all are free."""
         released: Deferred[None] = Deferred()
         self._waiting.append((size, released))
         self.release(0)
@@ -96,7 +97,11 @@ class MemoryBudget:
 
 
 class _Upload:
-    """``expected``: its size, about. ``slot``: fires when it may begin. ``is_awaited``: its caller waits for that."""
+    """An unfinished upload.
+
+    ``expected`` is its approximate size, ``slot`` fires when it may start, and ``is_awaited`` is whether its caller is
+    waiting for that.
+    """
 
     def __init__(self, expected: int, now: float) -> None:
         self.expected = expected
@@ -108,7 +113,7 @@ class _Upload:
 
 
 class UploadSlots:
-    """Lets the large uploads of all connections of a server begin in the order of their arrival."""
+    """Admits the large uploads of all of a server's connections in arrival order."""
 
     def __init__(self, reserve: MemoryBudget, clock: IReactorTime) -> None:
         self._reserve = reserve
@@ -122,13 +127,13 @@ class UploadSlots:
         self.advance()
 
     def remove(self, upload: _Upload) -> None:
-        """Free the slot of an upload, or end its wait."""
+        """Free an upload's slot, or end its wait."""
         self._slot_ends.pop(upload, None)
         self._waiting.pop(upload, None)
         self.advance()
 
     def advance(self) -> None:
-        """Let further uploads begin, as far as there is room."""
+        """Start as many waiting uploads as there is room for."""
         while self._waiting:
             upload, now = next(iter(self._waiting)), self._clock.seconds()
             present = [each for each, end in self._slot_ends.items() if now < end]
@@ -143,11 +148,11 @@ class UploadSlots:
 
 
 class Uploads:
-    """Unfinished large requests of one connection.
+    """The unfinished large requests of one connection.
 
     Attributes:
-        is_consensus: whether the connection carries consensus. Its uploads then wait for no slot, and have room even
-            if clients have used all of it.
+        is_consensus: whether the connection carries consensus messages. Its uploads then need no slot, and may exceed
+            the memory limit if clients have used it up.
     """
 
     def __init__(self, reserve: MemoryBudget, clock: IReactorTime, slots: UploadSlots) -> None:
@@ -158,13 +163,13 @@ class Uploads:
         self.is_consensus = False
 
     def wait_for_slot(self, upload: int, size: int, is_urgent: bool = False) -> Deferred[None]:
-        """Fire when an upload of this size may begin; fail with Overloaded if that takes TRANSFER_IDLE_SECONDS.
+        """Fire when an upload of this size may start, or fail with Overloaded after TRANSFER_IDLE_SECONDS.
 
-        An urgent one may begin at once.
+        An urgent upload may start immediately.
 
         Raises:
-            BadRequest: it has begun already, or is too large.
-            Overloaded: the connection has too many.
+            BadRequest: the upload has already started, or is too large.
+            Overloaded: the connection has too many unfinished uploads.
         """
         if upload in self._unfinished or not 0 < size <= WIRE_BODY_BYTES_MAX:
             raise BadRequest("a turn for a request that has begun, or of a wrong size")
@@ -186,8 +191,8 @@ class Uploads:
         """Add the next part.
 
         Raises:
-            BadRequest: it is not the next one, or exceeds a limit; the upload is discarded.
-            Overloaded: there is not enough memory, or it has no slot; the upload is discarded.
+            BadRequest: the part is out of order, or exceeds a limit. The upload is discarded.
+            Overloaded: there is not enough memory, or the upload has no slot. The upload is discarded.
         """
         unfinished = self._unfinished.get(upload)
         if unfinished is None and index == 0:
@@ -211,7 +216,7 @@ class Uploads:
         unfinished.touched_at = self._clock.seconds()
 
     def take(self, upload: int) -> tuple[bytes, Callable[[], None]]:
-        """Return the complete request, and a function that frees its bytes and its slot when it was executed.
+        """Return the complete request, and a function that frees its bytes and its slot after it is executed.
 
         Raises:
             BadRequest: the upload is unknown, expired or incomplete.
@@ -236,7 +241,7 @@ class Uploads:
                 unfinished.slot.errback(Overloaded("no room for more large bodies"))
 
     def expire(self) -> None:
-        """Discard transfers without progress for TRANSFER_IDLE_SECONDS."""
+        """Discard the uploads that have made no progress for TRANSFER_IDLE_SECONDS."""
         before = self._clock.seconds() - TRANSFER_IDLE_SECONDS
         for upload in [key for key, unfinished in self._unfinished.items() if unfinished.touched_at < before]:
             self.cancel(upload)
@@ -249,7 +254,7 @@ class Uploads:
 
 
 class Answers:
-    """Large answers of one connection that are being fetched."""
+    """One connection's large answers that are being fetched."""
 
     def __init__(self, reserve: MemoryBudget, clock: IReactorTime) -> None:
         self._reserve = reserve
@@ -259,10 +264,10 @@ class Answers:
         self._open = True
 
     def keep(self, answer: bytes) -> tuple[int, int]:
-        """Keep an answer; return its number and size.
+        """Keep an answer, and return its number and size.
 
         Raises:
-            OutcomeUnknown: there is not enough memory. Not Overloaded, since the call was executed.
+            OutcomeUnknown: there is not enough memory. This is not Overloaded, because the call was executed.
         """
         if not self._open or len(self._kept) >= UNFINISHED_MAX or len(answer) > WIRE_BODY_BYTES_MAX:
             raise OutcomeUnknown("the answer cannot be kept for fetching")
@@ -275,15 +280,15 @@ class Answers:
         return self._last, len(answer)
 
     def refuse_later(self, size: int, error: OutcomeUnknown) -> Deferred[Any]:
-        """Fail with the error of ``keep`` when others have freed the memory.
+        """Fail with the error from ``keep``, but only once other transfers have freed the memory.
 
-        The caller repeats its request then. If hundreds did so at once, the server would have no time to send the
+        The caller then retries its request. If hundreds did so immediately, the server would have no time to send the
         answers that it has kept.
         """
         return self._reserve.wait_for_release(size).addCallback(lambda _: fail(error))
 
     def fetch(self, number: int, index: int) -> bytes:
-        """Return a part of an answer; with the last part, the answer is discarded.
+        """Return a part of an answer. The answer is discarded after its last part.
 
         Raises:
             BadRequest: the answer or the part does not exist.
@@ -302,13 +307,13 @@ class Answers:
         self._reserve.release(len(answer))
 
     def expire(self) -> None:
-        """Discard transfers without progress for TRANSFER_IDLE_SECONDS."""
+        """Discard the answers that have not been fetched from for TRANSFER_IDLE_SECONDS."""
         before = self._clock.seconds() - TRANSFER_IDLE_SECONDS
         for number in [key for key, (_, touched_at) in self._kept.items() if touched_at < before]:
             self.forget(number)
 
     def clear(self) -> None:
-        """Discard all answers and keep no further ones."""
+        """Discard all answers and accept no more."""
         self._open = False
         for number in tuple(self._kept):
             self.forget(number)

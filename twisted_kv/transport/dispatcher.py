@@ -2,7 +2,7 @@
 
 A *verb* (transport/protocol) has one argument and one result, both encoded as bytes. A *plain name* has plain values,
 for scripts without this package. Only names in these two tables can be called, never attributes of an object. Each
-connection has its own root object with its unfinished transfers and its permissions.
+connection has its own root object, which holds its unfinished transfers and its permissions.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ class Permissions(Protocol):
 
     @property
     def is_authenticated(self) -> bool:
-        """Whether it is authenticated; until then its limits are lower."""
+        """Whether the connection is authenticated. Until then, its limits are lower."""
 
     def handler(self, name: str) -> Handler | None:
-        """Return the handler of a verb, None if there is none; raise NotAuthorized if the client may not call it."""
+        """Return a verb's handler, or None if there is none. Raises NotAuthorized if the client may not call it."""
 
     def plain_function(self, name: str) -> PlainFunction | None:
-        """Return the function for a plain name, likewise."""
+        """Like ``handler``, but return the function for a plain name."""
 
 
 class ClientConnection(Protocol):
-    """The connection, as authentication uses it."""
+    """The interface that authentication needs from a connection."""
 
     transport: Any
 
     def on_authenticated(self) -> None:
-        """The client is authenticated."""
+        """Record that the client is authenticated."""
 
     def cut(self, reason: str) -> None:
         """Close the connection."""
@@ -62,7 +62,7 @@ Authenticate = Callable[[ClientConnection], Permissions]
 
 
 class OpenAccess:
-    """The permissions on an open server: every name in the tables."""
+    """The permissions on a server without authentication, which allow every name in the tables."""
 
     is_authenticated = True
 
@@ -73,15 +73,15 @@ class OpenAccess:
 
 
 class Dispatcher(pb.Root):
-    """Makes the root object of each connection.
+    """Creates the root object of each connection.
 
     Args:
-        handlers: verb → handler.
-        plain: remote name → function that returns a Deferred of a plain value. Arguments are checked by its signature.
-            Entries may be added to both tables later.
-        clock: for the expiry of transfers.
-        reserve: memory for large requests and answers of all connections.
-        authenticate: authenticates connections; None: everybody may call everything.
+        handlers: the handler for each verb.
+        plain: the function for each plain name, which returns a Deferred of a plain value. Arguments are checked
+            against its signature. Entries may be added to both tables later.
+        clock: used to expire transfers.
+        reserve: the memory budget for all connections' large requests and answers.
+        authenticate: authenticates connections. If it is None, every client may call everything.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class ConnectionRoot(pb.Referenceable):
     """The root object of one connection.
 
     Attributes:
-        permissions: the permissions; None until Perspective Broker is negotiated.
+        permissions: the connection's permissions, or None until the Perspective Broker negotiation is complete.
     """
 
     def __init__(self, permissions: Permissions | None, uploads: Uploads, answers: Answers) -> None:
@@ -140,7 +140,7 @@ class ConnectionRoot(pb.Referenceable):
         }
 
     def remoteMessageReceived(self, broker: Any, message: bytes, args: Jelly, kw: Jelly) -> Any:
-        """Execute a call; arguments and result are jelly. Return the result or a Deferred of it.
+        """Execute a call, and return its result or a Deferred of it. The arguments and the result are jelly.
 
         Raises:
             BadRequest: there is no such name, or the arguments are wrong.
@@ -155,7 +155,7 @@ class ConnectionRoot(pb.Referenceable):
             if name == PEER_STEP:
                 self._uploads.is_consensus = True
             answer = self._caller.call(handler, args[1])
-            # Messages of peers are handled at once, without the cost of callbacks.
+            # Peer messages are handled synchronously, so avoid the cost of callbacks.
             if answer.called and type(answer.result) is bytes:
                 return self._encode_answer(answer.result)
             return answer.addCallback(self._encode_answer)
@@ -169,7 +169,7 @@ class ConnectionRoot(pb.Referenceable):
         raise BadRequest(f"{Reason.UNKNOWN_NAME.value} {short_name(name)}")
 
     def expire(self) -> None:
-        """Discard transfers that have not progressed for long."""
+        """Discard transfers that have been idle for too long."""
         self._uploads.expire()
         self._answers.expire()
 
@@ -183,7 +183,7 @@ class ConnectionRoot(pb.Referenceable):
         try:
             return answer if len(answer) <= chunks.PART_BYTES else to_jelly(self._answers.keep(answer))
         except OutcomeUnknown as error:
-            # A new error, since the traceback would keep the answer in memory.
+            # Create a new error, because the traceback would keep the answer in memory.
             return self._answers.refuse_later(len(answer), OutcomeUnknown(error.text))
 
     def _transfer(self, name: str, args: Jelly) -> Any:
@@ -198,7 +198,7 @@ class ConnectionRoot(pb.Referenceable):
         return self._uploads.wait_for_slot(upload, size).addCallback(to_jelly)
 
     def _begin_urgent(self, upload: int, size: int) -> Deferred[Jelly]:
-        """Let an upload begin before those that wait, if its caller is allowed to send SHARD_LOCK."""
+        """Let an upload skip the queue, if its caller is allowed to send SHARD_LOCK."""
         is_urgent = self.permissions is not None and self.permissions.handler(SHARD_LOCK) is not None
         return self._uploads.wait_for_slot(upload, size, is_urgent).addCallback(to_jelly)
 
@@ -238,7 +238,7 @@ def _call_plain(name: str, function: PlainFunction, args: Jelly, kw: Jelly) -> A
 
 
 def _encode_result(result: PlainValue) -> Jelly:
-    """Return the jelly of a result. If it is not a plain value that is a bug, and the call was executed."""
+    """Convert a result to jelly. A result that is not a plain value is a bug, and the call was already executed."""
     try:
         return to_jelly(result)
     except WrongType as error:

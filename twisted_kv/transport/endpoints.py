@@ -1,4 +1,4 @@
-"""Parses and checks endpoint strings of Twisted, such as ``tcp:host:port``, ``tls:host:port`` and ``unix:path``."""
+"""Parses and checks Twisted endpoint strings, such as ``tcp:host:port``, ``tls:host:port`` and ``unix:path``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class ITlsClient(Protocol):
-    """TLS settings (transport/tls), as a client uses them."""
+    """The client side of the TLS settings (transport/tls)."""
 
     def client_endpoint(self, reactor: Any, host: str, port: int, **options: Any) -> IStreamClientEndpoint: ...
 
@@ -35,29 +35,28 @@ _COLON = re.compile(r"(?<!\\):")
 _BRACKETED = re.compile(r"(?<=[:=])\[([0-9A-Za-z:.%_-]+)\](?=:|$)")
 """An IPv6 address in brackets, as in URLs. Twisted requires a backslash before each colon instead."""
 INT_ERROR: Final = re.compile(r"invalid literal for int\(\) with base \d+: (.*)")
-"""What Python says of a text that is no number."""
+"""Matches Python's error message for a string that is not a number."""
 _WITHOUT_KIND = re.compile(r"(\[[^]]+\]|[^:]+):\d+")
 _HOST_LABEL = re.compile(r"[0-9A-Za-z](?:[0-9A-Za-z]|-(?=[0-9A-Za-z])){0,62}")
 _HOST_CHARACTERS_MAX: Final = 253
 
 _SHAPES: Final = {"tcp": "tcp:HOST:PORT", "tls": "tls:HOST:PORT", "unix": "unix:PATH"}
-"""Usual forms of client endpoints, for messages."""
+"""The usual forms of client endpoints, for messages."""
 
 TLS_SERVERS: Final = ("ssl", "tls")
-"""Types of server endpoints that use TLS by themselves, with certificates of their own."""
+"""The server endpoint types that provide TLS themselves, with their own certificates."""
 
 _TLS_WORDS: Final = ("host", "port", "timeout", "bindAddress")
-"""Words of a ``tls:`` endpoint that are not about certificates, in Twisted's order."""
+"""The arguments of a ``tls:`` endpoint that are not about certificates, in Twisted's order."""
 
 TLS_MISSING: Final = "TLS needs pyOpenSSL and service-identity: python -m pip install 'twisted-kv[tls]'"
 
 BACKLOG: Final = 1024
-"""Connections that may wait to be accepted, unless the endpoint says otherwise. Beyond Twisted's 50, clients would wait
-for a second."""
+"""The default accept backlog. With Twisted's default of 50, additional clients would wait for a second."""
 
 
 Endpoints = str | Sequence[str]
-"""Client endpoint strings, in a sequence or in one text with commas."""
+"""Client endpoint strings, as a sequence or as one comma-separated string."""
 
 
 @implementer(IReactorPluggableNameResolver)
@@ -77,7 +76,7 @@ class IServerTls(Protocol):
 
 
 def split_list(text: str) -> list[str]:
-    r"""Split a list of endpoints at commas without a backslash before them.
+    r"""Split a list of endpoints at unescaped commas.
 
     >>> split_list(r"tcp:a:1,unix:/tmp/x\,y,tcp:b:2")
     ['tcp:a:1', 'unix:/tmp/x\\,y', 'tcp:b:2']
@@ -89,7 +88,7 @@ def check_endpoint(text: str) -> None:
     """Check a client endpoint.
 
     Raises:
-        ValueError: one line that says what is wrong.
+        ValueError: the endpoint is invalid. The message is a single line.
     """
     client_endpoint(_UnusedReactor(), text)
     _check_host_and_port(text)
@@ -110,7 +109,7 @@ def _check_host_and_port(text: str) -> None:
 
 
 def check_secured(text: str) -> None:
-    """Check a client endpoint for use with credentials: it must use TLS, so that a login is sent to a verified server.
+    """Check that a client endpoint is valid and uses TLS, so that credentials are sent only to a verified server.
 
     Raises:
         ValueError: as for ``check_endpoint``, or it does not use TLS.
@@ -137,10 +136,10 @@ def client_endpoint(
     """Return the endpoint to connect to.
 
     Args:
-        security: connects to ``tls:HOST:PORT``; None: Twisted does, which trusts the authorities of the system.
-        resolver: looks up host names; None: the reactor does.
+        security: the TLS settings for ``tls:HOST:PORT``. If it is None, Twisted connects, trusting the system's CAs.
+        resolver: looks up host names. If it is None, the reactor does.
     Raises:
-        ValueError: as for ``check_endpoint``, with security as for ``check_secured``.
+        ValueError: as for ``check_endpoint``, or for ``check_secured`` if ``security`` is given.
     """
     if security is not None:
         check_secured(text)
@@ -148,7 +147,7 @@ def client_endpoint(
     if resolver is not None and kind == "tls":
         reactor = ResolvingReactor(reactor, resolver)
     words = dict(zip((*_TLS_WORDS, "certificate"), positional, strict=False)) | named
-    # With words such as certificate or trustRoots, the endpoint does not use those of the credentials.
+    # An endpoint with arguments such as certificate or trustRoots does not use the credentials' certificates.
     if security is not None and kind == "tls" and words.keys() <= {*_TLS_WORDS}:
         host, port, options = words["host"], words["port"], _connection_options(words)
         if not port.isdecimal():
@@ -167,7 +166,7 @@ def client_endpoint(
 
 
 def _connection_options(words: Mapping[str, str]) -> dict[str, Any]:
-    """Return the arguments of Twisted's HostnameEndpoint for the optional words of an endpoint."""
+    """Convert an endpoint's optional arguments to keyword arguments for Twisted's HostnameEndpoint."""
     options: dict[str, Any] = {"timeout": int(words["timeout"])} if "timeout" in words else {}
     if "bindAddress" in words:
         options["bindAddress"] = words["bindAddress"].replace("\\:", ":")
@@ -177,7 +176,7 @@ def _connection_options(words: Mapping[str, str]) -> dict[str, Any]:
 def _client(reactor: Any, text: str) -> Any:
     kind, positional, named = _split(text)
     if kind == "tls" and len(positional) == 2 and "\\:" in positional[0] and "endpoint" not in named:
-        # Twisted refuses an IPv6 address here, but not in the argument "endpoint".
+        # Twisted rejects an IPv6 address here, but accepts it in the "endpoint" argument.
         text += ":endpoint=" + quoteStringArgument(":".join(["tcp", *positional]))
     return clientFromString(reactor, text)
 
@@ -202,7 +201,7 @@ def server_endpoint(reactor: Any, text: str) -> IStreamServerEndpoint:
 
 
 async def bind_option(option: str, text: str, factory: Any, reactor: Any, security: IServerTls | None) -> Any:
-    """Listen at the server endpoint that an option gives, and return the port. Raises StartRefused."""
+    """Listen on the server endpoint given by an option, and return the port. Raises StartRefused."""
     try:
         server = server_endpoint(reactor, text)
         return await (server if security is None else security.server_endpoint(server)).listen(factory)
@@ -229,7 +228,7 @@ def is_plain_tcp(text: str) -> bool:
 
 
 def loopback_only(text: str) -> bool:
-    """Return whether a server endpoint can be reached only from this machine; False if that is not known.
+    """Return whether a server endpoint can be reached only from this machine, or False if that is unknown.
 
     >>> loopback_only("tcp:7001:interface=127.0.0.1"), loopback_only("tcp:7001"), loopback_only("unix:/run/kv")
     (True, False, True)
@@ -251,7 +250,7 @@ def loopback_only(text: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a name or an address certainly means the machine that uses it."""
+    """Return whether a name or an address definitely refers to the local machine."""
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -259,7 +258,7 @@ def is_loopback(host: str) -> bool:
 
 
 def host_name_in(text: str) -> str:
-    """Return the host of a client endpoint as it is written; "" if it has none.
+    """Return the host of a client endpoint as written, or "" if it has none.
 
     >>> host_name_in("tls:kv1:7001"), host_name_in("tcp:[::1]:7001"), host_name_in("unix:/run/kv")
     ('kv1', '::1', '')
@@ -269,7 +268,7 @@ def host_name_in(text: str) -> str:
 
 
 def _socket_address(text: str) -> Any:
-    """Return the address of a socket that systemd has bound; None if there is none."""
+    """Return the address of a socket that systemd has bound, or None if there is none."""
     try:
         with socket.socket(fileno=os.dup(server_endpoint(None, text).fileno)) as adopted:  # type: ignore[attr-defined]
             return adopted.getsockname()
@@ -278,7 +277,7 @@ def _socket_address(text: str) -> Any:
 
 
 def _split(text: str) -> tuple[str, list[str], dict[str, str]]:
-    """Return the type of an endpoint, its positional and its named arguments, in Twisted's syntax."""
+    """Return an endpoint's type, positional arguments and named arguments, in Twisted's syntax."""
     kind, *words = _COLON.split(_without_brackets(text))
     return kind, [word for word in words if "=" not in word], dict(word.split("=", 1) for word in words if "=" in word)
 
@@ -301,13 +300,13 @@ def _parse(parse: Callable[[Any, str], Any], reactor: Any, text: str) -> Any:
 
 
 def _explain(error: Exception, text: str, client: bool) -> str:
-    """Return what is wrong with an endpoint that Twisted refused."""
+    """Return what is wrong with an endpoint that Twisted rejected."""
     kind = _split(text)[0]
     shape = _SHAPES.get(kind) if client else None
     if shape and kind != "unix" and "::" in text:
         return f"write {shape}; an IPv6 address is written in brackets: {kind}:[::1]:7001"
     if isinstance(error, TypeError):
-        # Its text names functions of Twisted.
+        # The exception's message would name Twisted's internal functions.
         return f"write {shape}" if shape else f"it has too few or too many parts, or one that {kind} does not accept"
     if isinstance(error, NameError):
         return TLS_MISSING  # without these packages Twisted does not define its TLS classes

@@ -1,7 +1,7 @@
-"""Encodes and decodes the two most frequent messages in one step: the call of a verb, and its answer.
+"""Encodes and decodes the two most frequent messages in one step: a verb call and its answer.
 
-Both consist of the same tokens around one byte string. The encoding is that of transport/banana, which handles every
-message that differs in any way.
+Both consist of the same tokens around one byte string. The encoding is the same as in transport/banana, which handles
+all other messages.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from twisted_kv.constants import WIRE_PART_BYTES
 from twisted_kv.transport.banana import INT, LIST, STRING, VOCABULARY, Budget, encode, token
 
 ITEMS: Final = 10
-"""List items of a call; an answer has fewer."""
+"""The number of list items in a call. An answer has fewer."""
 DEPTH: Final = 2
 
 _WORD_BYTES_MAX: Final = max(map(len, VOCABULARY))
@@ -22,7 +22,7 @@ _NUMBERS_END: Final = 1 << 31
 
 
 def _opening(count: int, word: bytes) -> bytes:
-    """Return the beginning of a list with ``count`` items, and its first item."""
+    """Encode the header of a list with ``count`` items, followed by its first item."""
     return token(count, LIST) + encode(word)
 
 
@@ -40,7 +40,7 @@ _MATCH_ANSWER: Final = re.compile(rb"%b([\0-\x7f]{1,5})\x81([\0-\x7f]{1,4})\x82"
 
 
 def encode_call(number: int, name: bytes, answered: bool, body: bytes) -> bytes | None:
-    """Encode the call of a verb; return None if it needs another encoding."""
+    """Encode a verb call, or return None if it needs the general encoder."""
     if not _WORD_BYTES_MAX < len(body) <= WIRE_PART_BYTES or number >= _NUMBERS_END:
         return None
     numbered = _MESSAGE, token(number, INT), _encode_name(name, answered)
@@ -48,18 +48,18 @@ def encode_call(number: int, name: bytes, answered: bool, body: bytes) -> bytes 
 
 
 def encode_answer(number: int, body: bytes) -> bytes | None:
-    """Encode the answer of a verb; return None if it needs another encoding."""
+    """Encode a verb's answer, or return None if it needs the general encoder."""
     if not _WORD_BYTES_MAX < len(body) <= WIRE_PART_BYTES or number >= _NUMBERS_END:
         return None
     return b"".join((_ANSWER, token(number, INT), token(len(body), STRING), body))
 
 
 def decode_frequent(data: bytes, start: int, budget: Budget) -> tuple[int, list[Any] | None] | None:
-    """Decode one of these messages from a position.
+    """Decode a verb call or answer that starts at ``start``.
 
     Returns:
-        None if it is another message, incomplete in its header, or too large for the limits. Else the end of the
-        message and its expression; if it is incomplete, the end of its body and None.
+        the message's end offset and its expression, or the end offset of its body and None if it is incomplete. The
+        result is None for any other message, an incomplete header, or a budget that is too small.
     """
     if budget.items_max < ITEMS or budget.depth_max < DEPTH:
         return None
@@ -90,7 +90,7 @@ def decode_frequent(data: bytes, start: int, budget: Budget) -> tuple[int, list[
 
 @cache
 def _encode_name(name: bytes, answered: int) -> bytes:
-    """Return the encoding between the number of a call and its body. There are few names, so it is cached."""
+    """Return the bytes between a call's number and its body. They are cached, because there are few names."""
     return b"".join((_ROOT, encode(name), token(answered, INT), _ONE_ARGUMENT))
 
 

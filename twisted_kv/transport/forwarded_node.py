@@ -1,4 +1,4 @@
-"""Reaches the group of a kv-node at the same address as its controller, which may be a forwarded port.
+"""Reaches a kv-node's group at the same address as its controller, which may be a forwarded port.
 
 The configuration contains the address that the node advertises. Behind ``docker -p`` or ``ssh -L``, that address leads
 nowhere on the client's machine, or even to another store.
@@ -14,7 +14,7 @@ from twisted_kv.transport.protocol import ANSWERS
 
 
 class ForwardedNode:
-    """The addresses of the kv-node that has answered the last configuration query of one network, if any."""
+    """The addresses of the kv-node that answered a network's last configuration query, if any."""
 
     def __init__(self) -> None:
         self._advertised = self._reached_at = ""
@@ -28,5 +28,5 @@ class ForwardedNode:
         return encoded
 
     def resolve(self, endpoint: str) -> str:
-        """Return the address at which a server of a group is reached."""
+        """Return the address at which a group's server can be reached."""
         return self._reached_at if endpoint == self._advertised != "" else endpoint

@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 
 
 class Timeouts(NamedTuple):
-    """Timeouts of a connection, in seconds.
+    """A connection's timeouts, in seconds.
 
     Attributes:
-        connect: to establish the TCP connection.
-        handshake: without progress after that, until the handshake is stalled and a second one starts beside it.
-        handshake_max: without progress, until the handshake fails.
-        stable: a connection that lasted this long is reconnected at once when it is lost.
-        idle: until an unused connection is closed.
-        ping_after: without data on a connection in use, until a ping is sent.
-        ping: after the ping without any data, until the connection is closed.
-        close: for the other side to close its end.
+        connect: the time allowed to establish the TCP connection.
+        handshake: the time without progress after which a handshake is stalled, and a second one starts.
+        handshake_max: the time without progress after which a handshake fails.
+        stable: a connection that lasted this long is reconnected immediately when it is lost.
+        idle: the time after which an unused connection is closed.
+        ping_after: the time without data after which a connection in use sends a ping.
+        ping: the time without data after a ping, after which the connection is closed.
+        close: the time allowed for the other side to close its end.
     """
 
     connect: float = 3.0
@@ -55,7 +55,7 @@ NO_HANDSHAKE: Final = "the server sent no handshake"
 NO_LOGIN: Final = "the server did not answer the login"
 
 Login = Callable[[Callable[..., "Deferred[Any]"], Any], "Deferred[Any]"]
-"""Logs in, given a function that calls the server, and the transport; the Deferred fails if the login is refused."""
+"""Logs in, given a function that calls the server, and the transport. The Deferred fails if the login is rejected."""
 
 
 class ConnectionTarget(NamedTuple):
@@ -63,8 +63,8 @@ class ConnectionTarget(NamedTuple):
 
     Attributes:
         name: the endpoint as text, for messages.
-        login: logs in before the connection is used; None: no login.
-        problem_with: returns why the server at the other end of a transport must not be trusted; "": it may be.
+        login: logs in before the connection is used, or is None if no login is needed.
+        problem_with: returns why the server at the other end of a transport must not be trusted, or "" if it may be.
     """
 
     name: str
@@ -75,7 +75,7 @@ class ConnectionTarget(NamedTuple):
 
 
 class Handshake(pb.PBClientFactory):
-    """One attempt, which is also the factory of its protocol.
+    """One connection attempt, which is also its protocol's factory.
 
     Args:
         on_stalled: called at each tick while ``is_stalled``.
@@ -85,9 +85,9 @@ class Handshake(pb.PBClientFactory):
         on_ended: called with this object and the reason when the attempt has failed, or its connection is lost.
 
     Attributes:
-        broker: None until the TCP connection exists.
+        broker: the protocol, or None until the TCP connection exists.
         steps: the number of completed steps.
-        next_step_due: the time until which a slow link or a busy machine explains silence.
+        next_step_due: the time until which a slow link or a busy machine can account for silence.
         is_stalled: whether the next step is overdue.
     """
 
@@ -161,7 +161,7 @@ class Handshake(pb.PBClientFactory):
         return broker
 
     def clientConnectionMade(self, broker: LimitedBroker) -> None:
-        """Perspective Broker is negotiated: check the server, then log in if required."""
+        """After the Perspective Broker negotiation, check the server, and then log in if required."""
         root, target = broker.remoteForName("root"), self._target
 
         def call(*arguments: Any) -> Any:
@@ -181,7 +181,10 @@ class Handshake(pb.PBClientFactory):
             self.abort()
 
     def _on_step(self, result: Any = None) -> Any:
-        """Expect the next step to take as long as all earlier ones, since the link or this machine may be slow."""
+        """Record a completed step. The next may take as long as all earlier ones, because the link may be slow.
+
+        The same allowance covers a busy machine.
+        """
         if not self._is_over:
             now, timeouts = self._clock.seconds(), self._target.timeouts
             self.steps += 1

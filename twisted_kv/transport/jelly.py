@@ -1,8 +1,8 @@
-"""Converts plain values to and from jelly, the serialization of Perspective Broker, without its objects and classes.
+"""Converts plain values to and from jelly, Perspective Broker's serialization format.
 
-Allowed are None, bool, int, float, bytes, str, list, tuple and dict. Everything else that Twisted's jelly supports is
-refused in both directions, as instances and functions from the network would be dangerous. Twisted's global registries
-of classes are not used.
+The allowed types are None, bool, int, float, bytes, str, list, tuple and dict. Everything else that Twisted's jelly
+supports is rejected in both directions, because instances and functions from the network would be dangerous. Twisted's
+global class registries are not used.
 
 Twisted sends an object that occurs twice as a reference. That is accepted unless it contains itself or would multiply
 the size of the message.
@@ -36,8 +36,8 @@ def to_jelly(value: PlainValue, depth: int = 0) -> Jelly:
 
     Raises:
         ValueTooLarge: a string is too long for Perspective Broker.
-        WrongType: a value has another type, also a subclass of a plain one, is nested too deeply, or is an integer of
-            more than 64 bits.
+        WrongType: a value has an unsupported type (including a subclass of a plain type), is nested too deeply, or is
+            an integer of more than 64 bits.
     """
     kind = type(value)
     if kind is bytes:
@@ -93,7 +93,7 @@ class PlainOnly(SecurityOptions):
 
 
 class _Reader:
-    """Decodes one message; keeps its references and counts its values."""
+    """Decodes one message, tracking its references and counting its values."""
 
     def __init__(self) -> None:
         self._made = 0

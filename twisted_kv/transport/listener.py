@@ -1,10 +1,10 @@
 """Accepts connections, limits their number, and closes those that are idle, stuck or not authenticated in time.
 
-At the limit a new connection replaces an unauthenticated one, else the one that was silent longest, else one that only
-waits, as clients do that watch keys. So none of these can lock out other servers, which are never silent for long.
-Handshakes that make progress have a higher limit than idle ones, so that clients that start together do not evict each
-other. Only a few connections are accepted per reactor iteration, so that many new ones do not delay the heartbeats of a
-leader.
+At the limit, a new connection replaces an unauthenticated one if possible, then the longest idle one, and then one that
+is only waiting in a long poll, such as a watch. None of these can therefore lock out other servers, which are never
+silent for long. Handshakes that make progress have a higher limit than idle ones, so that clients that start together
+do not evict each other. Only a few connections are accepted per reactor iteration, so that a burst of them does not
+delay a leader's heartbeats.
 """
 
 from __future__ import annotations
@@ -35,27 +35,28 @@ CHECK_SECONDS: Final = 1.0
 CHECK_AGAIN_SECONDS: Final = 0.05
 CLOSED_PER_CHECK: Final = 20
 WAITING_SECONDS: Final = 30.0
-"""After so long without another call, a connection with a pending call only waits. Its client repeats the call."""
+"""After this long without a new call, a connection with a pending call can be evicted. Its client retries the call."""
 ACCEPTED_PER_ITERATION: Final = 8
-"""With TLS each takes up to a millisecond. Twisted's own limit starts at 100 and grows."""
+"""With TLS, each accept takes up to a millisecond. Twisted's own limit starts at 100 and grows."""
 DEFERRED_ACCEPT_SECONDS: Final = 15
 SYN_COOKIES: Final = Path("/proc/sys/net/ipv4/tcp_syncookies")
 
 
 class ConnectionLimits(NamedTuple):
-    """Limits of a listening port.
+    """The limits of a listening port.
 
     Attributes:
-        connections_max: connections at a time.
-        unauthenticated_max: of these, unauthenticated ones that are idle: before TLS, or between it and a login.
-        handshakes_max: unauthenticated ones, including those whose handshake is in progress.
-        authentication_seconds: time for which an unauthenticated connection may be idle.
-        handshake_seconds: time for each step of the TLS handshake or the login. A client whose machine is starting
-            hundreds of processes needs seconds for one, and would need more CPU time if it had to begin again.
-        idle_seconds: silence without a pending call, after which a connection is closed.
-        stuck_seconds: the same with unread answers or an incomplete request.
-        closing_seconds: time to read pending answers when the server stops.
-        limits: of each connection.
+        connections_max: the maximum number of connections.
+        unauthenticated_max: the maximum number of idle unauthenticated connections, which are before the TLS handshake,
+            or between it and a login.
+        handshakes_max: the maximum number of unauthenticated connections, including handshakes in progress.
+        authentication_seconds: how long an unauthenticated connection may be idle.
+        handshake_seconds: the time allowed for each step of the TLS handshake or the login. A client whose machine is
+            starting hundreds of processes needs seconds for one, and would need more CPU time if it had to start again.
+        idle_seconds: how long a connection without pending calls may be silent before it is closed.
+        stuck_seconds: the same limit for a connection with unread answers or an incomplete request.
+        closing_seconds: the time allowed for clients to read pending answers when the server stops.
+        limits: the limits on each connection.
     """
 
     connections_max: int = CONNECTIONS_DEFAULT_MIN
@@ -73,7 +74,7 @@ CONNECTION_LIMITS: Final = ConnectionLimits()
 
 
 def log_connections_exceeded(logger: RateLimitedLogger, option: str, limit: int) -> None:
-    """Log that a connection is closed because the port of this option has too many."""
+    """Log that a connection is closed because this option's port has too many."""
     text = "Closing a connection: {option} has reached its limit of {limit}; raise --connections-max or ulimit -n"
     logger.warn(text, event="connections_exceeded", option=option, limit=limit)
 
@@ -82,14 +83,14 @@ class _Handshakes:
     """The unauthenticated connections of one port.
 
     Attributes:
-        progressed_at: connection → the time of its start or of its latest step, oldest first.
+        progressed_at: the time of each connection's start or latest step, oldest first.
     """
 
     def __init__(self, clock: IReactorTime, limits: ConnectionLimits) -> None:
         self._clock = clock
         self._limits = limits
         self.progressed_at: dict[LimitedBroker, float] = {}
-        # Those that are neither in the TLS handshake nor in a login, oldest first.
+        # The connections that are neither in the TLS handshake nor in a login, oldest first.
         self._idle: dict[LimitedBroker, None] = {}
 
     def add(self, broker: LimitedBroker) -> None:
@@ -114,7 +115,7 @@ class _Handshakes:
         return self.progressed_at.get(broker, made_at) + seconds
 
     def excess(self) -> LimitedBroker | None:
-        """Return the connection that a new one must replace; None if the limits allow one more."""
+        """Return the connection that a new one must replace, or None if the limits allow one more."""
         if len(self._idle) >= self._limits.unauthenticated_max:
             return next(iter(self._idle))
         return self.idle_longest() if len(self.progressed_at) >= self._limits.handshakes_max else None
@@ -132,8 +133,8 @@ class ServerFactory(pb.PBServerFactory):
     """The connections of one listening port.
 
     Attributes:
-        accepted: number of accepted connections.
-        refused: number of refused ones.
+        accepted: the number of accepted connections.
+        refused: the number of rejected connections.
     """
 
     noisy = False
@@ -148,7 +149,7 @@ class ServerFactory(pb.PBServerFactory):
         self._logger, self._unauthenticated_logger = RateLimitedLogger(clock), RateLimitedLogger(clock)
         self._limit_logger = RateLimitedLogger(clock, burst=1, per_second=0.1)
         self._unread = Unread()
-        # Connection → its root object and the time of its start, oldest first.
+        # Each connection's root object and start time, oldest first.
         self._connections: dict[LimitedBroker, tuple[ConnectionRoot, float]] = {}
         self._handshakes = _Handshakes(clock, limits)
         self._next_check = Timer(clock)
@@ -158,12 +159,12 @@ class ServerFactory(pb.PBServerFactory):
 
     @property
     def connections(self) -> int:
-        """Number of open connections."""
+        """The number of open connections."""
         return len(self._connections)
 
     @property
     def client_errors(self) -> int:
-        """Number of errors that clients caused."""
+        """The number of errors that clients caused."""
         return self._logger.total + self._unauthenticated_logger.total
 
     def buildProtocol(self, addr: IAddress | None) -> LimitedBroker | None:
@@ -187,7 +188,7 @@ class ServerFactory(pb.PBServerFactory):
         return broker
 
     def stop(self) -> Deferred[None]:
-        """Refuse new connections and close all; fires when the last one is closed."""
+        """Reject new connections, and close all open ones. Fires when the last one is closed."""
         if not self._is_stopping:
             self._is_stopping = True
             for broker in tuple(self._connections):
@@ -260,7 +261,7 @@ class ServerFactory(pb.PBServerFactory):
             elif not broker.calls and now - broker.received_at > self._limits.idle_seconds:
                 broker.close()
         if overdue == CLOSED_PER_CHECK and self._next_check.is_running:
-            # Many connections are overdue at once. Closing them takes time, so the rest follows soon.
+            # Many connections are overdue. Closing them takes time, so the rest follow soon.
             self._next_check.start(CHECK_AGAIN_SECONDS, self._check)
 
 
@@ -278,27 +279,27 @@ class ListeningPort:
 
     @property
     def connections(self) -> int:
-        """Number of open connections."""
+        """The number of open connections."""
         return self._factory.connections
 
     @property
     def accepted(self) -> int:
-        """Number of accepted connections."""
+        """The number of accepted connections."""
         return self._factory.accepted
 
     @property
     def refused(self) -> int:
-        """Number of refused connections."""
+        """The number of rejected connections."""
         return self._factory.refused
 
     @property
     def client_errors(self) -> int:
-        """Number of errors that clients caused, such as closed connections and failed calls."""
+        """The number of errors that clients caused, such as closed connections and failed calls."""
         return self._factory.client_errors
 
     @property
     def transfer_bytes(self) -> int:
-        """Bytes of large requests and answers that are being transferred or executed."""
+        """The total size of the large requests and answers that are being transferred or executed."""
         return self._factory.reserve.used
 
     def getHost(self) -> Any:
@@ -312,7 +313,7 @@ class ListeningPort:
 
 
 def _defer_accepts(port: Any) -> None:
-    """Have Linux keep new TLS connections until their first data arrive (TCP_DEFER_ACCEPT in tcp(7)).
+    """Have Linux keep new TLS connections until their first data arrives (TCP_DEFER_ACCEPT in tcp(7)).
 
     When hundreds of processes start on one machine, seconds pass between their connecting and their first message, and
     they would be closed as idle. In the kernel's queue they cost this process nothing. Without SYN cookies, idle
@@ -325,7 +326,7 @@ def _defer_accepts(port: Any) -> None:
 
 
 def _limit_accepts(port: Any) -> None:
-    """Limit the connections accepted per reactor iteration: Twisted raises ``numberAccepts`` after each one."""
+    """Limit the connections accepted per reactor iteration. Twisted would raise ``numberAccepts`` after each one."""
     if not hasattr(port, "numberAccepts"):
         return
     take_in = port.doRead

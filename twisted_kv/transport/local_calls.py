@@ -17,13 +17,15 @@ from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 
 class LocalCalls:
-    """An INetwork. Calls of the own handlers behave like remote ones: they are answered in a later reactor iteration,
-    have a timeout, and go on if the caller cancels them.
+    """An INetwork that short-circuits calls to this server's own handlers.
+
+    They behave like remote calls: they are answered in a later reactor iteration, have a timeout, and continue if the
+    caller cancels them.
 
     Args:
-        network: for all other calls; it is not closed by this object.
-        own_endpoints: returns the client endpoints of this server.
-        handlers: of this server, by verb.
+        network: the network for all other calls. This object does not close it.
+        own_endpoints: returns this server's client endpoints.
+        handlers: this server's handlers, by verb.
     """
 
     log = Logger()

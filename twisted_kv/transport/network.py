@@ -1,8 +1,8 @@
 """Sends requests to endpoints and listens on them, over Perspective Broker.
 
-All requests to an endpoint share one connection, except that the messages of consensus have another one. So the calls
-that a server makes for its clients cannot use up the limits of the connection on which its group depends.
-For the same reason, thousands of long polls overflow into further connections (pending_polls).
+All requests to an endpoint share one connection, except for consensus messages, which have their own. The calls that a
+server makes for its clients therefore cannot exhaust the limits of the connection that its group depends on. For the
+same reason, thousands of long polls overflow into additional connections (pending_polls).
 """
 
 from __future__ import annotations
@@ -30,30 +30,30 @@ from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
 
 CONSENSUS_HANDSHAKE_SECONDS: Final = 5.0
-"""Members retry all the time, and a stuck handshake would keep one of them out of its group."""
+"""A shorter handshake limit for consensus. Members retry constantly, and a stuck handshake would exclude one."""
 _MAIN, _CONSENSUS = 0, 1
 """The numbers of an endpoint's connections. Higher ones carry only long polls."""
 
 
 class ITlsContext(ITlsClient, IServerTls, Protocol):
-    """TLS settings (transport/tls), as a network uses them."""
+    """The TLS settings (transport/tls) that a network needs."""
 
     def problem_with(self, transport: Any) -> str: ...
     def revoke(self, hosts: Collection[str]) -> None: ...
 
 
 class PBNetwork:
-    """INetwork over Perspective Broker.
+    """An INetwork over Perspective Broker.
 
     Args:
-        timeouts: timeouts of connections.
-        limits: limits of listening ports.
-        security: TLS settings; None: no TLS on listening ports.
-        login: logs in on new connections; None: no login.
-        random: the source of jitter for reconnections; None: no jitter.
+        timeouts: the connections' timeouts.
+        limits: the listening ports' limits.
+        security: the TLS settings. If it is None, listening ports do not use TLS.
+        login: logs in on new connections, or is None if no login is needed.
+        random: the source of jitter for reconnections, or None for no jitter.
 
     Attributes:
-        security: as given.
+        security: the TLS settings that were passed in.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class PBNetwork:
         self._login = login
         self._resolver = shared_resolver(reactor)
         self._logger = RateLimitedLogger(reactor)
-        # The keys are the endpoint, and the number of the connection.
+        # The connections, by endpoint and connection number.
         self._connections: dict[tuple[str, int], Connection] = {}
         self._pending_polls: dict[Connection, PendingPolls] = {}
         self._watchers: dict[str, list[Callable[[], None]]] = {}
@@ -88,7 +88,7 @@ class PBNetwork:
 
     @property
     def connections(self) -> IConnections:
-        """This object."""
+        """This object, which implements IConnections."""
         return self
 
     def keep_open(self, endpoint: str) -> None:
@@ -127,10 +127,10 @@ class PBNetwork:
         return link.send(verb, body)
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
-        """Send a request; the Deferred fires with the answer and may be cancelled.
+        """Send a request. The Deferred fires with the answer, and can be canceled.
 
-        It fails with NotSent if the request was certainly not executed (bad endpoint, no connection, refused, sent only
-        in part), with LostAnswer if it may have been.
+        It fails with NotSent if the request was definitely not executed (bad endpoint, no connection, rejected, or only
+        partly sent), and with LostAnswer if it may have been.
         """
         try:
             # A large write stays on the main connection, where the leader monitor sees its progress.
@@ -144,7 +144,7 @@ class PBNetwork:
     def ask(self, endpoint: str, name: str, *arguments: Any, timeout: float) -> Deferred[Any]:
         """Call a plain remote name, as a script would.
 
-        Fails as ``call`` does, or with the KVError of the server.
+        Fails like ``call``, or with the server's KVError.
         """
         try:
             return self._connection(endpoint, name).ask(name, arguments, timeout)
@@ -152,11 +152,11 @@ class PBNetwork:
             return fail(error)
 
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None:
-        """Call ``lost`` whenever the established connection of consensus to this endpoint is lost."""
+        """Call ``lost`` whenever the established consensus connection to this endpoint is lost."""
         self._watchers.setdefault(endpoint, []).append(lost)
 
     def backlog(self, endpoint: str) -> int:
-        """Return the bytes for this endpoint that were accepted and not yet passed to a transport."""
+        """Return the number of bytes for this endpoint that were accepted but not yet passed to a transport."""
         return sum([link.backlog for (target, _), link in self._connections.items() if target == endpoint])
 
     def listen(
@@ -170,7 +170,7 @@ class PBNetwork:
 
         Args:
             handlers, plain: the handlers (transport/dispatcher).
-            receive: authenticates connections; None: everybody may call everything.
+            receive: authenticates connections. If it is None, every client may call everything.
 
         Fails with StartRefused if the endpoint is not valid or cannot be bound.
         """
@@ -189,7 +189,7 @@ class PBNetwork:
         return server.listen(factory).addCallbacks(ListeningPort, refused, callbackArgs=(factory,))
 
     def close(self) -> Deferred[None]:
-        """Close all outgoing connections; fires when that is done. Listening ports have their own ``stop``."""
+        """Close all outgoing connections, and fire when that is done. Listening ports have their own ``stop``."""
         if self._resolver is not None and not self._closed:
             self._resolver.close()
         self._closed = True
@@ -245,7 +245,7 @@ class PBNetwork:
             lost()
 
     def _on_idle(self, link: Connection) -> None:
-        """An idle connection was closed; the next use of its endpoint makes a new one."""
+        """Forget a connection that was closed for being idle. The next use of its endpoint opens a new one."""
         self._connections = {key: other for key, other in self._connections.items() if other is not link}
         self._pending_polls.pop(link, None)
         self._retiring.add(link)

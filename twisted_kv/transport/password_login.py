@@ -1,10 +1,11 @@
-"""Logs a client's connections in with SCRAM (transport/scram), and follows changes of the password.
+"""Logs a client's connections in with SCRAM (transport/scram), and follows password changes.
 
-The password file is read again before each login. The password that last worked remains a fallback, since the file may
-be half-written, or a server may not know the new password yet. A rejected password is retried with backoff, because
+The password file is read again before each login. The password that last worked remains a fallback, because the file
+may be half-written, or a server may not know the new password yet. A rejected password is retried with backoff, because
 all programs of a user on one machine share a server's limit on failed logins. Asking for a challenge does not count
-against that limit, and the challenge ends the backoff if it shows that the password may have changed. It then has
-another salt or, since generated passwords keep the salt, another tag at the end of its nonce. All users share that tag.
+against that limit, and the challenge ends the backoff if it shows that the password may have changed. It then has a
+different salt or, because generated passwords keep the salt, a different tag at the end of its nonce. All users share
+that tag.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class _Rejection(NamedTuple):
     """A server's last rejection of a password.
 
     Attributes:
-        version: begins with the salt, and changes with the password that the server expects.
+        version: identifies the password that the server expects. It starts with the salt.
         retries: the number of earlier rejections with this salt.
         retry_at: the end of the backoff, on the login's clock.
     """
@@ -52,7 +53,7 @@ class PasswordLogin:
 
     Args:
         bound: as in ``Credentials``.
-        reread: returns the password that its file has now; None if there is no file, or it cannot be used.
+        reread: returns the current password from its file, or None if there is no usable file.
         now: returns the time of a monotonic clock.
         random_bytes: returns this many bytes from a cryptographic source.
     """
@@ -74,7 +75,7 @@ class PasswordLogin:
         self._bound = bound
         self._reread = reread
         self._rejections: dict[tuple[str, Password], _Rejection] = {}
-        self._hash = lru_cache(maxsize=2)(_hash_once)  # the shared hashes may be those of other users by now
+        self._hash = lru_cache(maxsize=2)(_hash_once)  # other users may have evicted it from the shared cache
 
     def log_in(self, call: Callable[..., Deferred[Any]], transport: Any) -> Deferred[None]:
         """Log in over ``transport``. Fires when the server has proved that it knows the user, too.
@@ -102,10 +103,10 @@ class PasswordLogin:
         self._rejections.pop((server, password), None)
 
     def _choose(self, server: str, challenge: scram.Challenge) -> Password:
-        """Return the password to try. Raises the last rejection if each one is in its backoff."""
+        """Return the password to try. Raises the last rejection if all passwords are backing off."""
         self._newest = self._reread() or self._newest
         passwords = self._newest, self._accepted
-        oldest = self._now() - REJECTED_PASSWORD.longest  # the server of an older one is no longer in use
+        oldest = self._now() - REJECTED_PASSWORD.longest  # an older rejection's server is no longer in use
         self._rejections = {
             key: each for key, each in self._rejections.items() if key[1] in passwords and each.retry_at > oldest
         }
@@ -118,7 +119,7 @@ class PasswordLogin:
     def _on_rejected(
         self, server: str, password: Password, challenge: scram.Challenge, error: NotAuthorized
     ) -> KVError:
-        """Start the backoff of a password, and return the error of the login."""
+        """Start a password's backoff, and return the error for the login."""
         last, version = self._rejections.get((server, password)), self._version(password, challenge)
         retries = last.retries + 1 if last is not None and last.version.startswith(challenge.salt) else 0
         is_replaced = self._is_replaced(password, challenge)
@@ -129,7 +130,7 @@ class PasswordLogin:
         return Unavailable("the server has rejected one password, and the next login tries another one")
 
     def _is_replaced(self, password: Password, challenge: scram.Challenge) -> bool:
-        """Return whether a password has worked with another salt. The server then cannot tell it from a guess."""
+        """Return whether a password last worked with a different salt. The server then treats it as a guess."""
         return password == self._accepted and self._accepted_salt not in (b"", challenge.salt)
 
     def _version(self, password: Password, challenge: scram.Challenge) -> bytes:
@@ -162,7 +163,7 @@ class PasswordLogin:
 
 @lru_cache(maxsize=16)
 def _hash_once(secret: str, salt: bytes, cost: int) -> bytes:
-    """All Clerks of a process share the hash, since it blocks their reactor for tens of milliseconds."""
+    """Hash a password, caching the result for all Clerks, because hashing blocks for tens of milliseconds."""
     return scram.hash_secret(secret, salt, cost)
 
 

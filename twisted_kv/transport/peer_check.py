@@ -13,7 +13,7 @@ from typing import Any, Final
 from twisted.python.failure import Failure
 
 TCP_INFO: Final = struct.Struct("=2xBB40xI4xII")
-"""Of ``struct tcp_info`` in linux/tcp.h: retransmits, probes, last_data_sent, last_data_recv and last_ack_recv."""
+"""Reads retransmits, probes, last_data_sent, last_data_recv and last_ack_recv from ``tcp_info`` (linux/tcp.h)."""
 UNANSWERED_MIN: Final = 2
 """A single probe or retransmission may be lost, or still in flight."""
 
@@ -31,7 +31,7 @@ def read_silence(handle: socket.socket) -> tuple[float, int]:
         return 0, 0
     retransmits, probes, sent_ms, received_ms, acknowledged_ms = info
     silent_ms = min(received_ms, acknowledged_ms)
-    # Any acknowledgment resets the count of probes, but only one of new data resets that of retransmissions.
+    # Any acknowledgment resets the probe count, but only an acknowledgment of new data resets the retransmission count.
     return silent_ms / 1000, max(probes, retransmits if sent_ms < silent_ms else 0)
 
 

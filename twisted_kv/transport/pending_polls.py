@@ -1,7 +1,7 @@
 """Counts the long polls that a server holds for one connection's watches and its waits for a lock or a turn.
 
-A server rejects all calls of a connection that has too many pending ones, and it keeps a canceled poll until its time
-is up. So polls may use only a part of that limit, and further ones go to another connection.
+A server rejects all calls of a connection that has too many pending ones, and it keeps a canceled poll until it times
+out. Polls may therefore use only part of that limit, and additional ones go to another connection.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class PendingPolls:
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        # Poll → its size, and the time by which the server has answered it; oldest first.
+        # Each poll's size, and the time by which the server will have answered it, oldest first.
         self._polls: OrderedDict[object, tuple[int, float]] = OrderedDict()
         self._bytes = 0
 

@@ -1,32 +1,32 @@
-"""Verbs and messages between clients, servers and administrators' programs.
+"""The verbs and messages that clients, servers and administration programs exchange.
 
 All connections use Perspective Broker (PB), with the Banana profile ``pb`` and protocol version 6. Each server has one
-root object, whose remote methods are called *verbs*. A verb takes and returns a byte string in the form of ``codec``,
+root object, whose remote methods are called *verbs*. A verb takes and returns a byte string encoded with ``codec``,
 because PB's own serialization is slow. Large ones travel in parts (transport/chunks).
 
-Every verb has one message as argument and one as result. Expected refusals are results (``NotLeading``, ``Unsettled``,
-``Busy``, ``ErrorAnswer``); an exception means a bug.
+Every verb takes one message and returns one. Expected refusals (``NotLeading``, ``Unsettled``, ``Busy`` and
+``ErrorAnswer``, called "Refusal" in the list of verbs below) are results. An exception means a bug.
 
-Requests name their cluster, and between members their group or directory, so one that reaches a wrong server has no
-effect. A server that has authenticated a client overwrites the field ``caller``, so nobody can act as another user.
-A server with certificates also enforces who calls which verb (access/roles).
+Requests name their cluster, and requests between members also name their group or directory, so a request that reaches
+the wrong server has no effect. A server that has authenticated a client overwrites the ``caller`` field, so no client
+can act as another user. A server with certificates also enforces who may call each verb (access/roles).
 
-Called by members, and servers that wait to be added:
+Called by members, and by servers that are waiting to be added:
 
 - ``peer_hello``: exchange membership records.
 
 Called by members:
 
-- ``peer_step``: deliver messages of Raft or Paxos.
+- ``peer_step``: deliver Raft or Paxos messages.
 - ``peer_rows``: fetch a snapshot.
 - ``peer_digests``, ``peer_verdict``: compare the members' data.
 - ``peer_index``: get a confirmed commit index from the leader, for example for a scan.
-- ``peer_relay``: pass a request on, with the name of its sender.
+- ``peer_relay``: relay a request, with the name of its sender.
 
 Called by other groups:
 
 - ``shard_pull``, ``shard_drop``: fetch a moving shard, and have the source delete it.
-- ``shard_lock``, ``shard_finish``, ``shard_ask``: commit a transaction over several groups.
+- ``shard_lock``, ``shard_finish``, ``shard_ask``: commit a transaction across several groups.
 
 Called by Clerks:
 
@@ -44,13 +44,13 @@ Called by groups:
 - ``ctl_next``: wait for the next configuration.
 - ``ctl_claim``: claim a gid, and report voters and committed entries.
 - ``ctl_end_epoch``: ask to continue alone in a group of two.
-- ``who_waits``: tell the controllers every 2 s that this group is in no configuration.
+- ``who_waits``: notify the controllers every 2 s that this group is in no configuration.
 
 Called by administrators:
 
 - ``ctl_enroll``, ``ctl_change``: open a session at the controllers, and request a change.
 - ``ctl_users``, ``ctl_audit``: read the users and the audit log.
-- ``adm_hosts``: list and remove hosts, make tokens, and change the settings of the placement.
+- ``adm_hosts``: list and remove hosts, create tokens, and change the placement settings.
 - ``adm_members``: change the servers of a group.
 - ``adm_pause``, ``adm_cut``, ``adm_rows``: pause new locks, take a snapshot for a backup, and read it.
 - ``adm_revisions``: raise the revisions during a restore.
@@ -59,17 +59,17 @@ Called by administrators:
 
 Called by hosts:
 
-- ``host_report``: report the servers of a host, and wait for its row of the table.
-- ``host_enroll``: report through another host, which also signs certificates; it needs no login.
+- ``host_report``: report a host's servers, and wait for its row of the placement table.
+- ``host_enroll``: report through another host, which also signs certificates. It needs no login.
 
 Called by controllers and administrators:
 
-- ``adm_load``: get the size and the load of a group's shards.
+- ``adm_load``: get the size and load of a group's shards.
 
-Called by everybody:
+Called by anyone:
 
 - ``find_leader``: check the leader, or wait until there is one.
-- ``relay``: have a member pass a request on to its leader.
+- ``relay``: ask a member to relay a request to its leader.
 
 Called by servers and administrators:
 
@@ -112,44 +112,44 @@ from twisted_kv.state_machine.users import Users
 
 # Verbs, and their messages: request → answer.
 PEER_HELLO = "peer_hello"  # Hello → Hello
-PEER_STEP = "peer_step"  # Step, one way
+PEER_STEP = "peer_step"  # PeerStep, one way
 PEER_ROWS = "peer_rows"  # RowsRequest → RowsAnswer
-PEER_DIGESTS = "peer_digests"  # DigestsRequest → Digests | Turned
-PEER_VERDICT = "peer_verdict"  # MajorityHashes → Done | Turned
-PEER_INDEX = "peer_index"  # IndexRequest → Done(index) | Turned
+PEER_DIGESTS = "peer_digests"  # DigestsRequest → Digests | Refusal
+PEER_VERDICT = "peer_verdict"  # MajorityHashes → Done | Refusal
+PEER_INDEX = "peer_index"  # IndexRequest → Done(index) | Refusal
 PEER_RELAY = "peer_relay"  # Relay with its sender → as for its verb; only with TLS
-SHARD_PULL = "shard_pull"  # PullRows → PullAnswer | ErrorOutcome | Turned
-SHARD_DROP = "shard_drop"  # Drop → Done | ErrorOutcome | Turned
-SHARD_LOCK = "shard_lock"  # CommitSteps → Outcomes | Turned
-SHARD_FINISH = "shard_finish"  # CommitSteps → Outcomes | Turned
-SHARD_ASK = "shard_ask"  # CommitSteps → Outcomes | Turned
-KV_WRITE = "kv_write"  # Write → Outcomes | Turned
-KV_READ = "kv_read"  # Read → Outcomes | Turned
+SHARD_PULL = "shard_pull"  # PullRows → PullAnswer | ErrorOutcome | Refusal
+SHARD_DROP = "shard_drop"  # Drop → Done | ErrorOutcome | Refusal
+SHARD_LOCK = "shard_lock"  # CommitSteps → Outcomes | Refusal
+SHARD_FINISH = "shard_finish"  # CommitSteps → Outcomes | Refusal
+SHARD_ASK = "shard_ask"  # CommitSteps → Outcomes | Refusal
+KV_WRITE = "kv_write"  # Write → Outcomes | Refusal
+KV_READ = "kv_read"  # Read → Outcomes | Refusal
 KV_WAIT = "kv_wait"  # WaitRequest → Outcomes, or as KV_SCAN
-KV_OPEN = "kv_open"  # Open → Outcomes | Turned
+KV_OPEN = "kv_open"  # Open → Outcomes | Refusal
 KV_CLOSE = "kv_close"  # CloseSessions, one way
-KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps | ReadAt → Scanned | RangePage | PageAt | Outcome | Turned
-KV_WATCH = "kv_watch"  # Watch → ChangesPage | Turned
-KV_CONTROLLERS = "kv_controllers"  # Who → PresentControllers | Turned
-CTL_ENROLL = "ctl_enroll"  # Enroll → Outcomes (one) | Turned
-CTL_CHANGE = "ctl_change"  # Administer → Configured | ErrorOutcome | Expired | Turned
-CTL_QUERY = "ctl_query"  # QueryConfiguration → ConfigurationAnswer | ErrorOutcome | Turned
-CTL_NEXT = "ctl_next"  # QueryConfiguration → ConfigurationAnswer | ErrorOutcome | Turned
-CTL_CLAIM = "ctl_claim"  # Claim → Done | ErrorOutcome | Turned
-CTL_END_EPOCH = "ctl_end_epoch"  # EndEpoch → Done | ErrorOutcome | Turned
-CTL_USERS = "ctl_users"  # QueryUsers → Users | Turned
-CTL_AUDIT = "ctl_audit"  # QueryAudit → Audited | Turned
-ADM_PAUSE = "adm_pause"  # PauseRequest → Done | Turned
-ADM_HOSTS = "adm_hosts"  # HostsRequest → Done | ErrorOutcome | Turned
-HOST_REPORT = "host_report"  # SupervisorReport → Done(ReportAnswer as JSON) | ErrorOutcome | Turned
-HOST_ENROLL = "host_enroll"  # EnrollRequest → Done(ReportAnswer as JSON) | ErrorOutcome | Turned; needs no login
-ADM_CUT = "adm_cut"  # CutRequest → Cut | Turned
-ADM_ROWS = "adm_rows"  # RowsRequest → CutRows | Turned
-ADM_REVISIONS = "adm_revisions"  # RaiseRevisions → Done | Turned
-ADM_DIGESTS = "adm_digests"  # DigestsRequest → Digests | Turned
+KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps | ReadAt → Scanned | RangePage | PageAt | Outcome | Refusal
+KV_WATCH = "kv_watch"  # ReadChanges → ChangesPage | Refusal
+KV_CONTROLLERS = "kv_controllers"  # Who → PresentControllers | Refusal
+CTL_ENROLL = "ctl_enroll"  # OpenAdminSession → Outcomes (one) | Refusal
+CTL_CHANGE = "ctl_change"  # AdminCommand → Configured | ErrorOutcome | Expired | Refusal
+CTL_QUERY = "ctl_query"  # QueryConfiguration → ConfigurationAnswer | ErrorOutcome | Refusal
+CTL_NEXT = "ctl_next"  # QueryConfiguration → ConfigurationAnswer | ErrorOutcome | Refusal
+CTL_CLAIM = "ctl_claim"  # Claim → Done | ErrorOutcome | Refusal
+CTL_END_EPOCH = "ctl_end_epoch"  # EndEpoch → Done | ErrorOutcome | Refusal
+CTL_USERS = "ctl_users"  # QueryUsers → Users | Refusal
+CTL_AUDIT = "ctl_audit"  # QueryAudit → Audited | Refusal
+ADM_PAUSE = "adm_pause"  # PauseRequest → Done | Refusal
+ADM_HOSTS = "adm_hosts"  # HostsRequest → Done | ErrorOutcome | Refusal
+HOST_REPORT = "host_report"  # SupervisorReport → Done(ReportAnswer as JSON) | ErrorOutcome | Refusal
+HOST_ENROLL = "host_enroll"  # EnrollRequest → Done(ReportAnswer as JSON) | ErrorOutcome | Refusal; needs no login
+ADM_CUT = "adm_cut"  # CutRequest → Cut | Refusal
+ADM_ROWS = "adm_rows"  # RowsRequest → CutRows | Refusal
+ADM_REVISIONS = "adm_revisions"  # RaiseRevisions → Done | Refusal
+ADM_DIGESTS = "adm_digests"  # DigestsRequest → Digests | Refusal
 ADM_EVENTS = "adm_events"  # EventsRequest → Events
-ADM_MEMBERS = "adm_members"  # ChangeMember → Done | ErrorOutcome | Turned
-ADM_LOAD = "adm_load"  # CutRequest → GroupLoad | Turned
+ADM_MEMBERS = "adm_members"  # ChangeMember → Done | ErrorOutcome | Refusal
+ADM_LOAD = "adm_load"  # CutRequest → GroupLoad | Refusal
 WHO = "who"  # Who → Iam: the identity of a server, without a quorum
 WHO_WAITS = "who_waits"  # Waits, one way: a group that is in no configuration, to controllers
 FIND_LEADER = "find_leader"  # FindLeader → ReachableLeader | Busy
@@ -161,10 +161,10 @@ RELAYED_VERBS: Final = frozenset(
     | {CTL_ENROLL, CTL_CHANGE, CTL_QUERY, CTL_NEXT, CTL_CLAIM, CTL_END_EPOCH, CTL_USERS, CTL_AUDIT, HOST_REPORT}
     | {ADM_PAUSE, ADM_HOSTS, ADM_CUT, ADM_ROWS, ADM_REVISIONS, ADM_DIGESTS, ADM_MEMBERS, ADM_LOAD}
 )
-"""The verbs that a member passes on to its leader."""
+"""The verbs that a member relays to its leader."""
 
 CONSENSUS_VERBS: Final = frozenset({PEER_HELLO, PEER_STEP, PEER_ROWS, PEER_INDEX})
-"""They have a connection of their own (transport/network)."""
+"""The verbs that use a separate connection (transport/network)."""
 
 POLL_SECONDS: Final[Mapping[str, float]] = {
     CTL_NEXT: CONFIGURATION_POLL_SECONDS,
@@ -173,28 +173,31 @@ POLL_SECONDS: Final[Mapping[str, float]] = {
     KV_WAIT: LOCK_POLL_SECONDS,
     SHARD_LOCK: LOCK_POLL_SECONDS,
 }
-"""Verb → how long its answer may be delayed normally."""
+"""How long the answer to each long-poll verb may normally take."""
 
 
 # ── refusals: answers to requests that were not executed, or may not have been ─────────────────────
 
 
 class NotLeading(msgspec.Struct, frozen=True, array_like=True, tag="nl"):
-    """Not executed: ``node``, which answers, is not the leader. ``leader`` is the node to ask, 0 if unknown."""
+    """Not executed, because ``node`` is not the leader. ``leader`` is the node to ask, or 0 if it is unknown."""
 
     node: int
     leader: int
 
 
 class Unsettled(msgspec.Struct, frozen=True, array_like=True, tag="un"):
-    """The command is in the log, but its outcome is unknown. Repeat the request with the same ids."""
+    """The command is in the log, but its outcome is unknown. The client should retry with the same IDs."""
 
     node: int
     leader: int
 
 
 class Busy(msgspec.Struct, frozen=True, array_like=True, tag="bz"):
-    """Not executed: overloaded or not ready. ``retry_after`` in seconds; ``leads``: this is the leader."""
+    """Not executed, because the server is overloaded or not ready.
+
+    ``retry_after`` is in seconds, and ``leads`` is whether the server is the leader.
+    """
 
     node: int
     retry_after: float
@@ -202,7 +205,7 @@ class Busy(msgspec.Struct, frozen=True, array_like=True, tag="bz"):
 
 
 class ErrorAnswer(msgspec.Struct, frozen=True, array_like=True, tag="rj"):
-    """Not executed: the request is not valid. ``error`` is the name of a class in twisted_kv.errors."""
+    """Not executed, because the request is invalid. ``error`` is the name of a class in twisted_kv.errors."""
 
     node: int
     error: str
@@ -210,10 +213,10 @@ class ErrorAnswer(msgspec.Struct, frozen=True, array_like=True, tag="rj"):
 
 
 class WrongCluster(msgspec.Struct, frozen=True, array_like=True, tag="wc"):
-    """Not executed: this server belongs to ``cluster``, and the request was for the cluster ``asked``.
+    """Not executed, because this server belongs to ``cluster``, and the request was for the cluster ``asked``.
 
-    ``is_successor``, from a controller: whether a backup of that cluster was restored into this one.
-    ``endpoints``, in answer to a query for NO_CLUSTER: those of the controllers and hosts that this server knows.
+    A controller sets ``is_successor`` if a backup of the requested cluster was restored into this one. In the answer to
+    a query for NO_CLUSTER, ``endpoints`` lists the controllers and hosts that this server knows.
     """
 
     node: int
@@ -224,7 +227,7 @@ class WrongCluster(msgspec.Struct, frozen=True, array_like=True, tag="wc"):
 
 
 class WrongServer(msgspec.Struct, frozen=True, array_like=True, tag="ws"):
-    """Not executed: this server belongs to group ``gid``, and the request was for ``asked``; 0: the controllers."""
+    """Not executed, because this server is in group ``gid``, not ``asked``. The controllers are group 0."""
 
     node: int
     gid: int
@@ -232,20 +235,20 @@ class WrongServer(msgspec.Struct, frozen=True, array_like=True, tag="ws"):
 
 
 def cluster_of(answer: Any) -> str:
-    """Return the cluster of the server that gave an answer; "" if the answer names none."""
+    """Return the cluster of the server that gave an answer, or "" if the answer names none."""
     return answer.cluster if isinstance(answer, WrongCluster | ConfigurationAnswer) else ""
 
 
 OPENED_LEVEL: Final = 5
-"""The last feature level of the older versions, whose clients read it."""
+"""The highest feature level of the older versions, whose clients read it from ``Outcomes.level``."""
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
-    """One Outcome per operation, key or shard, in the order of the request. ``node`` is the leader.
+    """One Outcome per operation, key or shard, in request order. ``node`` is the leader.
 
-    ``level``: OPENED_LEVEL in answers to KV_OPEN; 0 from servers that cannot close sessions.
-    ``servers_num``: grows when the group learns of a new configuration or of other controllers; 0: not in this answer.
-    ``feature_level``: of the group; 0 also from servers that do not send it.
+    ``level`` is OPENED_LEVEL in answers to KV_OPEN, or 0 from servers that cannot close sessions. ``servers_num``
+    increases when the group learns of a new configuration or new controllers, and is 0 if this answer omits it.
+    ``feature_level`` is the group's feature level, or 0 from servers that do not send it.
     """
 
     node: int
@@ -256,7 +259,7 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
 
 
 class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc"):
-    """The endpoints of the controllers, as the group of ``node`` knows them; none if they were never changed."""
+    """The controllers' endpoints, as known to the group of ``node``. They are empty if they have never changed."""
 
     node: int
     endpoints: tuple[str, ...]
@@ -273,9 +276,9 @@ class FindLeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):
-    """The leader that has just answered ``node``, or that node itself if it leads; 0: none.
+    """The leader that has just answered ``node``, or ``node`` itself if it is the leader, or 0 if there is none.
 
-    ``endpoint``: where the members reach the leader; "" from version 0.3.
+    ``endpoint`` is where the members reach the leader. Version 0.3 does not send it.
     """
 
     node: int
@@ -284,11 +287,11 @@ class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):
 
 
 class Relay(msgspec.Struct, frozen=True, array_like=True):
-    """A request that a member is to pass on to its leader. The member answers NotLeading if it has not done so.
+    """A request for a member to relay to its leader. The member answers NotLeading if it did not relay it.
 
     Attributes:
         seconds: how long the caller waits for the answer.
-        sender: (kind, name) of the caller, as in a certificate. A member with TLS replaces it.
+        sender: the caller's (kind, name), as in a certificate. A member with TLS replaces it.
     """
 
     verb: str
@@ -301,22 +304,25 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
 
 
 Phase = Literal["waiting", "member", "removed"]
-"""A directory has never been a member of a group, is one, or was one."""
+"""Whether a directory has never been a group member, is one now, or used to be one."""
 
 
 class HostsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """An administrator's request about hosts, which can be repeated without further effect. Answer: an Overview.
+    """An administrator's request about hosts. It is idempotent, and is answered with an Overview.
 
     Attributes:
-        action: "list" changes nothing; "token" lets hosts join; "remove" lets a host leave, and "keep" cancels that;
-            "set" changes the settings that are not None; "maintain" announces the maintenance of a host if it may stop.
-        host: the addresses or ids of the hosts to change, separated by spaces. All are changed, or none.
-        token_hash, token_seconds: of the secret of the token, and for how long the token is valid. "revoke" ends the
-            tokens whose hashes begin with ``token_hash``.
-        leader_zone: "": none is preferred.
-        no_leaders, allow_leaders: hosts, as in ``host``, for "set".
-        maintenance_seconds: 0 ends the maintenance.
-        backup_target, backup_seconds, backup_keep: of the scheduled backups, for "set"; the target "" ends them.
+        action: "list" changes nothing, and "token" creates a token that lets hosts join. "remove" makes a host leave,
+            and "keep" cancels that. "set" changes the settings that are not None. "maintain" starts a host's
+            maintenance if the host can safely stop.
+        host: the addresses or IDs of the hosts to change, separated by spaces. All are changed, or none.
+        token_hash, token_seconds: the hash of the token's secret, and how long the token is valid. "revoke" revokes the
+            tokens whose hashes start with ``token_hash``.
+        leader_zone: the preferred zone for leaders, or "" for no preference.
+        no_leaders, allow_leaders: the hosts that may not, or may again, have leaders, for "set". The format is as for
+            ``host``.
+        maintenance_seconds: the duration of the maintenance, or 0 to end it.
+        backup_target, backup_seconds, backup_keep: the settings of scheduled backups, for "set". The target "" disables
+            them.
     """
 
     action: Literal["list", "token", "revoke", "remove", "keep", "set", "maintain"]
@@ -338,29 +344,30 @@ class HostsRequest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def backup_fields(self) -> dict[str, Any]:
-        """The given fields of BackupSettings."""
+        """The BackupSettings fields that this request sets."""
         fields = {"target": self.backup_target, "interval_seconds": self.backup_seconds, "keep": self.backup_keep}
         return {name: value for name, value in fields.items() if value is not None}
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """What a server tells the others of its group about itself, as request and as answer (membership/handshakes).
+    """A server's description of itself for its group, sent as both request and answer (membership/handshakes).
 
     Attributes:
         kind: "controller" or "group".
-        gid: 0 for a controller.
+        gid: its group's ID, or 0 for a controller.
         node: its number, from 1.
-        incarnation: random id of its directory.
+        incarnation: the random ID of its directory.
         consensus: "raft" or "paxos".
-        phase: of its directory.
-        membership: its record; None if it has none, or withholds it.
-        founds_with: numbers of the servers with which it would found a group, ascending; none: it would not.
-        endpoint: by its options; "" if they do not contain it.
-        fetched_bytes: received so far, while it replaces its data by that of another server.
+        phase: its directory's phase.
+        membership: its membership record, or None if it has none or withholds it.
+        founds_with: the numbers of the servers with which it would bootstrap a group, in ascending order. It is empty
+            if the server would not bootstrap one.
+        endpoint: its endpoint according to its options, or "" if they do not give it.
+        fetched_bytes: the number of bytes received so far, while it is replacing its data with another server's.
         is_spare: whether it was started to become a spare.
-        reported: (index, term) of the last committed entry that it knows (replica/membership/committed_report); None:
-            it does not run yet.
-        started_at: by its clock. Two servers with copies of one directory differ in this.
+        reported: the (index, term) of the last committed entry that it knows (replica/membership/committed_report), or
+            None if it is not running yet.
+        started_at: its start time by its own clock, which distinguishes two servers with copies of one directory.
     """
 
     kind: Literal["controller", "group"]
@@ -381,14 +388,15 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 class PeerStep(msgspec.Struct, frozen=True, array_like=True):
     """Messages between consensus cores, encoded in ``body``. ``sender`` is negative for a learner.
 
-    The receiver drops it unless gid, receiver, incarnation and epoch are right.
+    The receiver drops them unless the gid, receiver, incarnation and epoch all match.
 
     Attributes:
-        epoch: of the sender's core (state_machine/members).
-        level: feature level that the sender supports (state_machine/feature_level).
-        capacity_bytes, limit_bytes, demanded_bytes: of the sender's memory (replica/group_memory); 0: not known.
-        applied: the index that the sender has applied; None: not known.
-        disk_spare_bytes: the sender's disk space for new data (memory/disk_space); None: not known.
+        epoch: the epoch of the sender's core (state_machine/members).
+        level: the feature level that the sender supports (state_machine/feature_level).
+        capacity_bytes, limit_bytes, demanded_bytes: the sender's memory figures (replica/group_memory), or 0 if
+            unknown.
+        applied: the index that the sender has applied, or None if unknown.
+        disk_spare_bytes: the sender's disk space for new data (memory/disk_space), or None if unknown.
     """
 
     gid: int
@@ -406,17 +414,19 @@ class PeerStep(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
-    """Request of an administrator to change the members of a group. Answer: Done(MembersReport as JSON).
+    """An administrator's request to change a group's members. The answer is Done(MembersReport as JSON).
 
     Attributes:
-        action: "add" a server as a learner; "replace" the server of its number by such a learner;
-            "check" whether it has caught up; "promote" it to a voter; "remove" a
-            server; "lead": let it lead; "set" the number of replicas; "show", and "lost" of earlier programs: change
+        action: "add" adds a server as a learner, and "replace" replaces the server with its number by such a learner.
+            "check" checks whether it has caught up, and "promote" makes it a voter. "remove" removes a server, "lead"
+            makes it the leader, and "set" sets the number of replicas. "show", and "lost" from older versions, change
             nothing.
-        endpoint: of the server to add.
-        identity: of the group that has the claim of the gid; servers of others do not answer as its leader.
-        is_spare: whether the server is added as a spare, also if it was not started as one.
-        num: of the members from which the change was derived; it is refused if they have changed. None: not compared.
+        endpoint: the endpoint of the server to add.
+        identity: the identity of the group that owns the gid's claim. Servers of other groups do not answer as its
+            leader.
+        is_spare: whether the server is added as a spare, even if it was not started as one.
+        num: the membership number that the change is based on. The change is rejected if the membership has changed
+            since. None skips this check.
     """
 
     gid: int
@@ -431,13 +441,13 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request for a part of the newest checkpoint. ``snapshot`` 0 opens a new snapshot.
+    """A request for part of the newest checkpoint. If ``snapshot`` is 0, a new snapshot is opened.
 
     Attributes:
-        after: a backup gets the rows after this key.
-        identity: of the group, as in Iam.
-        first_run: a member gets the runs from this number on.
-        node: the number of that member; 0: it is too old to say.
+        after: the key after which a backup's next rows start.
+        identity: the group's identity, as in Iam.
+        first_run: the number of the first run that a member wants.
+        node: that member's number, or 0 from older versions.
     """
 
     gid: int
@@ -450,9 +460,9 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RowsAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """The next runs of a snapshot at (index, term). ``snapshot`` 0: it has expired, start again.
+    """The next runs of a snapshot at (index, term). If ``snapshot`` is 0, it has expired and the fetch must restart.
 
-    ``sender_term``: term of the sender when it opened the snapshot; 0 with Paxos.
+    ``sender_term`` is the sender's term when it opened the snapshot, or 0 with Paxos.
     """
 
     snapshot: int
@@ -464,7 +474,7 @@ class RowsAnswer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DigestsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request for the hashes of all shards as of the entry at ``at``; 0: now."""
+    """A request for the hashes of all shards as of the entry at index ``at``, or as of now if it is 0."""
 
     gid: int
     at: int
@@ -472,7 +482,7 @@ class DigestsRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CopyDigest(msgspec.Struct, frozen=True, array_like=True):
-    """Number of keys of a shard, and the hash of its content. ``owned``: this group is responsible for it."""
+    """A shard's key count and content hash. ``owned`` is whether this group is responsible for the shard."""
 
     shard: int
     num: int
@@ -485,10 +495,10 @@ class Digests(msgspec.Struct, frozen=True, array_like=True, tag="dg"):
     """The hashes of a member.
 
     Attributes:
-        applied: index of the last applied entry.
-        state: "told": ``copies`` are the hashes as of the entry at ``at``; "counting": not all keys are hashed yet;
-            "behind": that entry was not applied in time; "passed": it was applied before the request came.
-        copies: ascending by shard.
+        applied: the index of the last applied entry.
+        state: "told" if ``copies`` are the hashes as of the entry at ``at``, "counting" if not all keys are hashed yet,
+            "behind" if that entry was not applied in time, or "passed" if it was applied before the request arrived.
+        copies: the hashes, sorted by shard.
         voter: whether the member is a voter, not a learner.
     """
 
@@ -505,8 +515,8 @@ class MajorityHashes(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         sender: the leader, which has compared them.
-        agreed: the voters with exactly these hashes, ascending.
-        identity: of the group, as in Iam; "" from the first release.
+        agreed: the voters with exactly these hashes, in ascending order.
+        identity: the group's identity, as in Iam, or "" from the first release.
     """
 
     gid: int
@@ -518,9 +528,9 @@ class MajorityHashes(msgspec.Struct, frozen=True, array_like=True):
 
 
 class IndexRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request of a follower to the leader for an index that contains all that was acknowledged before.
+    """A follower's request to the leader for an index that covers all previously acknowledged writes.
 
-    ``identity``: of the group, as in Iam.
+    ``identity`` is the group's identity, as in Iam.
     """
 
     gid: int
@@ -531,10 +541,10 @@ class IndexRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PauseRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request of a backup to the leader: take no new locks and copy no shards, or end that pause (``ends``).
+    """A backup's request that the leader stop taking locks and copying shards, or resume if ``ends`` is true.
 
-    The answer is Done((term, locks taken, shards arrived)); at the beginning it is Done(False) if a lock is left.
-    ``number``: random, and the same in both requests.
+    The answer is Done((term, locks taken, shards received)). A request to start the pause gets Done(False) if a lock
+    remains. ``number`` is random, and is the same in both requests.
     """
 
     gid: int
@@ -544,14 +554,14 @@ class PauseRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CutRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request for a snapshot of a group that contains all writes acknowledged before; only the leader opens it."""
+    """A request that the leader open a snapshot that contains all of its group's acknowledged writes."""
 
     gid: int
     cluster: str = ""
 
 
 class Cut(msgspec.Struct, frozen=True, array_like=True, tag="ct"):
-    """A snapshot at (index, term) is open; its rows can be read from this server for a limited time."""
+    """Reports an open snapshot at (index, term), whose rows can be read from this server for a limited time."""
 
     node: int
     snapshot: int
@@ -560,10 +570,10 @@ class Cut(msgspec.Struct, frozen=True, array_like=True, tag="ct"):
 
 
 class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
-    """The next rows of a snapshot for a backup; keys have their values alone. Other fields as in RowsAnswer.
+    """The next rows of a snapshot for a backup. Keys have only their values, and other fields are as in RowsAnswer.
 
-    ``created``: key → the revision of its creation, of the keys whose order is that of the jobs of a queue.
-    ``sender_term`` and ``runs`` are not used. They keep the places that versions with data of format 2 send and expect.
+    ``created`` has the creation revision of each key that determines the order of a queue's jobs. ``sender_term`` and
+    ``runs`` are unused. They keep the field positions that versions with data format 2 send and expect.
     """
 
     snapshot: int
@@ -577,14 +587,14 @@ class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
 
 
 class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
-    """The shards of a group, as its leader ``node`` has them.
+    """A group's shards, as seen by its leader ``node``.
 
     Attributes:
-        configuration: number of the one that the group has applied.
-        is_moving: whether shards still arrive or leave.
-        shards: (shard, keys, bytes, operations since the server has had the shard) of each.
-        needs: the estimated memory of each of these shards; none from an older server.
-        capacity_bytes: how much of that the group can hold; 0: not known.
+        configuration: the number of the configuration that the group has applied.
+        is_moving: whether shards are still arriving or leaving.
+        shards: a tuple of (shard, keys, bytes, operations since the server got the shard) for each shard.
+        needs: the estimated memory use of each of these shards. It is empty from an older server.
+        capacity_bytes: the group's capacity in the same terms, or 0 if unknown.
     """
 
     node: int
@@ -602,7 +612,7 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
 
 
 class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request for the last log events of a server."""
+    """A request for a server's recent log events."""
 
 
 class Events(msgspec.Struct, frozen=True, array_like=True):
@@ -612,21 +622,23 @@ class Events(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Who(msgspec.Struct, frozen=True, array_like=True):
-    """Request for the identity of a server."""
+    """A request for a server's identity."""
 
 
 class Iam(msgspec.Struct, frozen=True, array_like=True):
     """The identity of a server.
 
     Attributes:
-        gid: of its group; 0 for a controller.
+        gid: its group's ID, or 0 for a controller.
         node: its number in the group, from 1.
-        identity: of the group, unique among all groups; "" until it has formed.
-        cluster: id of its cluster; "" if it does not know it yet, and from the first release.
-        former_identities, former_epochs: of the group, before it was recovered (state_machine/members).
-        configuration: number of the one that its group has applied; 0: none, or it is a controller.
-        voters: (number, endpoint at which the others reach it) of each voter of its group, ascending.
-        recovered_index: as in the record of its members.
+        identity: its group's globally unique identity, or "" until the group has formed.
+        cluster: its cluster's ID, or "" if it does not know it yet or runs the first release.
+        former_identities, former_epochs: the group's identities and epochs before it was recovered
+            (state_machine/members).
+        configuration: the number of the configuration that its group has applied, or 0 if there is none or it is a
+            controller.
+        voters: the (number, peer endpoint) of each voter in its group, in ascending order.
+        recovered_index: as in its membership record.
     """
 
     gid: int
@@ -666,7 +678,7 @@ FIND_LEADERS: Codec[FindLeader] = Codec(FindLeader, 1 << 10)
 IAM: Codec[Iam] = Codec(Iam, 1 << 12)
 WAITS: Codec[Waits] = Codec(Waits, 1 << 10)
 RELAYS: Codec[Relay] = Codec(Relay, WIRE_BODY_BYTES_MAX)
-# One codec for the answers to all kv_*, ctl_*, adm_* and shard_* verbs; the tag tells them apart.
+# One codec for the answers to all kv_*, ctl_*, adm_* and shard_* verbs. The tag distinguishes them.
 Answer = (
     NotLeading
     | Unsettled

@@ -1,7 +1,7 @@
 """Rate limits per key (token buckets) with bounded memory.
 
-A full bucket is deleted; beyond the maximum number, the one that was used longest ago. If clients can invent keys, they
-are hashed into a fixed number of buckets (``HashedKeys``).
+A full bucket is deleted. If there are too many buckets, the least recently used one is deleted too. If clients can
+invent keys, the keys are hashed into a fixed number of buckets (``HashedKeys``).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SLOTS_KEY_BYTES: Final = 16
 
 
 class TokenBuckets:
-    """Buckets of ``burst`` tokens, each refilled by ``per_second``.
+    """Buckets of ``burst`` tokens, each refilled at a rate of ``per_second``.
 
     >>> from twisted.internet.task import Clock
     >>> clock = Clock()
@@ -37,14 +37,14 @@ class TokenBuckets:
         self._burst = float(burst)
         self._per_second = per_second
         self._kept = kept
-        # Key → (tokens, time); the last used one is at the end.
+        # The (tokens, time) for each key, with the most recently used last.
         self._left: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._left)
 
     def take(self, who: Hashable) -> float:
-        """Take a token and return 0.0; if there is none, return the seconds until there is one."""
+        """Take a token and return 0.0, or return the number of seconds until one is available."""
         tokens = self._tokens(who)
         if tokens < 1:
             return (1 - tokens) / self._per_second
@@ -68,9 +68,9 @@ class TokenBuckets:
 
 
 class HashedKeys:
-    """Maps any number of names to fewer than KEPT keys, by a keyed hash.
+    """Maps any number of names to at most KEPT keys, using a keyed hash.
 
-    So invented names cannot displace the bucket of a real one. Some names share a bucket, but nobody can predict which.
+    Invented names therefore cannot evict a real name's bucket. Some names share a bucket, but nobody can predict which.
 
     Args:
         key: SLOTS_KEY_BYTES secret bytes.
@@ -81,13 +81,13 @@ class HashedKeys:
         self._key = key
 
     def of(self, *words: str) -> int:
-        """Return the key for some words."""
+        """Return the key for a sequence of words."""
         text = "\0".join(words).encode(errors="replace")
         return int.from_bytes(hashlib.blake2b(text, digest_size=8, key=self._key).digest(), "big") % KEPT
 
 
 def client_network(peer: Any) -> str:
-    """Return the address of a client for a rate limit: of IPv6 the /64 network, since a client has all its addresses.
+    """Return a client's address for rate limiting. For IPv6, this is the /64 network, which one client can own.
 
     >>> from twisted.internet.address import IPv6Address
     >>> client_network(IPv6Address("TCP", "2001:db8::beef:1", 5000))

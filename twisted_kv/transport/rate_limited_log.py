@@ -17,11 +17,11 @@ _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 
 
 class RateLimitedLogger:
-    """Logs ``burst`` lines at once, then ``per_second``. The field ``suppressed`` says how many were left out before.
+    """Logs a burst of ``burst`` lines, and then ``per_second``. A line's ``suppressed`` field counts the skipped ones.
 
     Attributes:
-        suppressed: number of messages left out since the last line.
-        total: number of all messages.
+        suppressed: the number of messages skipped since the last line.
+        total: the total number of messages.
 
     >>> from twisted.internet.task import Clock
     >>> RateLimitedLogger(Clock(), burst=0).suppressed
@@ -40,12 +40,12 @@ class RateLimitedLogger:
         self.total = 0
 
     def warn(self, message: str, **fields: Any) -> None:
-        """Log a warning, or count it."""
+        """Log a warning, or only count it if the limit is reached."""
         if self._allowed():
             self.log.emit(LogLevel.warn, message, suppressed=self._take_suppressed(), **fields)
 
     def failure(self, message: str, failure: Failure, **fields: Any) -> None:
-        """Log an unexpected exception with its traceback, or count it."""
+        """Log an unexpected exception with its traceback, or only count it if the limit is reached."""
         if self._allowed():
             self.log.failure(message, failure, suppressed=self._take_suppressed(), **fields)
 
@@ -76,6 +76,6 @@ def escape(text: str) -> str:
 
 
 def short_name(name: bytes | str) -> str:
-    """Return a name from a client for a log line: escaped, at most SHOWN_MAX characters."""
+    """Return a client-supplied name for a log line, truncated to SHOWN_MAX characters and escaped."""
     text = name.decode("utf-8", "backslashreplace") if isinstance(name, bytes) else name
     return escape(text if len(text) <= SHOWN_MAX else text[:SHOWN_MAX] + "…")

@@ -1,8 +1,8 @@
 """Looks up host names with the system's resolver, in separate threads.
 
-``getaddrinfo`` blocks, cannot be cancelled, and takes up to a minute if the name servers do not answer. So there is at
-most one look-up per name at a time, and the last known addresses are used while it is late or after it has failed.
-Every new connection starts a look-up, so that new addresses are found.
+``getaddrinfo`` blocks, cannot be cancelled, and takes up to a minute if the name servers do not answer. There is
+therefore at most one lookup per name at a time, and the last known addresses are used while it is late or after it has
+failed. Every new connection starts a lookup, so that new addresses are found.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ from zope.interface import implementer
 from twisted_kv.scheduling.tasks import Timer
 
 LATE_SECONDS: Final = 0.5
-"""A look-up that takes longer is late: the addresses found before are used meanwhile."""
+"""A lookup that takes longer than this is late, and the previously found addresses are used in the meantime."""
 
 NEXT_ADDRESS_SECONDS: Final = 0.25
 """The head start of a connection attempt over the attempt for the next address."""
 
 THREADS_MAX: Final = 32
 FAILING_MAX: Final = 16
-"""Threads for names whose last look-up failed, so that they cannot use all."""
+"""The maximum number of threads for names whose last lookup failed, so that they cannot use all threads."""
 
 NAMES_MAX: Final = 1024
-"""Names whose addresses are remembered."""
+"""The maximum number of names whose addresses are cached."""
 
 Addresses = tuple[tuple[int, tuple[Any, ...]], ...]
-"""Family, and the socket address without its port: (host,) or (host, flow, scope)."""
+"""Pairs of an address family and a socket address without its port: (host,) or (host, flow, scope)."""
 
 _KINDS: Final[dict[int, type[IPv4Address | IPv6Address]]] = {
     socket.AF_INET: IPv4Address,
@@ -61,7 +61,7 @@ _KINDS: Final[dict[int, type[IPv4Address | IPv6Address]]] = {
 
 
 class _DaemonPool(ThreadPool):
-    """A thread pool that does not delay the end of the process."""
+    """A thread pool that does not delay process exit."""
 
     threadFactory = staticmethod(partial(ThreadPool.threadFactory, daemon=True))  # type: ignore[assignment]
 
@@ -71,7 +71,7 @@ class Resolver:
     """Looks up names for one reactor.
 
     Attributes:
-        users: number of users that have not closed it.
+        users: the number of users that have not closed it.
 
     Args:
         reactor: an IReactorTime and IReactorFromThreads.
@@ -83,7 +83,7 @@ class Resolver:
         self.users = 1
         self._reactor = reactor
         self._known: dict[str, Addresses] = {}
-        # Names with a look-up that is queued or runs, and the calls that wait for it.
+        # The names with a queued or running lookup, and the calls that are waiting for each.
         self._waiting: dict[str, list[Deferred[Addresses]]] = {}
         self._queued: list[str] = []
         self._running: set[str] = set()
@@ -92,9 +92,9 @@ class Resolver:
         self._timers: dict[str, IDelayedCall] = {}
 
     def addresses(self, name: str) -> Deferred[Addresses]:
-        """Return the addresses of a host, none if no look-up has ever found one.
+        """Fire with a host's addresses, which are empty if no lookup has ever found one.
 
-        Cancelled, it fails with DNSLookupError; the look-up goes on for others.
+        If the Deferred is canceled, it fails with DNSLookupError, and the lookup continues for other callers.
         """
         if isIPAddress(name):
             return succeed(((socket.AF_INET, (name,)),))
@@ -156,21 +156,21 @@ class Resolver:
         self._timers.clear()
 
     def _begin(self) -> None:
-        """Start queued look-ups while there are threads."""
+        """Start queued lookups while threads are available."""
         for name in self._queued[:]:
             failing = [other for other in self._running if other in self._failing]
             if len(self._running) >= THREADS_MAX or (name in self._failing and len(failing) >= FAILING_MAX):
                 continue
             self._queued.remove(name)
             self._running.add(name)
-            # One pool per look-up: its thread ends with it, also if the reactor has stopped.
+            # Use one pool per lookup, so that its thread exits afterwards even if the reactor has stopped.
             pool = _DaemonPool(0, 1, f"twisted-kv looks up {name}")
             ended = partial(self._reactor.callFromThread, self._ended, name)
             try:
                 pool.start()
                 pool.callInThread(_look_up, name, ended)
                 pool.adjustPoolsize(0, 0)
-            except RuntimeError as error:  # the system allows no more threads at present
+            except RuntimeError as error:  # the system allows no more threads right now
                 ended((), str(error))
 
     def _is_late(self, name: str) -> None:
@@ -180,7 +180,7 @@ class Resolver:
         self._answer(name, waiting)
 
     def _ended(self, name: str, found: Addresses, error: str) -> None:
-        """A look-up has ended; it found nothing if there is an error."""
+        """Handle the result of a lookup. ``error`` applies only if it found nothing."""
         self._running.remove(name)
         self._late.discard(name)
         if name in self._timers:
@@ -205,19 +205,19 @@ class Resolver:
 
     def _answer(self, name: str, waiting: Sequence[Deferred[Addresses]]) -> None:
         for answer in waiting:
-            if not answer.called:  # cancelled by one before it
+            if not answer.called:  # an earlier callback may have canceled it
                 answer.callback(self._known.get(name, ()))
 
 
 @implementer(IHostResolution)
 class _Resolution:
-    """A look-up, as Twisted's endpoints use it."""
+    """A lookup, in the form that Twisted's endpoints expect."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def cancel(self) -> None:
-        """The system's resolver cannot be stopped."""
+        """Do nothing, because the system's resolver cannot be stopped."""
 
 
 @implementer(IStreamClientEndpoint)
@@ -225,7 +225,7 @@ class NameEndpoint:
     """Connects to a host by its name, which is looked up for each connection.
 
     Args:
-        dial: makes the endpoint of an IP address.
+        dial: creates the endpoint for an IP address.
     """
 
     def __init__(self, resolver: Resolver, name: str, dial: Callable[[str], IStreamClientEndpoint]) -> None:
@@ -293,7 +293,7 @@ class _AddressRace:
 
 @implementer(IReactorPluggableNameResolver, IReactorTCP, IReactorTime)
 class ResolvingReactor:
-    """A reactor with another resolver, for Twisted's HostnameEndpoint. The reactor itself keeps its own."""
+    """A reactor proxy with a different resolver, for Twisted's HostnameEndpoint. The real reactor is unchanged."""
 
     def __init__(self, reactor: Any, resolver: Resolver) -> None:
         self._reactor = reactor
@@ -307,17 +307,17 @@ class ResolvingReactor:
 
 
 _shared: WeakValueDictionary[int, Resolver] = WeakValueDictionary()
-"""By the id of their reactor, which they keep alive."""
+"""The resolvers, by the ``id`` of their reactor, which they keep alive."""
 
 
 def shared_resolver(reactor: Any) -> Resolver | None:
-    """Return the resolver for endpoints on this reactor, which the caller closes; None: the reactor's own is used.
+    """Return this reactor's shared resolver, which the caller must close, or None to use the reactor's own.
 
-    A resolver that the program has installed itself is left in charge, and so is that of a reactor without threads.
+    A reactor keeps its own resolver if the program installed that itself, or if the reactor has no threads.
     """
     resolver = getattr(reactor, "nameResolver", None)
     if not isinstance(resolver, Resolver):
-        # The class of Twisted's own is private to it: compared by name, nothing breaks without it.
+        # Twisted's resolver class is private, so compare it by name. Nothing then breaks if it is removed.
         if type(resolver).__name__ != "GAIResolver" or not IReactorFromThreads.providedBy(reactor):
             return None
         resolver = _shared.get(id(reactor))
@@ -329,7 +329,7 @@ def shared_resolver(reactor: Any) -> Resolver | None:
 
 
 def _look_up(name: str, done: Callable[[Addresses, str], None]) -> None:
-    """In a thread: report the addresses of a name, or the error."""
+    """Look up a name in a thread, and report its addresses or the error."""
     error = "it has no address"
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
@@ -343,7 +343,7 @@ def _look_up(name: str, done: Callable[[Addresses, str], None]) -> None:
 
 
 def _store(names: dict[str, Any], name: str, value: Any) -> None:
-    """Keep a value for a name, and the newest NAMES_MAX of them."""
+    """Store a value for a name, keeping only the newest NAMES_MAX names."""
     names.pop(name, None)
     while len(names) >= NAMES_MAX:
         del names[next(iter(names))]

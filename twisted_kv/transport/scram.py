@@ -1,8 +1,8 @@
-"""The computations of a login with SCRAM (RFC 5802), with scrypt (RFC 7914) instead of PBKDF2.
+"""The computations for a SCRAM login (RFC 5802), using scrypt (RFC 7914) instead of PBKDF2.
 
-The secret is never sent. The server stores a Verifier, which is not sufficient to log in, and proves that it has it.
-The proofs include nonces of both sides and the channel binding of TLS (RFC 9266), so a recorded or relayed login is
-useless. The client computes the expensive hash. The values are sent as plain arguments, not as SCRAM's text messages.
+The password is never sent. The server stores a Verifier, which is not sufficient to log in, and proves that it has it.
+The proofs include both sides' nonces and the TLS channel binding (RFC 9266), so a recorded or relayed login is useless.
+The client computes the expensive hash. The values are sent as plain arguments, not as SCRAM's text messages.
 """
 
 from __future__ import annotations
@@ -15,18 +15,17 @@ from typing import Final, NamedTuple
 from twisted_kv.state_machine.users import Verifier
 
 COST: Final = 1 << 14
-"""The parameter N of scrypt: 16 MiB of memory."""
+"""scrypt's N parameter, which corresponds to 16 MiB of memory."""
 COST_MIN: Final = 1 << 14
-"""Clients refuse less: a false server could use a cheap hash to guess the secret from one login."""
+"""Clients reject a lower cost, because a fake server could use a cheap hash to guess the password from one login."""
 COST_MAX: Final = 1 << 17
 NONCE_BYTES: Final = 16
 SALT_BYTES: Final = 16
 
 UNBOUND: Final = "n"
-"""Flag of a login (RFC 5802 §6): the client does not support channel binding."""
+"""The login flag (RFC 5802 §6) for a client that does not support channel binding."""
 BINDABLE: Final = "y"
-"""The client supports it, but takes the connection for one that does not. If the server disagrees, a proxy is
-between."""
+"""The client supports binding, but believes that the connection does not. If the server disagrees, there is a proxy."""
 BOUND: Final = "p"
 """The login is bound to the connection."""
 
@@ -39,8 +38,8 @@ class Challenge(NamedTuple):
     """The server's answer to a user name.
 
     Attributes:
-        nonce: random, used once.
-        salt, cost: parameters of the hash; invented for an unknown name.
+        nonce: a random value that is used once.
+        salt, cost: the hash parameters, which are made up for an unknown name.
     """
 
     nonce: bytes
@@ -49,7 +48,7 @@ class Challenge(NamedTuple):
 
 
 def hash_secret(secret: str, salt: bytes, cost: int) -> bytes:
-    """Compute the expensive hash of a secret, which blocks for tens of milliseconds.
+    """Compute the expensive hash of a password, which blocks for tens of milliseconds.
 
     Raises:
         ValueError: the cost is not a power of two from 2 to COST_MAX.
@@ -62,7 +61,7 @@ def hash_secret(secret: str, salt: bytes, cost: int) -> bytes:
 
 
 def make_verifier(secret: str, salt: bytes, cost: int = COST) -> Verifier:
-    """Return the Verifier that a server stores for a secret."""
+    """Return the Verifier that a server stores for a password."""
     salted = hash_secret(secret, salt, cost)
     return Verifier(salt, cost, hashlib.sha256(_client_key(salted)).digest(), _server_key(salted))
 
@@ -72,15 +71,16 @@ verifier_of = make_verifier
 
 
 def store_hash(secret: str, salt: bytes, cost: int) -> str:
-    """Return the hash of a secret as text, which a client may keep with the secret (RFC 5802 §5.1).
+    """Return a password's hash as a string, which a client may store with the password (RFC 5802 §5.1).
 
-    The text is sufficient to log in, and allows fast guesses of the secret: it needs the same protection.
+    The string is sufficient to log in and allows fast password guessing, so it needs the same protection as the
+    password.
     """
     return _hash_text(secret, salt, cost, hash_secret(secret, salt, cost))
 
 
 def load_hash(text: str, secret: str, salt: bytes, cost: int) -> bytes | None:
-    """Return the hash in a text of ``store_hash``; None if it is damaged, or for another secret, salt or cost."""
+    """Return the hash in a ``store_hash`` string, or None if it is corrupt or for another password, salt or cost."""
     try:
         salted = bytes.fromhex(text.rpartition(":")[2])
         return salted if hmac.compare_digest(text.encode(), _hash_text(secret, salt, cost, salted).encode()) else None
@@ -105,13 +105,13 @@ def proof_data(
 
 
 def client_proof(salted: bytes, seen: bytes) -> bytes:
-    """Return the client's proof that it knows the secret."""
+    """Return the client's proof that it knows the password."""
     key = _client_key(salted)
     return _xor(key, _hmac(hashlib.sha256(key).digest(), seen))
 
 
 def check_client_proof(verifier: Verifier, seen: bytes, proof: bytes) -> bool:
-    """Return whether the client's proof is right, in constant time."""
+    """Return whether the client's proof is valid, in constant time."""
     if len(proof) != len(verifier.stored_key):
         return False
     key = _xor(proof, _hmac(verifier.stored_key, seen))
@@ -124,7 +124,7 @@ def server_proof(verifier: Verifier, seen: bytes) -> bytes:
 
 
 def check_server_proof(salted: bytes, seen: bytes, answer: bytes) -> bool:
-    """Return whether the server's proof is right."""
+    """Return whether the server's proof is valid."""
     return hmac.compare_digest(_hmac(_server_key(salted), seen), answer)
 
 

@@ -1,11 +1,11 @@
 """TLS for both ends of a connection, and the identity that a certificate names.
 
-TLS 1.2 or newer. A server's certificate must be issued by a trusted authority and name the host that was dialled. A
-client may show none and log in instead (access/control); if it shows one, that must be issued by a trusted
-authority. Each connection uses the files as they are at that moment, so certificates are renewed without a restart.
-The certificates of a host that was removed are refused in both directions (hosts/certificates).
+TLS 1.2 or newer is required. A server's certificate must be issued by a trusted CA, and must name the host that was
+dialed. A client may present no certificate and log in instead (access/control), but any certificate that it presents
+must be issued by a trusted CA. Each connection uses the current files, so certificates can be renewed without a
+restart. The certificates of a removed host are rejected in both directions (hosts/certificates).
 
-Needs pyOpenSSL and service-identity, the extra ``tls``.
+This module needs pyOpenSSL and service-identity, from the ``tls`` extra.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ from twisted_kv.transport.tls_host_names import HostCheckingEndpoint
 
 SCHEME: Final = "twisted-kv"
 SERVERS: Final = frozenset({"controller", "group", "node"})
-"""Kinds of identities."""
+"""The identity kinds that belong to servers."""
 HOST_PREFIX: Final = "host-"
 """A kv-host has the kind "node", which older clients accept as a server, and a name that begins with this."""
 HOST_ATTRIBUTE: Final = x509.NameOID.ORGANIZATIONAL_UNIT_NAME
-"""In the subject of each certificate of a kv-host and of its servers, with that name as its value."""
+"""The subject attribute that holds the kv-host's name in the certificates of a kv-host and its servers."""
 REVOKED: Final = "the certificate is revoked, because its host was removed from the cluster ({})"
 CACHED_HOSTS_MAX: Final = 64
 """All outgoing connections to a host share one OpenSSL context. Each still has a full handshake."""
@@ -61,12 +61,12 @@ _DECLARATIONS: Final = [
 
 
 class Files(NamedTuple):
-    """The certificates and the key of a process, as PEM.
+    """A process's certificates and key, as PEM.
 
     Attributes:
-        authority: certificates of the trusted authorities, at least one.
-        certificate: our own, followed by the intermediate ones; empty: none.
-        key: the private key of our own.
+        authority: the certificates of one or more trusted CAs.
+        certificate: our own certificate followed by any intermediate ones, or empty if there is none.
+        key: our certificate's private key.
     """
 
     authority: bytes
@@ -78,9 +78,10 @@ class Identity(NamedTuple):
     """The identity that a certificate names: ``twisted-kv://LABEL/KIND/NAME``.
 
     Attributes:
-        label: names the cluster.
+        label: the cluster's name.
         kind: "controller", "group", "node", "admin" or "client".
-        name: the node of a controller or kv-node; host-ID; GID/NODE of a group's; the name of a person or program.
+        name: the node number for a controller or kv-node, host-ID for a kv-host, GID/NODE for a group's server, or the
+            name of a person or program.
     """
 
     label: str
@@ -89,7 +90,7 @@ class Identity(NamedTuple):
 
     @property
     def is_host(self) -> bool:
-        """Whether it is that of a kv-host."""
+        """Whether this is a kv-host's identity."""
         return self.kind == "node" and self.name.startswith(HOST_PREFIX)
 
     def __str__(self) -> str:
@@ -97,7 +98,7 @@ class Identity(NamedTuple):
 
 
 def identity_from(uri: str) -> Identity | None:
-    """Return the identity in a URI; None if it has another form.
+    """Return the identity in a URI, or None if it has another form.
 
     >>> identity_from("twisted-kv://prod/group/100/2")
     Identity(label='prod', kind='group', name='100/2')
@@ -115,7 +116,7 @@ def identity_from(uri: str) -> Identity | None:
 
 
 def identity_of(certificate: x509.Certificate) -> Identity | None:
-    """Return the identity that the certificate names; None unless it names exactly one."""
+    """Return the identity that the certificate names, or None unless it names exactly one."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -126,7 +127,7 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
 
 
 def owner_of(certificate: x509.Certificate) -> str:
-    """Return the name by which a certificate is revoked: the id of its host.
+    """Return the name by which a certificate is revoked, which is its host's ID.
 
     Certificates signed before version 0.2.0 may name no host. For such a server certificate, the result is KIND/NAME.
     """
@@ -139,7 +140,7 @@ def owner_of(certificate: x509.Certificate) -> str:
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    """Whether the issuer's key has signed the certificate."""
+    """Return whether the issuer's key signed the certificate."""
     try:
         certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
@@ -148,9 +149,10 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
 
 
 def binding_of(transport: Any) -> bytes | None:
-    """Return the channel binding "tls-exporter" (RFC 9266), 32 bytes; None: TLS is older than 1.3, so none is safe.
+    """Return the 32-byte "tls-exporter" channel binding (RFC 9266), or None before TLS 1.3, where it is not safe.
 
-    Both ends of a connection compute the same value; a proxy that ends TLS has another one on each of its connections.
+    Both ends of a connection compute the same value. A proxy that terminates TLS has a different value on each of its
+    connections.
     """
     connection: Connection = transport.getHandle()
     if connection.get_protocol_version() < TLS1_3_VERSION:
@@ -160,14 +162,16 @@ def binding_of(transport: Any) -> bytes | None:
 
 
 class TlsContext:
-    """Makes TLS endpoints from the certificates of one process.
+    """Creates TLS endpoints from a process's certificates.
 
     Args:
-        read: returns the Files as they are now; while nothing has changed, the same object at no cost.
-        label: of the cluster whose servers are accepted; None: that of our own certificate, or any if there is none.
-        file_problem: returns why the newest files cannot be used and the ones before still are; "": they are used.
+        read: returns the current Files. As long as nothing has changed, it cheaply returns the same object.
+        label: the label of the cluster whose servers are accepted. If it is None, our own certificate's label is used,
+            and without a certificate any label is accepted.
+        trouble: returns why the newest files cannot be used, so that the previous ones still are, or "" if they are in
+            use.
     Raises:
-        ValueError: from each method that needs a file which is not usable, in one line.
+        ValueError: a method needs a file that is not usable. The message is a single line.
     """
 
     def __init__(
@@ -180,23 +184,23 @@ class TlsContext:
         self._context: Context | None = None
         self._client_options = lru_cache(CACHED_HOSTS_MAX)(_client_options)
         self._revoked: frozenset[str] = frozenset()
-        # The transport of each connection whose certificate was checked → its identity and its owner.
+        # The peer's identity and owner for each transport whose certificate was checked.
         self._peers: WeakKeyDictionary[Any, tuple[Identity | None, str]] = WeakKeyDictionary()
 
     def identity(self) -> Identity | None:
-        """Return the identity of our own certificate; None: it names none, or there is none."""
+        """Return the identity in our own certificate, or None if it names none or there is no certificate."""
         files = self._read()
         return _identity_in(files.certificate) if files.certificate else None
 
     def authorities(self) -> str:
-        """Return the certificates of the trusted authorities as PEM, without any other text of their file."""
+        """Return the trusted CAs' certificates as PEM, without any other text from their file."""
         return "".join([each.public_bytes(Encoding.PEM).decode() for each in _authorities(self._read())])
 
     def ends_at(self) -> float:
-        """Return when new connections begin to fail, in seconds since 1970.
+        """Return the Unix time at which new connections will start to fail.
 
-        That is the earliest end of our certificate, the intermediate ones and the authority that issued them. Without a
-        certificate it is when the last of the trusted authorities ends.
+        This is the earliest expiry of our certificate, the intermediate ones and the CA that issued them. Without a
+        certificate, it is when the last trusted CA expires.
         """
         files = self._read()
         if files.certificate:
@@ -205,7 +209,7 @@ class TlsContext:
 
     @property
     def file_problem(self) -> str:
-        """Why the newest files are not used; "": they are."""
+        """Why the newest files are not used, or "" if they are."""
         self._read()
         return self._trouble()
 
@@ -219,21 +223,21 @@ class TlsContext:
             _trusted(files)
 
     def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint:
-        """Return the endpoint with TLS on top."""
+        """Return the endpoint wrapped in TLS."""
         wrapped: IStreamServerEndpoint = wrapServerTLS(_Incoming(self._newest), endpoint)
         return wrapped
 
     def client_endpoint(self, reactor: Any, host: str, port: int, **options: Any) -> IStreamClientEndpoint:
-        """Return an endpoint that connects to a server over TLS; the options are those of HostnameEndpoint."""
+        """Return an endpoint that connects to a server over TLS. The options are passed to HostnameEndpoint."""
         # HostnameEndpoint spends much CPU time on choosing among the addresses of a name.
         kind = TCP4ClientEndpoint if isIPAddress(host) and not options else HostnameEndpoint
         return _Outgoing(self._read, self._client_options, host, kind(reactor, host, port, **options), reactor)
 
     def problem_with(self, transport: Any) -> str:
-        """Return why the server that was dialled is not one of our cluster; "": it is.
+        """Return why the dialed server does not belong to our cluster, or "" if it does.
 
-        A valid certificate for the host is not enough: the authority may serve other clusters, on the same host too.
-        Without a certificate of our own and without a label every server is accepted.
+        A valid certificate for the host is not enough, because the CA may serve other clusters, even on the same host.
+        If we have neither a certificate nor a label, servers of any cluster are accepted.
         """
         (shown, owner), own = self._peer_of(transport), self.identity()
         if shown is None or shown.kind not in SERVERS:
@@ -245,7 +249,7 @@ class TlsContext:
         return f"TLS: {REVOKED.format(owner)}" if owner in self._revoked else ""
 
     def client_of(self, transport: Any) -> Identity | None:
-        """Return the identity of the client of a connection; None: it has shown no certificate.
+        """Return the identity of a connection's client, or None if it presented no certificate.
 
         Raises:
             NotAuthorized: the certificate is valid, but for another cluster, or revoked.
@@ -263,7 +267,7 @@ class TlsContext:
         return shown
 
     def revoke(self, owners: Collection[str]) -> None:
-        """Refuse the certificates of these owners (``owner_of``) from now on, and close their open connections."""
+        """Reject the certificates of these owners (``owner_of``) from now on, and close their open connections."""
         added, self._revoked = frozenset(owners) - self._revoked, frozenset(owners)
         for transport, (_, owner) in [*self._peers.items()] if added else ():
             if owner in added and transport.getHandle() is not None:  # otherwise it is closed already
@@ -278,7 +282,7 @@ class TlsContext:
         return self._peers[transport]
 
     def _newest(self) -> tuple[Files, Context]:
-        """The files as they are now, and the context for incoming connections made of them."""
+        """Return the current files, and the context for incoming connections that was built from them."""
         files = self._read()
         if self._context is None or files is not self._files:
             self._context = _context_of(files)
@@ -359,7 +363,7 @@ def _client_options(files: Files, host: str) -> Any:
 
 
 def _context_of(files: Files) -> Context:
-    """Return a server's context: a client may have no certificate, but not one of another authority."""
+    """Return a server's context, which accepts clients without a certificate, but not with an untrusted one."""
     own = _own(files)
     try:
         options = ssl.CertificateOptions(
@@ -369,14 +373,14 @@ def _context_of(files: Files) -> Context:
             trustRoot=_trusted(files),
         )
         context = options.getContext()
-    except Exception as error:  # whatever OpenSSL raises, mostly without words
+    except Exception as error:  # OpenSSL raises various exceptions, mostly without a message
         raise ValueError(f"the certificate and its key do not fit: {error}") from None
     context.set_verify(VERIFY_PEER | VERIFY_CLIENT_ONCE, _note_refusal)
     return context
 
 
 def _note_refusal(connection: Connection, certificate: X509, code: int, depth: int, accepted: int) -> bool:
-    """Keep what is wrong with a client's certificate, to explain it when the connection ends."""
+    """Record what is wrong with a client's certificate, to explain it when the connection ends."""
     if not accepted:
         connection.set_app_data((code, certificate))
     return bool(accepted)
@@ -409,11 +413,11 @@ def _trusted(files: Files) -> Any:
 
 
 def _first_to_end(files: Files) -> x509.Certificate:
-    """Of the certificates from our own up to the authority, the one that ends first."""
+    """Return the certificate that expires first in the chain from our own up to the CA."""
     own, *between = x509.load_pem_x509_certificates(files.certificate)
     others, path = [*between, *_authorities(files)], [own]
-    # Where several have issued the same certificate, any of them will do: the one that ends last counts.
+    # If several certificates issued the same one, any of them suffices, so use the one that expires last.
     while issuers := [each for each in others if each not in path and is_issued_by(path[-1], each)]:
         path.append(max(issuers, key=lambda each: each.not_valid_after_utc))
-    # A certificate that was cut to the end of its authority cannot be renewed: the authority is what has to be named.
+    # Prefer the CA in a tie, because renewing a certificate whose lifetime was capped at the CA's would not help.
     return min(reversed(path), key=lambda each: each.not_valid_after_utc)

@@ -1,6 +1,6 @@
-"""Explains failed TLS handshakes: whose certificate ended and when, who issued it, which hosts it is for.
+"""Explains failed TLS handshakes, such as which certificate expired, who issued it, or which hosts it is for.
 
-OpenSSL reports most of them as "certificate verify failed". Its words stay at the start of each message.
+OpenSSL reports most of them as "certificate verify failed". Its text is kept at the start of each message.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from twisted_kv.transport.rate_limited_log import short_name
 
 VERIFY_FAILED: Final = "certificate verify failed"
 NO_TLS: Final = frozenset({"wrong version number", "packet length too long", "http request", "record layer failure"})
-"""What OpenSSL calls the first bytes of a peer that does not speak TLS."""
+"""OpenSSL's error messages for a peer that does not speak TLS."""
 HOSTS_MAX: Final = 4
 
 _Codes = X509VerificationCodes
@@ -38,7 +38,7 @@ _NOT_TRUSTED: Final = frozenset(
 
 
 class HandshakeFailed(Error):
-    """A handshake that failed, with the cause; its arguments have the form of OpenSSL's own errors."""
+    """A failed handshake and its cause. The arguments have the same form as in OpenSSL's own errors."""
 
     def __init__(self, text: str) -> None:
         super().__init__([("twisted-kv", "", text)])
@@ -49,12 +49,12 @@ class HandshakeFailed(Error):
 
 
 def explain(protocol: Any, explained: Callable[[Failure], Failure]) -> None:
-    """Have the reason explained that a protocol is given when TLS ends its connection."""
+    """Pass the reason for a TLS failure through ``explained`` before the protocol receives it."""
 
     def connection_lost(reason: Failure = connectionDone) -> None:
-        del protocol.connectionLost  # the method of its class is back
+        del protocol.connectionLost  # restores the class's method
         if reason.check(Error, VerificationError):
-            # A certificate that cannot even be read may raise anything; OpenSSL's own words are left then.
+            # An unreadable certificate may raise anything. In that case, keep OpenSSL's own message.
             with suppress(Exception):
                 reason = explained(reason)
         protocol.connectionLost(reason)
@@ -69,12 +69,12 @@ def of_server(
     trusted: Sequence[x509.Certificate],
     own: x509.Certificate | None,
 ) -> Failure:
-    """Return why a server that was dialled was refused, or refused us.
+    """Return why we rejected a server that we dialed, or why it rejected us.
 
     Args:
-        host: by which it was dialled.
-        trusted: the authorities it should be of.
-        own: of the certificates that we need, the one that ends first; None: we show none.
+        host: the host name that was dialed.
+        trusted: the trusted CAs.
+        own: the first certificate to expire in our own chain, or None if we present none.
     """
     chain = [each.to_cryptography() for each in connection.get_peer_cert_chain() or ()]
     if isinstance(reason.value, VerificationError):
@@ -93,10 +93,10 @@ def of_client(
     trusted: Sequence[x509.Certificate],
     own: x509.Certificate,
 ) -> Failure:
-    """Return why a client was refused, or refused us.
+    """Return why we rejected a client, or why it rejected us.
 
     Args:
-        refused: OpenSSL's code for what is wrong, and the certificate it concerns; None: nothing is.
+        refused: OpenSSL's error code and the certificate that it concerns, or None if there was no such error.
         trusted, own: as for ``of_server``.
     """
     words = _words(reason)
@@ -107,7 +107,7 @@ def of_client(
 
 
 def cause(code: int, certificate: x509.Certificate, trusted: Sequence[x509.Certificate]) -> str:
-    """Return what is wrong with a certificate, by OpenSSL's code; "" for the rare ones."""
+    """Describe a certificate's problem from OpenSSL's error code, or return "" for rare codes."""
     if code == _Codes.ERR_CERT_HAS_EXPIRED:
         return f"{_holder(certificate)} ended on {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
     if code == _Codes.ERR_CERT_NOT_YET_VALID:
@@ -122,7 +122,7 @@ def cause(code: int, certificate: x509.Certificate, trusted: Sequence[x509.Certi
 
 
 def _refused_because(chain: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]) -> str:
-    """Verify the certificates of a server again, since Twisted does not pass on what was wrong."""
+    """Verify a server's certificates again to find the problem, because Twisted does not report it."""
     store = X509Store()
     for each in trusted:
         store.add_cert(X509.from_cryptography(each))
@@ -131,7 +131,7 @@ def _refused_because(chain: Sequence[x509.Certificate], trusted: Sequence[x509.C
         X509StoreContext(store, leaf, between).verify_certificate()
     except X509StoreContextError as error:
         return cause(error.errors[0], error.certificate.to_cryptography(), trusted)
-    # What is not checked here is whether it is for servers.
+    # The only thing that this does not check is whether the certificate is for servers.
     return cause(_Codes.ERR_INVALID_PURPOSE, chain[0], trusted)
 
 
@@ -147,7 +147,7 @@ def _common(reason: Failure, words: str, own: x509.Certificate | None) -> Failur
 
 
 def _words(reason: Failure) -> str:
-    """OpenSSL's text for a failure; "" if it has none. Some versions add a second reason, which says less."""
+    """Return OpenSSL's message for a failure, or "". Some versions add a less specific second reason."""
     error = reason.value
     found = error.args[0] if isinstance(error, Error) and len(error.args) == 1 else None
     return str(found[0][-1]) if isinstance(found, list) and found else ""
@@ -158,7 +158,7 @@ def _failure(words: str, cause: str) -> Failure:
 
 
 def _holder(certificate: x509.Certificate) -> str:
-    """Whom a certificate names, for messages."""
+    """Describe a certificate by its subject, for messages."""
     uris = _names(certificate, x509.UniformResourceIdentifier)
     return f"the certificate of {short_name(uris[0]) if uris else _name(certificate.subject)}"
 

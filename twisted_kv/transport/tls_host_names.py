@@ -4,7 +4,7 @@ This replaces Twisted's check, which accepts a certificate for any host if servi
 names, such as ``*.lan`` or a ``urn:uuid:`` URI. Here, ``*.lan`` matches like any other wildcard, the other unparsable
 names match no host, and any error rejects the server.
 
-Needs the extra ``tls``.
+This module needs the ``tls`` extra.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class HostCheckingEndpoint:
         return protocol
 
     def _verify(self, pending: list[Any], _: Connection, certificate: X509, code: int, depth: int, ok: int) -> bool:
-        """OpenSSL calls this for each certificate of the chain, and last for the server's own."""
+        """Verify one certificate. OpenSSL calls this for each one in the chain, ending with the server's own."""
         # OpenSSL's own errors take precedence, except for a client's certificate, which names no hosts.
         if depth or not (ok or code == X509VerificationCodes.ERR_INVALID_PURPOSE):
             return bool(ok)
@@ -99,7 +99,7 @@ def _verify_host(certificate: x509.Certificate, host: str) -> None:
 
 
 def _hosts_of(certificate: x509.Certificate) -> tuple[list[str], list[Any]]:
-    """Return the DNS names and the IP addresses. The common name counts only if there are no alternative names."""
+    """Return the DNS names and the IP addresses. The common name is used only if there are no alternative names."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:

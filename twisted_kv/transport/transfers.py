@@ -1,7 +1,7 @@
-"""The calling side of transfers in parts (transport/chunks): uploads large requests and fetches large answers.
+"""The client side of chunked transfers (transport/chunks), which uploads large requests and fetches large answers.
 
 A window limits the bytes that are in transit on a connection. It shrinks when parts queue up, on the link or at a busy
-server, so that a small message waits for about one part. The rule follows the delay, as in LEDBAT (RFC 6817).
+server, so that a small message waits for about one part. The algorithm is delay-based, as in LEDBAT (RFC 6817).
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ WINDOW_BYTES_MIN: Final = 32 * KIB
 WINDOW_BYTES_FIRST: Final = 128 * KIB
 WINDOW_BYTES_MAX: Final = 2 * WIRE_PART_BYTES
 DELAY_SECONDS: Final = 0.05
-"""A part may take so much longer than a ping, or twice as long on a far link. This is half a heartbeat interval."""
+"""How much longer than a ping a part may take: half a heartbeat interval, or one more round trip on a distant link."""
 MEASURED_SECONDS: Final = 5.0
-"""A measurement counts for so long: the link may have changed since."""
+"""A measurement is valid for this long, because the link may change."""
 
 Call = Callable[..., "Deferred[Any]"]
-"""callRemote of the root object."""
+"""The root object's callRemote."""
 
 
 class Window:
-    """The parts in transit in one direction of one connection. Its transfers take turns.
+    """The parts in transit in one direction of one connection. Its transfers send parts in rotation.
 
     Attributes:
-        call: as given.
-        progressed_at: when the server has last answered a part.
+        call: the function that calls the server.
+        progressed_at: when the server last answered a part.
     """
 
     def __init__(self, call: Call, clock: IReactorTime) -> None:
@@ -66,7 +66,7 @@ class Window:
         return min(chunks.PART_BYTES, max(WINDOW_BYTES_MIN, self._bytes_max // 2))
 
     def transfer(self, call_part: Callable[[int], Deferred[Any]], size: int, part_bytes: int) -> Deferred[list[Any]]:
-        """Make the call for each part, by its index. Fires with their answers in order, or fails with the first one."""
+        """Call ``call_part`` with each part's index. Fires with the answers in order, or fails with the first error."""
         now = self._clock.seconds()
         if not self._in_transit and now > self._pinged_at + MEASURED_SECONDS:
             self._pinged_at = now
@@ -80,7 +80,7 @@ class Window:
         self._round_trip = self._clock.seconds() - self._pinged_at
 
     def _fill(self) -> None:
-        if self._is_filling:  # a call on a closed connection fails at once
+        if self._is_filling:  # a call on a closed connection fails immediately
             return
         self._is_filling = True
         while self._waiting and self._in_transit < self._bytes_max:
@@ -136,17 +136,17 @@ async def upload_parts(
     is_late: Callable[[], bool] = lambda: False,
     is_urgent: bool = False,
 ) -> bool:
-    """Upload a large request without executing it, when the server has room for it, and return whether it was uploaded.
+    """Upload a large request without executing it, once the server has room. Return whether it was uploaded.
 
     Args:
         upload: a number that was not used on this connection before.
         part_bytes: the preferred size of the parts.
-        is_late: returns whether the answer might no longer come in time. If the request has waited so long, it gives
-            its turn to the next one.
-        is_urgent: whether it passes the requests that wait.
+        is_late: returns whether the answer might no longer arrive in time. A request that has waited that long gives up
+            its slot.
+        is_urgent: whether the upload skips the queue.
     Raises:
         NotSent: a part did not arrive.
-        CancelledError: the upload was cancelled, also at the server.
+        CancelledError: the upload was cancelled. The server is notified.
     """
     part_bytes = max(part_bytes, -(-len(body) // chunks.PARTS_MAX))
     count = -(-len(body) // part_bytes)
@@ -173,7 +173,7 @@ async def upload_parts(
 
 
 def _wait_for_slot(window: Window, upload: int, size: int, is_urgent: bool) -> Deferred[Any]:
-    """At an older server, which does not know URGENT, an urgent request waits like any other."""
+    """Wait for an upload slot. An older server does not support URGENT, so an urgent request waits there too."""
 
     def wait(failure: Failure) -> Deferred[Any]:
         failure.trap(BadRequest)
@@ -183,7 +183,7 @@ def _wait_for_slot(window: Window, upload: int, size: int, is_urgent: bool) -> D
 
 
 def _keep_refusal(failure: Failure, refusal: Overloaded) -> None:
-    """Raise the refusal of a part in place of that of SLOT, which an older server does not know."""
+    """Raise the part's original error instead of the error from SLOT, which an older server does not support."""
     failure.trap(KVError)
     raise refusal
 
@@ -192,10 +192,10 @@ async def fetch_parts(window: Window, number: int, size: int) -> bytes:
     """Fetch a large answer.
 
     Args:
-        number, size: as the server answered.
+        number, size: the values that the server announced.
     Raises:
         LostAnswer: a part is missing, or the size is wrong.
-        CancelledError: the transfer was cancelled, also at the server.
+        CancelledError: the transfer was cancelled. The server is notified.
     """
     if not 0 < size <= WIRE_BODY_BYTES_MAX:
         raise LostAnswer(f"an answer of {size} bytes was announced")

@@ -1,9 +1,9 @@
 """Converts errors to and from the form in which Perspective Broker sends them.
 
-A client that has only Twisted gets ``pb.RemoteError`` with remoteType ``b"twisted_kv.errors.<Name>"`` and the text of
-``KVError.described()``. Errors are always sent as Twisted's CopyableFailure, since a client that lacks the class would
-never get an answer. An unexpected exception is sent as "internal error" without its text, which could contain keys or
-values.
+A client that has only Twisted gets ``pb.RemoteError`` with remoteType ``b"twisted_kv.errors.<Name>"`` and the message
+from ``KVError.described()``. Errors are always sent as Twisted's CopyableFailure, because a client that lacks the class
+would never get an answer. An unexpected exception is sent as "internal error" without its text, which could contain
+keys or values.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _DESCRIBED = re.compile(r"\w+: (?P<text>.*); (?P<outcome>definite|unknown); (?:r
 
 
 def error_to_send(error: BaseException) -> KVError | None:
-    """Return the error to send for an exception; None if it is unexpected (``internal_error``)."""
+    """Return the error to send for an exception, or None if it is unexpected (see ``internal_error``)."""
     if isinstance(error, KVError):
         return error
     if isinstance(error, NotSent):
@@ -35,7 +35,7 @@ def error_to_send(error: BaseException) -> KVError | None:
 
 
 def internal_error() -> KVError:
-    """Return the error to send for a bug: the outcome is unknown."""
+    """Return the error to send for a bug, after which the outcome is unknown."""
     return OutcomeUnknown("internal error")
 
 
@@ -58,7 +58,7 @@ def to_wire(error: KVError) -> Jelly:
 
 
 def from_wire(jelly: Jelly) -> KVError:
-    """Return the error for an s-expression; OutcomeUnknown if it is not one of this package."""
+    """Return the error for an s-expression, or OutcomeUnknown if it is not one of this package's errors."""
     try:
         tag, content = jelly
         state = from_jelly(content)
