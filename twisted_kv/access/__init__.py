@@ -1,6 +1,6 @@
-"""Who may do what at a server: logins, their throttle, and the limit of requests, for all four listeners.
+"""Authentication, authorization, login throttling and request rate limits, shared by a server's four listeners.
 
-Begin with ``control``. A server has one AccessControl, which its listeners share. ``broker`` and ``roles`` apply it to
-Perspective Broker, and need the extra ``tls``. A user's permissions for keys are checked when a command is applied
+Start with ``control``. A server has one AccessControl, which its listeners share. ``broker`` and ``roles`` apply it to
+Perspective Broker, and need the ``tls`` extra. A user's permissions for keys are checked when a command is applied
 (state_machine/users).
 """

@@ -1,10 +1,10 @@
-"""Authenticates the clients of Perspective Broker: by a certificate of the cluster, or as a user with SCRAM.
+"""Authenticates Perspective Broker clients, either by a cluster certificate or as a user with SCRAM.
 
-A connection can log in once. One with too many refused calls is closed. The first use of each administrators' call by a
-connection is logged.
+A connection can log in once, and is closed after too many rejected calls. Its first use of each administration call is
+logged.
 
-A request that a member passes on to its leader (replica/handlers/relay) is checked twice: the member authenticates the
-caller and adds its name, and the leader treats the request as a call of that caller.
+A request that a member relays to its leader (replica/handlers/relay) is checked twice: the member authenticates the
+caller and adds its name, and the leader treats the request as a direct call from that caller.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ from twisted_kv.transport.tls import Identity, binding_of
 
 REFUSALS_AT_ONCE: Final = 200
 REFUSALS_PER_SECOND: Final = 10.0
-"""Of one user, or of one address before the login. A client that is refused more often is disconnected."""
+"""The allowed rate of rejected calls per user, or per address before login.
+
+A client that exceeds it is disconnected.
+"""
 RECONNECT_SPREAD_SECONDS: Final = 60.0
 """Connections with a rotated password are closed at a random time, at most this long before the password expires."""
 NONCE_BYTES_MAX: Final = 64
@@ -65,9 +68,9 @@ class Authenticator:
     """Authenticates the connections of one server.
 
     Args:
-        own: identity of this server.
-        handlers, plain_functions: as for ``RolePermissions``. The handler of HOST_ENROLL needs no login: the request
-            itself has a token or a secret.
+        own: this server's identity.
+        handlers, plain_functions: as for ``RolePermissions``. The HOST_ENROLL handler needs no login, because the
+            request itself has a token or a secret.
     """
 
     def __init__(
@@ -92,7 +95,10 @@ class Authenticator:
         return RolePermissions(role, identity, name, self.handlers, self._plain_functions, self.access.users)
 
     def execute_relayed(self, body: bytes) -> Deferred[bytes]:
-        """Handle PEER_RELAY. A refusal is not counted against the connection of the member, which would be closed."""
+        """Handle PEER_RELAY.
+
+        Rejections do not count against the member's connection, which would otherwise be closed.
+        """
         request = _decode_relay(body)
         identity = Identity(self.own.label, *request.sender or ("", ""))
         if (role := role_of(identity, self.own)) is None:
@@ -103,15 +109,15 @@ class Authenticator:
         return self.limit(permissions, handler)(request.body)
 
     def limit(self, permissions: RolePermissions, handler: Handler) -> Handler:
-        """Count a request; return the handler, or one that answers Busy if the caller has made too many."""
-        # Servers are not limited: heartbeats are requests, too.
+        """Count a request. Return the handler, or one that answers Busy if the caller has made too many."""
+        # Servers are not limited, because heartbeats are requests, too.
         if permissions.caller is not None and (wait := self.access.retry_after(permissions.caller)):
             return lambda body: succeed(ANSWERS.encode(Busy(NOBODY, wait, leads=True)))
         return handler
 
 
 class ConnectionPermissions:
-    """Permissions of one connection. Before it has logged in, it may do nothing else."""
+    """The permissions of one connection. Until it is authenticated, it can only log in or enroll a host."""
 
     def __init__(self, authenticator: Authenticator, connection: ClientConnection) -> None:
         self._authenticator = authenticator
@@ -119,14 +125,15 @@ class ConnectionPermissions:
         self._connection = connection
         self._place = client_network(connection.transport.getPeer())
         self._permissions: RolePermissions | None = None
-        # Of a login that has begun: the user name, the data to prove upon (scram.proof_data), and the users then.
+        # The login in progress: the user name, the data that the proofs cover (scram.proof_data), and the user table at
+        # its start.
         self._started_login: tuple[str, bytes, Users] | None = None
         self._accepted_login: Login | None = None
         # The Unix times at which the password expires, and at which the connection is therefore closed.
         self._expiry = self._closes_at = inf
         self._refusal = ""
         self._logged_verbs: set[str] = set()
-        # The permissions of a server follow from its certificate alone, so they are looked up once for each verb.
+        # A server's permissions depend only on its certificate, so each verb is looked up only once.
         self._handlers_for_server: dict[str, Handler] = {}
         try:
             self._accept_certificate()
@@ -139,7 +146,7 @@ class ConnectionPermissions:
         return self._permissions is not None
 
     def handler(self, name: str) -> Handler | None:
-        """Return the handler of a verb; None if it does not exist."""
+        """Return a verb's handler, or None if it does not exist."""
         if (known := self._handlers_for_server.get(name)) is not None:
             return known
         if self._permissions is None:
@@ -163,7 +170,7 @@ class ConnectionPermissions:
         return self._authenticator.limit(permissions, handler)
 
     def plain_function(self, name: str) -> Callable[..., Any] | None:
-        """Return the function of a plain name; None if it does not exist."""
+        """Return the function for a plain name, or None if it does not exist."""
         if self._permissions is None:
             if name in (LOGIN, PROVE):
                 return self._login if name == LOGIN else self._prove
@@ -201,7 +208,7 @@ class ConnectionPermissions:
         return NotAuthorized(LOGIN_FAILED)
 
     def _relay(self, permissions: RolePermissions, relay: Handler, body: bytes) -> Deferred[bytes]:
-        """Handle RELAY: refuse and log the request inside like a direct one, and name its sender."""
+        """Handle RELAY. Check the inner request like a direct one, and add its sender's name."""
         request = _decode_relay(body)
         self._find_permitted(permissions, permissions.handler, request.verb)
         return self._guarded(request.verb, relay)(RELAYS.encode(replace(request, sender=permissions.sender)))
@@ -221,7 +228,8 @@ class ConnectionPermissions:
             text = "a connection can log in only once, and the login needs a nonce"
             raise self._refuse(NotAuthorized(text), refusals.LOGIN)
         binding = self._channel_binding(flag)
-        # Only a proof is a guess, so a slow or abandoned login does not count. This spares a client its hash.
+        # Only a proof counts as a guess, so a slow or abandoned login is free. Checking now spares a throttled client
+        # its hash.
         self._count_login(user)
         self._access.throttle.forgive(self._place, user)
         verifier = self._access.verifier_for(user)
@@ -256,7 +264,7 @@ class ConnectionPermissions:
             raise self._refuse(error, refusals.LOGINS) from None
 
     def _enroll(self, body: bytes) -> Deferred[bytes]:
-        """Pass on the request of a host. Refusals are limited like failed logins."""
+        """Pass on a host's enrollment request. Rejections are throttled like failed logins."""
         try:
             self._access.throttle.begin(self._place, "")
         except Overloaded as error:
@@ -273,7 +281,7 @@ class ConnectionPermissions:
         return self._authenticator.handlers[HOST_ENROLL](body).addCallback(count)
 
     def _channel_binding(self, flag: str) -> bytes:
-        """Return the channel binding of a login.
+        """Return a login's channel binding.
 
         If a client supports binding and believes that this server does not, a man in the middle has changed what the
         server offered (RFC 5802 §6).
@@ -287,7 +295,7 @@ class ConnectionPermissions:
         return binding or b""
 
     def _must_reconnect(self, login: Login) -> bool:
-        """Return whether the password is invalid, or so close to expiry that it is this connection's turn to close.
+        """Return whether the password is invalid, or so close to expiry that this connection is due to close.
 
         If all clients reconnected at the end of the grace period, their handshakes would delay lease renewals. At least
         half of the remaining period passes first, so that the new password can reach the client.
@@ -310,9 +318,9 @@ class ConnectionPermissions:
         return found
 
     def _log_administration(self, permissions: RolePermissions, name: str) -> None:
-        """Log an administrators' call, once per connection: a backup makes thousands.
+        """Log an administration call. Each is logged only once per connection, because a backup makes thousands.
 
-        Changes are also in the audit records of the controllers.
+        Changes are also recorded in the controllers' audit log.
         """
         if name in self._logged_verbs:
             return
@@ -322,7 +330,7 @@ class ConnectionPermissions:
         _log.info(sentence, event="administrator_asks", peer=peer, caller=permissions.title, verb=name)
 
     def _with_logged_refusals(self, handler: Handler) -> Handler:
-        """Return a handler that also logs and counts refusals because of the content of a request."""
+        """Wrap a handler to log and count the requests that it rejects because of their content."""
 
         def entered(body: bytes) -> Deferred[bytes]:
             try:
@@ -342,7 +350,7 @@ class ConnectionPermissions:
         role = refusals.UNAUTHENTICATED if permissions is None else permissions.role.name.lower()
         self._access.refuse(self._connection.transport.getPeer(), error.text, reason, role)
         if self._authenticator.refusal_limits.take(self._place if permissions is None else permissions.title):
-            # Only this connection: others from the same address or by the same user are not closed.
+            # Close only this connection, not others from the same address or user.
             self._connection.cut("too many refused calls")
         return error
 

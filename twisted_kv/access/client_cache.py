@@ -1,4 +1,4 @@
-"""The clients by which a server executes calls for others: one for each caller."""
+"""A cache of the clients through which a server executes calls for others, with one client per caller."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from twisted_kv.state_machine.users import USERS_MAX
 CALLERS_KEPT: Final = 64
 """This many clients stay open however long they are idle."""
 IDLE_SECONDS: Final = 60.0
-"""Further clients are closed when they have been idle this long."""
+"""Additional clients are closed when they have been idle this long."""
 CALLERS_MAX: Final = USERS_MAX + CALLERS_KEPT
-"""Every user fits. Otherwise, users who take turns would each need a new client for every call."""
+"""Large enough for every user. Otherwise, users who alternate would each need a new client for every call."""
 
 Functions = Mapping[str, Callable[..., Any]]
 
 
 class IClosable(Protocol):
-    """A Clerk, a ControllerClerk, or another user of connections."""
+    """A Clerk, a ControllerClerk, or any other object that holds connections."""
 
     def close(self) -> Deferred[None]: ...
 
@@ -34,10 +34,10 @@ Client = TypeVar("Client", bound=IClosable)
 
 
 class ClientCache(Generic[Client]):
-    """The clients of one kind. If there are too many, the idle ones are closed, the least recently used first.
+    """A cache of clients of one kind. If there are too many, idle ones are closed, least recently used first.
 
     Args:
-        make: makes a client for a caller.
+        make: creates a client for a caller.
         is_busy: returns whether a client has pending calls.
         now: returns the time.
     """
@@ -64,7 +64,7 @@ class ClientCache(Generic[Client]):
         return self._clients[caller]
 
     def close_excess(self) -> None:
-        """Close idle clients beyond the limit, but not the newest: its first call is about to begin."""
+        """Close idle clients beyond the limit, except for the newest, whose first call is about to start."""
         count, kept = len(self._clients), min(CALLERS_KEPT, CALLERS_MAX)
         if count <= kept:
             return
@@ -81,16 +81,16 @@ class ClientCache(Generic[Client]):
             client.close()
 
     def close(self) -> Deferred[None]:
-        """Close all clients; fires when they are closed."""
+        """Close all clients. Fires when they are closed."""
         kept, self._clients = self._clients, OrderedDict()
         return gather([client.close() for client in kept.values()]).addCallback(lambda _: None)
 
 
 class FunctionCache:
-    """The functions that scripts or the console may call, each with a client of its caller.
+    """The functions that scripts or the console may call, each bound to its caller's client.
 
     Args:
-        make: makes a client for a caller.
+        make: creates a client for a caller.
         functions_of: returns the functions that use a client, by name.
     """
 
@@ -102,7 +102,7 @@ class FunctionCache:
         self._cache: ClientCache[_CountedClient] = ClientCache(make_counted, lambda client: client.pending > 0)
 
     def names(self, caller: str) -> Functions:
-        """Return name → function that acts for this caller."""
+        """Return the functions that act for this caller, by name."""
         return self._cache.client(caller).functions
 
     def close(self) -> Deferred[None]:

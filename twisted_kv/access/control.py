@@ -1,7 +1,7 @@
-"""Decides as which user a client acts, and how often it may log in and make requests.
+"""Determines which user a client acts as, and how often it may log in and make requests.
 
-A server without TLS serves everybody. With TLS, a client shows a certificate of the cluster, or proves that it knows
-the secret of a user. Each limit holds for all listeners of the server together.
+A server without TLS serves everyone. With TLS, a client either presents a cluster certificate or proves that it knows a
+user's password. Each limit is shared by all of the server's listeners.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from twisted_kv.transport import scram
 from twisted_kv.transport.rate_limit import TokenBuckets, client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
 
-if TYPE_CHECKING:  # it needs the extra tls
+if TYPE_CHECKING:  # the module needs the tls extra
     from twisted_kv.transport.tls import Identity, TlsContext
 
 SECRET_CHARACTERS_MAX: Final = 1024
@@ -60,13 +60,13 @@ class AccessControl:
 
     Args:
         reactor: for timers and threads.
-        security: the certificates of the server; None: it has no TLS.
-        requests_per_second: limit of each user; None: no limit.
+        security: the server's certificates, or None if it does not use TLS.
+        requests_per_second: the limit for each user, or None for no limit.
 
     Attributes:
-        users: returns the current table of users. The server sets it.
+        users: returns the current user table. The server sets it.
         wall_time: returns the Unix time, for grace periods.
-        revocations: ends waiting calls when their clients lose access. The server checks it regularly.
+        revocations: ends waiting calls when their clients lose access. The server checks it periodically.
     """
 
     def __init__(
@@ -83,10 +83,11 @@ class AccessControl:
         rate = None if security is None else requests_per_second
         self._request_limits = None if rate is None else TokenBuckets(reactor, rate, rate)
         self._pepper = os.urandom(PEPPER_BYTES)
-        # A pool opens many connections at once, and each sends the secret. So equal logins share one check, and the
-        # slow hash is computed only for the first one.
+        # A pool opens many connections simultaneously, and each sends the password. Identical logins therefore share
+        # one check, so that the slow hash is computed only once.
         self._waiting: dict[tuple[object, ...], Occurrence] = {}
-        # Name → the latest logins with different passwords, valid or not, and the digests of passwords that were sent.
+        # For each name, the latest logins with distinct passwords (even if since revoked), and a digest of each
+        # password that was sent.
         self._accepted: dict[str, dict[Login, bytes]] = {}
 
     @property
@@ -95,16 +96,16 @@ class AccessControl:
         return self._security is not None
 
     def run_in_thread(self, work: Callable[[], Any]) -> Deferred[Any]:
-        """Run the slow hash of a secret."""
+        """Run a slow password hash in a thread."""
         return deferToThreadPool(self.clock, self.clock.getThreadPool(), work)
 
     # ── certificates ───────────────────────────────────────────────────────────────────────────────
 
     def identity_of(self, transport: Any) -> Identity | None:
-        """Return the identity of a client; None: it has shown no certificate.
+        """Return a client's identity, or None if it presented no certificate.
 
         Raises:
-            NotAuthorized: the certificate is refused, which is logged and counted.
+            NotAuthorized: the certificate was rejected, which is logged and counted.
         """
         assert self._security is not None
         try:
@@ -114,7 +115,7 @@ class AccessControl:
             raise
 
     def certified(self, transport: Any) -> Login | None:
-        """Return the login that a client has without a secret; None: it must send one."""
+        """Return the login that a client has without a password, or None if it must send one."""
         if self._security is None:
             return Login(ANONYMOUS)
         try:
@@ -129,16 +130,16 @@ class AccessControl:
         self.refusal_counters.count(role, reason)
 
     def count_unknown(self) -> None:
-        """Count a request of a client that has not authenticated."""
+        """Count a request from a client that has not authenticated."""
         self.refusal_counters.count(refusals.UNAUTHENTICATED, refusals.UNKNOWN)
 
     # ── secrets ────────────────────────────────────────────────────────────────────────────────────
 
     def verifier_for(self, name: str) -> Verifier:
-        """Return the verifier of a name. Without such a user it is one that accepts no proof.
+        """Return a user's verifier. For an unknown name, return a fake one that accepts no proof.
 
-        Neither the salt nor the time of a check may tell which users exist. So an invented salt is the same on all
-        servers, once the cluster has a user, and with that a pepper.
+        Neither the salt nor the duration of a check may reveal which users exist. A fake salt is therefore the same on
+        all servers, once the cluster has its first user and with it a pepper.
         """
         users = self.users()
         user = users.by_name.get(name)
@@ -150,19 +151,20 @@ class AccessControl:
     def password_tag(self) -> bytes:
         """Return the end of a challenge's nonce, which changes with any user's password (transport/password_login).
 
-        It is keyed, so it cannot be used to test guesses. A tag for each name would change only if that user exists.
+        It is keyed, so it cannot be used to test guesses. A per-name tag would reveal which users exist, because only
+        theirs would change.
         """
         users = self.users()
         keys = b"".join([user.verifier.stored_key for user in users.users if user.verifier is not None])
         return hmac.digest(users.pepper or self._pepper, b"\0" + keys, "sha256")[:PASSWORD_TAG_BYTES]
 
     def check_proof(self, name: str, text: bytes, proof: bytes) -> Login | None:
-        """Return the login of a client whose proof over a text shows that it knows a valid secret (transport/scram)."""
+        """Return a client's login if its proof over ``text`` shows that it knows a valid password (transport/scram)."""
         login = self.match_proof(name, text, proof)
         return login if login is not None and self.is_valid(login) else None
 
     def match_proof(self, name: str, text: bytes, proof: bytes) -> Login | None:
-        """As ``check_proof``, but the login is also returned if its secret is known to be revoked or expired."""
+        """Like ``check_proof``, but also return the login if its password is known to be revoked or expired."""
         current = self.verifier_for(name)
         verifiers = [current, *[each.verifier for each in self.users().previous_of(name)]]
         verifiers += [each.verifier or current for each in self._accepted.get(name, ())]
@@ -174,7 +176,7 @@ class AccessControl:
         return None
 
     def remember(self, login: Login, digest: bytes = b"") -> None:
-        """Remember a valid login, so that its secret does not count as a guess after it is revoked."""
+        """Remember a valid login, so that its password does not count as a guess after it is revoked."""
         known = self._accepted.setdefault(login.name, {})
         if digest or login not in known:
             known.pop(login, None)
@@ -185,10 +187,10 @@ class AccessControl:
             self._accepted = {name: each for name, each in self._accepted.items() if name in self.users().by_name}
 
     async def log_in(self, listener: str, peer: object, name: str, secret: str, admins_only: bool = False) -> Login:
-        """Check a secret that a client has sent to the listener "console", "etcd" or "redis".
+        """Check a password that a client sent to the "console", "etcd" or "redis" listener.
 
         Raises:
-            NotAuthorized: it is wrong.
+            NotAuthorized: the name or password is wrong.
             Overloaded: there are too many logins, or too many have failed.
             Unavailable: this server may not know the user yet.
         """
@@ -216,7 +218,7 @@ class AccessControl:
         is_first = key not in self._waiting
         done: Deferred[Login] = self._waiting.setdefault(key, Occurrence()).wait()
         if is_first:
-            # Also a known secret passes the throttle: otherwise guesses would not be limited.
+            # Even a known password goes through the throttle. Otherwise, guesses would not be limited.
             ensureDeferred(self.throttle.run(place, name, check)).addBoth(on_checked)
         return await done
 
@@ -231,7 +233,7 @@ class AccessControl:
             self.logger.warn(text % "--redis", event="redis_refused", peer=peer, name=name, why=why)
 
     async def _find_login(self, name: str, secret: str, digest: bytes) -> Login | None:
-        """Return the login of a secret, which may be revoked or expired; None if the secret is unknown."""
+        """Return the login for a password, even a revoked or expired one, or None if the password is unknown."""
         known = [login for login, each in self._accepted.get(name, {}).items() if each == digest]
         if known and self.is_valid(known[-1]):
             return known[-1]
@@ -249,7 +251,7 @@ class AccessControl:
     # ── requests ───────────────────────────────────────────────────────────────────────────────────
 
     def is_valid(self, login: Login) -> bool:
-        """Return False if the user was removed, or if the secret was replaced and has no grace period left."""
+        """Return False if the user was removed, or if the password was replaced and has no grace period left."""
         return self.wall_time() < self.expiry_of(login)
 
     def expiry_of(self, login: Login) -> float:
@@ -273,11 +275,11 @@ class AccessControl:
         return wait
 
     def admit(self, caller: str) -> None:
-        """Count a request; raise Overloaded if the caller has made too many."""
+        """Count a request. Raises Overloaded if the caller has made too many."""
         if wait := self.retry_after(caller):
             raise Overloaded(f"too many requests by {caller.replace(':', ' ', 1)}", wait)
 
     async def wait_for_rate_limit(self, caller: str) -> None:
-        """Count a request that cannot be refused; wait while the caller has made too many."""
+        """Count a request that cannot be rejected, waiting for as long as the caller is over its limit."""
         while wait := self.retry_after(caller):
             await deferLater(self.clock, max(wait, WAIT_SECONDS_MIN))

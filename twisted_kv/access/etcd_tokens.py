@@ -1,11 +1,11 @@
-"""The tokens that clients of etcd get for the name and secret of a user.
+"""The tokens that etcd clients receive in exchange for a user name and password.
 
-A token is valid at every server, since clients send it to all of them: it contains the time of the login, the name, and
-a proof over both that the client has known the secret (transport/scram). Who has the table of users can check it, and
-cannot make one.
+A token is valid at every server, because clients send it to all of them. It contains the login time, the name, and a
+proof over both that the client knew the password (transport/scram). The user table is enough to check a token, but not
+to create one.
 
-The salt is public, so a token can be a guess of the password. Wrong tokens are therefore limited like failed logins,
-but separately, so that a program with a wrong password does not block the tokens of others.
+The salt is public, so a token can be a password guess. Wrong tokens are therefore limited like failed logins, but
+separately, so that a program with a wrong password does not block the tokens of others.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ from twisted_kv.transport.rate_limit import client_network
 TOKENS_MAX: Final = 1000
 """Beyond this, the user with the most tokens loses the record of one token's last use."""
 TOKEN_SECONDS: Final = 600.0
-"""Since the login, or the last use at this server. It is twice that of etcd, since the clocks of servers may differ."""
+"""A token's lifetime after the login or its last use at this server. It is twice etcd's, to allow for clock skew."""
 
 _TOKEN: Final = re.compile(rf"(([0-9]{{1,12}})\.({NAME_PATTERN.pattern}))\.([A-Za-z0-9_-]{{43}}=)")
-"""Seconds since 1970, name, and the proof over the text before it."""
+"""Matches a token: the Unix time, the name, and the proof over both."""
 
 
 class EtcdTokens:
-    """Makes and checks tokens. ``wall_time`` returns the seconds since 1970."""
+    """Creates and checks tokens. ``wall_time`` returns the Unix time."""
 
     def __init__(self, access: AccessControl, wall_time: Callable[[], float] = time.time) -> None:
         self.access = access
         self._wall_time = wall_time
         self._last_uses = UserCache[float](TOKENS_MAX)
-        # Neither is a new guess: a token that was counted as wrong, and the last right one on a connection.
+        # These do not count as new guesses: tokens already counted as wrong, and each connection's last valid token.
         self._counted: OrderedDict[str, None] = OrderedDict()
         self._proven: WeakKeyDictionary[object, str] = WeakKeyDictionary()
 
     async def log_in(self, place: str, name: str, secret: str) -> str:
-        """Return a new token. The errors are those of ``AccessControl.log_in``."""
+        """Return a new token. Raises the same errors as ``AccessControl.log_in``."""
         login = await self.access.log_in("etcd", place, name, secret)
         text = f"{self._wall_time():.0f}.{name}"
         return f"{text}.{urlsafe_b64encode(scram.client_proof(login.hashed_secret, text.encode())).decode()}"
@@ -56,8 +56,8 @@ class EtcdTokens:
         """Return the login of a token that has arrived over ``transport``.
 
         Raises:
-            NotAuthorized: it is wrong, or has expired.
-            Overloaded: too many tokens with this name from this address were wrong; it was not checked.
+            NotAuthorized: the token is wrong or has expired.
+            Overloaded: too many tokens with this name from this address were wrong, so this one was not checked.
             Unavailable: this server may not know the user yet.
         """
         if (parts := _TOKEN.fullmatch(token)) is None:

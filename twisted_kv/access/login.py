@@ -12,9 +12,9 @@ class Login:
     """An authenticated client.
 
     Attributes:
-        caller: as in state_machine/users.
-        verifier: of the secret that the client knows; None: it needed none.
-        hashed_secret: if the client has sent the secret itself (transport/scram).
+        caller: the caller's name, as in state_machine/users.
+        verifier: the verifier of the password that the client knows, or None if it needed no password.
+        hashed_secret: the password's hash (transport/scram), if the client sent the password itself.
     """
 
     caller: str
@@ -23,5 +23,5 @@ class Login:
 
     @property
     def name(self) -> str:
-        """The name of the user or administrator; empty without TLS."""
+        """The name of the user or administrator, which is empty without TLS."""
         return self.caller.partition(":")[2]

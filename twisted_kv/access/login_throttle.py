@@ -1,12 +1,13 @@
-"""Limits logins with a secret, so that guesses are slow, and a flood from one address does not keep others out.
+"""Throttles password logins, so that guessing is slow and a flood from one address does not lock others out.
 
-Failed logins use up a token bucket of their name and address. A client of Perspective Broker computes the hash of its
-secret itself. For the others that takes time and memory in a thread, so few are checked at once, in order of arrival.
-Their number in progress is limited per address, and per name and address; a failed one counts for REFUSED_SECONDS more.
-Further logins from an address wait, since many users of one machine may start together.
+Failed logins drain a token bucket for their name and address. A Perspective Broker client hashes its password itself.
+For other clients, hashing takes time and memory in a server thread, so only a few logins are checked at a time, in
+arrival order. The number in progress is limited per address, and per name and address, and a failed login counts for
+another REFUSED_SECONDS. Additional logins from an address wait instead of failing, because many users on one machine
+may start together.
 
-A password that a server recognizes as a user's former one is rejected, but not counted: it is no guess, and the
-programs that still have it would lock out those that have the new one.
+A password that a server recognizes as a user's previous one is rejected, but not counted. It is not a guess, and
+programs that still have it would otherwise lock out the programs that have the new one.
 
 Accounts are never locked, because an attacker could then lock out their owner. Clients behind a proxy share one
 address.
@@ -30,14 +31,14 @@ T = TypeVar("T")
 
 LOGINS_AT_ONCE: Final = 20
 LOGINS_PER_SECOND: Final = 0.2
-"""For one user name and client address. Successful logins do not count."""
+"""The allowed rate of failed logins for one user name and client address. Successful logins do not count."""
 HASHED_AT_ONCE: Final = 2
 PER_NAME_MAX: Final = 2
 PER_ADDRESS_MAX: Final = 4
 IN_PROGRESS_MAX: Final = 256
-"""For all addresses together; the last of them waits for about 5 s."""
+"""The limit for all addresses together. The last of these logins waits for about 5 s."""
 WAITING_MAX: Final = 64
-"""For one address. Those of all addresses together are limited by IN_PROGRESS_MAX, apart from the other logins."""
+"""The limit on waiting logins per address. Across all addresses, they have a separate limit of IN_PROGRESS_MAX."""
 REFUSED_SECONDS: Final = 1.0
 
 
@@ -59,16 +60,16 @@ class LoginThrottle:
             raise Overloaded(text, wait)
 
     def forgive(self, place: str, name: str) -> None:
-        """Do not count a login that has succeeded, could not be checked, or had a former password."""
+        """Do not count a login that succeeded, could not be checked, or used a previous password."""
         self._logins.give_back(self._slots.of(place, name))
 
     async def run(self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:
-        """Run one login in its turn; return its result.
+        """Run a login check once the limits allow it, and return its result.
 
         Raises:
-            NotAuthorized: the login failed; raised after a delay.
-            Unavailable: this server could not check it; also raised after a delay.
-            Overloaded: too many logins; nothing was checked.
+            NotAuthorized: the login failed. This is raised after a delay.
+            Unavailable: this server could not check the login. This is also raised after a delay.
+            Overloaded: there are too many logins, so nothing was checked.
         """
         pool = ("waiting" if self._in_progress[place] >= PER_ADDRESS_MAX else "admitted",)
         keys: tuple[Hashable, ...] = (pool, place, self._slots.of(place, name))

@@ -1,6 +1,6 @@
-"""Counts what a server with authentication refuses, by role and reason, for its metrics.
+"""Counts the requests that a server with authentication rejects, by role and reason, for its metrics.
 
-Roles and reasons are constants, never a name that a client chose: they become labels of a metric. The role
+Roles and reasons are constants, never a name that a client chose, because they become metric labels. The role
 "stranger" is a client that is not authenticated. These are the reasons:
 
 - "unknown": the client is not authenticated.
@@ -9,7 +9,7 @@ Roles and reasons are constants, never a name that a client chose: they become l
 - "logins": too many logins have failed.
 - "verb": the client's role may not make this call.
 - "claim": a server tried to act for another server.
-- "rights": the user has no right to a key.
+- "rights": the user does not have permission for a key.
 - "requests": the user has exceeded ``--requests-per-second``.
 """
 
@@ -26,7 +26,7 @@ REASONS: Final = (UNKNOWN, CERTIFICATE, LOGIN, LOGINS, VERB, CLAIM, RIGHTS, REQU
 
 
 class ICertificate(Protocol):
-    """The certificate of the server (transport/tls)."""
+    """The server's certificate (transport/tls)."""
 
     def ends_at(self) -> float: ...
     @property
@@ -34,11 +34,11 @@ class ICertificate(Protocol):
 
 
 class RefusalCounters:
-    """Number of refusals since the process started.
+    """The number of refusals since the process started.
 
     Attributes:
-        certificate: of the server; None without TLS.
-        etcd: the listener of ``--etcd``, which counts its calls itself; None: there is none.
+        certificate: the server's certificate, or None without TLS.
+        etcd: the ``--etcd`` listener, which counts its own calls, or None if there is none.
     """
 
     def __init__(self, certificate: ICertificate | None = None) -> None:
@@ -48,7 +48,7 @@ class RefusalCounters:
 
     @property
     def refused(self) -> Mapping[tuple[str, str], int]:
-        """(role, reason) → number of refusals."""
+        """The number of refusals, by (role, reason)."""
         return self._refused
 
     def count(self, role: str, reason: str) -> None:

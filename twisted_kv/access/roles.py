@@ -1,7 +1,7 @@
-"""Decides which client of Perspective Broker may make which call: one table of calls and roles.
+"""Decides which Perspective Broker client may make which call, using one table of calls and roles.
 
-A call that is not in the table (``ALLOWED_ROLES``) is refused. Commands of users and administrators get the
-authenticated caller, whatever the client sent; a user's permissions for keys are checked when the command is applied
+A call that is not in the table (``ALLOWED_ROLES``) is rejected. In commands from users and administrators, the caller
+is overwritten with the authenticated one. A user's permissions for keys are checked when the command is applied
 (state_machine/users). A message between servers must name the server whose certificate was used.
 """
 
@@ -37,7 +37,7 @@ from twisted_kv.transport.tls import Identity
 
 
 class CallerRole(Enum):
-    """What a client is to this server."""
+    """A client's role at this server."""
 
     PEER = "a member of the same group"
     CONTROLLER = "a controller"
@@ -85,7 +85,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.CTL_CLAIM: _GROUPS,
     protocol.CTL_END_EPOCH: _GROUPS,
     protocol.ADM_PAUSE: _ADMINS,
-    # A host passes on the requests of administrators.
+    # A host forwards administrators' requests.
     protocol.CTL_USERS: _ADMINS | _HOSTS,
     protocol.CTL_AUDIT: _ADMINS | _HOSTS,
     protocol.ADM_HOSTS: _ADMINS | _HOSTS,
@@ -97,12 +97,12 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.ADM_REVISIONS: _ADMINS,
     protocol.ADM_DIGESTS: _ADMINS,
     protocol.ADM_EVENTS: _ADMINS,
-    # The console of a controller asks on behalf of an administrator.
+    # A controller's console asks on behalf of an administrator.
     protocol.ADM_MEMBERS: _CONFIGURATION_CLIENTS,
     protocol.WHO: SERVERS | _ADMINS,
     protocol.WHO_WAITS: _GROUPS,
     protocol.FIND_LEADER: _ALL,
-    # The request inside is checked as if it had come alone (access/broker).
+    # The inner request is checked as if it had been sent directly (access/broker).
     protocol.RELAY: _ALL,
     **{
         FORWARDED + verb: _PEERS
@@ -119,12 +119,12 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     },
     **dict.fromkeys(("get", "entry", "transact", "items", "watch", *OPERATION_NAMES.values(), "query"), _CLIENTS),
     **dict.fromkeys(("join", "leave", "move", "readdress"), _ADMINS),
-    # The console of a server collects these from all others.
+    # A server's console collects these from all other servers.
     **dict.fromkeys(("status", "loads"), _ADMINS | SERVERS),
     # It names keys, so it is only for the roles that may read all of them.
     "activity": _ADMINS | _GROUPS | _HOSTS,
 }
-"""Verb or plain name → roles that may call it. A user who is an administrator also has the role ADMIN."""
+"""The roles that may call each verb or plain name. A user who is an administrator also has the ADMIN role."""
 
 WAITING_CALLS: Final = frozenset({protocol.KV_WATCH, "watch"})
 """The long polls for data, on which Clerks build all waiting. The group ends them when a permission is removed."""
@@ -140,11 +140,11 @@ _COMMANDS_WITH_CALLER: Final[Mapping[str, Codec[Any]]] = {
     protocol.CTL_CHANGE: ADMIN_COMMANDS,
     protocol.ADM_HOSTS: protocol.HOSTS_REQUESTS,
 }
-"""Verbs whose commands contain the caller."""
+"""The verbs whose commands contain the caller."""
 
 
 def is_admin_call(name: str) -> bool:
-    """Return whether only administrators make this call: it is neither for data nor for the status.
+    """Return whether this is an administration call, as opposed to a call for data or status.
 
     >>> is_admin_call("leave"), is_admin_call("adm_rows"), is_admin_call("get"), is_admin_call("status")
     (True, True, False, False)
@@ -154,7 +154,7 @@ def is_admin_call(name: str) -> bool:
 
 
 def role_of(identity: Identity, own: Identity) -> CallerRole | None:
-    """Return the role of a certificate's owner; None if it belongs to another cluster or is of an unknown kind.
+    """Return the role of a certificate's owner, or None if it is from another cluster or of an unknown kind.
 
     >>> me = Identity("prod", "group", "100/1")
     >>> role_of(Identity("prod", "group", "100/2"), me), role_of(Identity("prod", "group", "200/2"), me)
@@ -178,7 +178,7 @@ def role_of(identity: Identity, own: Identity) -> CallerRole | None:
 
 
 def caller_of(role: CallerRole, name: str) -> str | None:
-    """Return the caller whose permissions apply to this client; None for a server, which names the caller itself."""
+    """Return the caller whose permissions apply to this client, or None for a server, which names its own."""
     if role is CallerRole.ADMIN:
         return f"{ADMIN_PREFIX}{name}"
     return f"{USER_PREFIX}{name}" if role is CallerRole.USER else None
@@ -188,17 +188,17 @@ class RolePermissions:
     """The calls that one client may make.
 
     Attributes:
-        role: of the client.
-        title: role and name, for the log.
-        caller: whose permissions apply; None for a server.
-        sender: (kind, name) of the client, as in a certificate.
+        role: the client's role.
+        title: the client's role and name, for the log.
+        caller: the caller whose permissions apply, or None for a server.
+        sender: the client's (kind, name), as in a certificate.
 
     Args:
-        identity: from the certificate; None: the client has logged in.
-        name: of the user, administrator or server.
-        handlers: verb → handler.
-        plain_functions: returns the functions for scripts, for a caller.
-        users: returns the current table of users.
+        identity: the identity from the certificate, or None if the client logged in.
+        name: the name of the user, administrator or server.
+        handlers: the handler for each verb.
+        plain_functions: returns a caller's functions for scripts.
+        users: returns the current user table.
         random_bytes: returns this many random bytes.
     """
 
@@ -223,7 +223,7 @@ class RolePermissions:
         self._random_bytes = random_bytes
 
     def handler(self, verb: str) -> Handler | None:
-        """Return the handler of a verb for this client; None if the verb does not exist.
+        """Return a verb's handler for this client, or None if the verb does not exist.
 
         Raises:
             NotAuthorized: the client may not call it.
@@ -241,7 +241,7 @@ class RolePermissions:
         return _with_sender_check(handler, claim, self._identity, self.title)
 
     def plain_function(self, name: str) -> Callable[..., Any] | None:
-        """Return the function of a plain name for this client; None if the name does not exist.
+        """Return the function for a plain name for this client, or None if the name does not exist.
 
         Raises:
             NotAuthorized: the client may not call it.
@@ -249,7 +249,7 @@ class RolePermissions:
         if name not in self._plain_functions(ANONYMOUS):
             return None
         self.check_role(name)
-        # Only now: this makes a Clerk for the caller, which may replace that of another caller.
+        # Do this only after the check, because it creates a Clerk for the caller, which may evict another caller's.
         return self._plain_functions(self.caller or ANONYMOUS).get(name)
 
     def _with_caller(self, handler: Handler, codec: Codec[Any], caller: str) -> Handler:
@@ -259,7 +259,7 @@ class RolePermissions:
             try:
                 command = codec.decode(body)
             except Malformed:
-                return handler(body)  # its answer says what is wrong
+                return handler(body)  # the handler's answer explains the problem
             said: dict[str, Any] = {"caller": caller}
             if isinstance(command, AdminCommand):
                 said["pepper"] = self._random_bytes(PEPPER_BYTES) if isinstance(command.change, SetUser) else b""
@@ -283,7 +283,7 @@ class RolePermissions:
 def _with_sender_check(
     handler: Handler, claim: Callable[[bytes], tuple[str, str]], identity: Identity, title: str
 ) -> Handler:
-    """Return a handler that refuses messages in the name of another server than the one that sent them."""
+    """Wrap a handler to reject messages that claim to come from a server other than their sender."""
     names = _sender_names(identity)
 
     def believed(body: bytes) -> Deferred[bytes]:
@@ -299,14 +299,14 @@ def _with_sender_check(
 
 
 def _sender_names(identity: Identity) -> set[tuple[str, str]]:
-    """Return each (kind, name) that a server may use; a kv-node is a controller and a member of a group."""
+    """Return each (kind, name) that a server may use. A kv-node is both a controller and a group member."""
     if identity.kind == "node":
         return {("controller", "1"), ("group", "1/1"), ("group", "1")}
     return {(identity.kind, identity.name), (identity.kind, _gid_of(identity))}
 
 
 def _gid_of(identity: Identity) -> str:
-    """Return the gid of a member of a group, as text; "" for others."""
+    """Return a group member's gid as a string, or "" for any other identity."""
     return identity.name.partition("/")[0] if identity.kind == "group" else ""
 
 
@@ -365,4 +365,4 @@ _SENDERS: Final[Mapping[str, Callable[[bytes], tuple[str, str]]]] = {
     protocol.CTL_NEXT: _query_sender,
     protocol.WHO_WAITS: _announcement_sender,
 }
-"""Verb between servers → function that returns the (kind, name) of the sender according to the message."""
+"""For each verb between servers, a function that returns the sender's (kind, name) according to the message."""
