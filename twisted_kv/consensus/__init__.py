@@ -1,8 +1,10 @@
-"""Consensus cores without I/O: they put commands into one order, by Raft or by Multi-Paxos.
+"""Consensus cores without I/O, which put commands in a single order using Raft or Multi-Paxos.
 
-A core is called as ``interfaces.IConsensus`` describes. It returns a ``Ready``, and its owner does what that contains,
-in this order: send ``early``, save, send ``messages``, apply ``committed``, answer ``reads``, ``advance``. Three nodes
-in one process:
+Start with ``types`` and ``core``, then read ``raft`` or ``paxos``.
+
+A core is called as ``interfaces.IConsensus`` describes. It returns a ``Ready``, which its owner processes in this
+order: send ``early``, save, send ``messages``, apply ``committed``, answer ``reads``, and call ``advance``. This
+example runs three nodes in one process:
 
     >>> from random import Random
     >>> from twisted_kv.consensus.raft.node import RaftNode
@@ -32,16 +34,16 @@ in one process:
     >>> applied
     {1: [b'hello', b'world'], 2: [b'hello', b'world'], 3: [b'hello', b'world']}
 
-What the owner must do besides:
+The owner must also follow these rules:
 
 - A save is one transaction: delete all entries from ``cut`` on if it is set, replace ``entries`` by index, replace the
   hard state. Stop if it fails.
-- One ``Ready`` at a time; the other methods may be called during a save.
+- Process one ``Ready`` at a time. The other methods may be called during a save.
 - After a crash, pass what is on disk as ``Restored``, and the index that the state machine has reached as ``applied``.
-- ``ready.fetch`` names a peer and an index. Copy the peer's state of that index or later, save it and clear the log,
+- ``ready.fetch`` names a peer and an index. Copy the peer's state as of that index or later, save it and clear the log,
   then ``step(SnapshotInstalled(index, term))`` or ``step(SnapshotFailed())``. A Paxos log must keep the entries after
   the snapshot.
-- A member that has lost its disk gets the negative of its number: it follows, but never votes. The leader learns of it
-  by ``step(LearnerSeen(-node))``.
-- ``MESSAGES`` in the ``messages`` module of a core converts tuples of messages to bytes and back.
+- A member that has lost its disk uses its negated number, and follows but never votes. The leader learns of it through
+  ``step(LearnerSeen(-node))``.
+- ``MESSAGES`` in each core's ``messages`` module converts tuples of messages to bytes and back.
 """

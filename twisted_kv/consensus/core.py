@@ -1,7 +1,7 @@
-"""The part of a consensus core that does not depend on its algorithm: commands and reads in, ``Ready`` out.
+"""The algorithm-independent part of a consensus core, which takes commands and reads, and returns each ``Ready``.
 
-It also decides which messages may be sent before the save: an answer must follow the save of what it promises (Raft
-Figure 2, "updated on stable storage before responding"; Paxos Made Simple §2.5).
+It also decides which messages may be sent before the save. An answer may be sent only after what it promises is saved
+(Raft Figure 2, "updated on stable storage before responding"; Paxos Made Simple §2.5).
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ S = TypeVar("S", bound=CoreState[Any])
 
 
 class Core(Generic[S]):
-    """Base of ``RaftNode`` and ``PaxosNode``; implements ``interfaces.IConsensus`` with the methods below.
+    """The base of ``RaftNode`` and ``PaxosNode``, which implements ``interfaces.IConsensus`` using the hooks below.
 
     Args:
-        state: state of the node.
+        state: the node's state.
         saved: the hard state that is on disk.
-        send_after_save: types of messages that promise something which must be on disk before.
+        send_after_save: the message types that may be sent only after what they promise is on disk.
     """
 
     def __init__(self, state: S, saved: HardState, send_after_save: frozenset[type]) -> None:
@@ -46,7 +46,7 @@ class Core(Generic[S]):
     # ── supplied by the algorithm ──────────────────────────────────────────────────────────────────
 
     def _end_batch(self, role: Any) -> None:
-        """Turn the commands that wait, if any, into an entry."""
+        """Turn the pending commands, if any, into an entry."""
         raise NotImplementedError
 
     def _replicate(self, role: Any) -> None:
@@ -54,11 +54,11 @@ class Core(Generic[S]):
         raise NotImplementedError
 
     def _take_unsaved(self) -> tuple[HardState | None, int | None, tuple[Entry, ...]]:
-        """Return ``hard_state``, ``cut`` and ``entries`` of the next ``Ready``."""
+        """Return the ``hard_state``, ``cut`` and ``entries`` for the next ``Ready``."""
         raise NotImplementedError
 
     def _is_promise_saved(self) -> bool:
-        """Return whether the term and the vote in it are on disk."""
+        """Return whether the current term and vote are on disk."""
         raise NotImplementedError
 
     def _on_saved(self, ready: Ready) -> None:
@@ -66,11 +66,11 @@ class Core(Generic[S]):
         raise NotImplementedError
 
     def _has_applied_earlier_terms(self) -> bool:
-        """Return whether all that was committed before the election of the present leader is applied."""
+        """Return whether everything committed before the current leader's election has been applied."""
         raise NotImplementedError
 
     def _get_entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return entries of the log, at least one, more only up to ``bytes_max``."""
+        """Return log entries totaling up to ``bytes_max``, but at least one."""
         raise NotImplementedError
 
     def restored(self, index: int) -> Restored:
@@ -80,7 +80,7 @@ class Core(Generic[S]):
     # ── input ──────────────────────────────────────────────────────────────────────────────────────
 
     def propose(self, command: bytes) -> Ticket:
-        """Add a command to the next entry, which ends when it is full or at the next ``ready``."""
+        """Add a command to the next entry, which is closed when it is full or at the next ``ready``."""
         state, role = self.state, self.state.role
         if not isinstance(role, LeaderBase):
             raise NotLeader(state.leader)
@@ -136,7 +136,7 @@ class Core(Generic[S]):
         return self._outstanding
 
     def advance(self, ready: Ready) -> None:
-        """Count what is saved now, including this node's own vote and entries."""
+        """Record that a ``Ready`` was saved, and count this node's own vote and entries."""
         assert ready is self._outstanding, "this Ready is not the outstanding one"
         self._outstanding = None
         if ready.hard_state is not None:
@@ -153,11 +153,11 @@ class Core(Generic[S]):
         self.state.applied = max(self.state.applied, index)
 
     def campaign_soon(self) -> None:
-        """End the election timeout, so that this node campaigns at the next tick."""
+        """Expire the election timer, so that this node campaigns at the next tick."""
         self.state.elapsed = self.state.timeout
 
     def status(self) -> CoreStatus:
-        """Return the status; for Paxos, ``term`` is the ballot."""
+        """Return the status. For Paxos, ``term`` is the ballot."""
         state, role = self.state, self.state.role
         ticks = state.settings.election_ticks
         peers: tuple[PeerStatus, ...] = ()
@@ -196,7 +196,7 @@ class Core(Generic[S]):
         return SoftState(role, state.current_term, state.leader)
 
     def _split_outbox(self) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-        """Return the messages that may be sent before the save, and those that must wait for it."""
+        """Return the messages that may be sent before the save, and the messages that must wait for it."""
         outbox = self.state.outbox
         if not outbox:
             return (), ()

@@ -17,13 +17,13 @@ from twisted_kv.consensus.types import NOBODY, NodeID, PeerUnreachable, SaveResu
 
 
 def is_election_due(state: CoreState[Any]) -> bool:
-    """Count a tick of a node that does not lead; return whether its election timeout is over and it may campaign."""
+    """Count a non-leader's tick. Return whether its election timer has expired and it may campaign."""
     state.elapsed += 1
     return state.elapsed >= state.timeout and may_campaign(state)
 
 
 def may_campaign(state: CoreState[Any]) -> bool:
-    """Return whether this is a voter that can save, is not fetching a snapshot, and has what its epoch needs."""
+    """Return whether this is a voter that can save, is not fetching a snapshot, and has the entry its epoch needs."""
     can_save = state.disk_problem is None and state.fetching is None
     return state.node in state.voters and can_save and state.has_needed
 
@@ -31,7 +31,8 @@ def may_campaign(state: CoreState[Any]) -> bool:
 def has_active_leader(state: CoreState[Any]) -> bool:
     """Return whether this node leads, or its leader was active within the minimum election timeout.
 
-    If so, candidates are ignored: a node that was disconnected must not depose a working leader (thesis §4.2.3).
+    If so, candidates are ignored, because a node that was disconnected must not depose a working leader (thesis
+    §4.2.3).
     """
     return isinstance(state.role, LeaderBase) or (
         state.leader != NOBODY and state.elapsed < state.settings.election_ticks
@@ -39,7 +40,7 @@ def has_active_leader(state: CoreState[Any]) -> bool:
 
 
 def handle_disk_recovery(state: CoreState[Any], event: SaveResumed) -> None:
-    """Let the node campaign and vote again; campaign only after a full election timeout."""
+    """Let the node vote again, and campaign after a full election timeout."""
     if state.disk_problem is not None:
         state.disk_problem = None
         state.reset_election_timer()
@@ -49,10 +50,10 @@ def handle_disk_recovery(state: CoreState[Any], event: SaveResumed) -> None:
 
 
 def is_known(state: CoreState[Any], sender: NodeID, from_learners: bool) -> bool:
-    """Return whether messages of this node are accepted.
+    """Return whether messages from ``sender`` are accepted.
 
     Args:
-        from_learners: whether learners send messages of this kind: to their leader, which replicates to them.
+        from_learners: whether learners may send this kind of message to the leader that replicates to them.
     """
     if sender in state.voters:
         return True
@@ -62,7 +63,7 @@ def is_known(state: CoreState[Any], sender: NodeID, from_learners: bool) -> bool
 
 
 def keeps_quorum(state: CoreState[Any], role: LeaderBase[Any]) -> bool:
-    """Count a tick of a leader; return False after an election timeout without answers from a quorum (thesis §6.2)."""
+    """Count a leader's tick. Return False if no quorum has answered for an election timeout (thesis §6.2)."""
     ticks = state.settings.election_ticks
     for peer in role.peers.values():
         peer.silent_ticks += 1
@@ -76,7 +77,7 @@ def keeps_quorum(state: CoreState[Any], role: LeaderBase[Any]) -> bool:
 
 
 def record_contact(role: LeaderBase[P], node: NodeID) -> P | None:
-    """Return the progress of a peer that has sent a message; None if it is not known."""
+    """Record a message from a peer, and return the peer's progress, or None if the peer is unknown."""
     peer = role.peers.get(node)
     if peer is not None:
         peer.silent_ticks = 0
@@ -93,9 +94,9 @@ def confirm_reads(state: CoreState[Any], role: LeaderBase[Any]) -> None:
 def handle_peer_unreachable(state: CoreState[Any], event: PeerUnreachable) -> None:
     """Handle a broken connection to a peer.
 
-    If it was the leader, it has probably failed, so the minimum election timeout counts as over. The random part
-    remains and keeps candidates apart. If the leader is alive, its next heartbeat resets the timer, or the pre-vote
-    fails.
+    If the peer was the leader, it has probably failed, so the minimum election timeout is treated as expired. The
+    random part remains, and keeps candidates apart. If the leader is alive, its next heartbeat resets the timer, or the
+    pre-vote fails.
     """
     role = state.role
     if isinstance(role, LeaderBase):
@@ -109,9 +110,9 @@ def handle_peer_unreachable(state: CoreState[Any], event: PeerUnreachable) -> No
 
 
 def start_transfer(state: CoreState[Any], event: TransferLeadership) -> bool:
-    """Start a transfer to the given or the most up-to-date voter; it replaces an earlier one.
+    """Start a transfer to the given or the most up-to-date voter, replacing any earlier transfer.
 
-    The leader refuses commands during it. Returns whether a transfer has started.
+    The leader rejects commands during a transfer. Returns whether a transfer has started.
     """
     role = state.role
     if not isinstance(role, LeaderBase):
@@ -124,7 +125,7 @@ def start_transfer(state: CoreState[Any], event: TransferLeadership) -> bool:
 
 
 def cancel_transfer_if_late(state: CoreState[Any], role: LeaderBase[Any]) -> None:
-    """Count a tick of a leader; cancel a transfer after an election timeout."""
+    """Count a leader's tick, and cancel a transfer that has lasted an election timeout."""
     if role.transfer is not None:
         role.transfer.ticks += 1
         if role.transfer.ticks >= state.settings.election_ticks:

@@ -1,4 +1,4 @@
-"""Messages in flight to one peer, and when it last answered; what the leaders of both cores record."""
+"""The per-peer state that both cores' leaders keep: the messages in flight, and when the peer last answered."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from collections import deque
 
 
 class PeerProgress:
-    """Replication state of one peer.
+    """The replication state of one peer.
 
     Attributes:
-        next: index of the next entry to send.
-        round: newest round of reads that it has answered.
-        silent_ticks: ticks since its last message.
+        next: the index of the next entry to send.
+        round: the newest read round that the peer has answered.
+        silent_ticks: the number of ticks since the peer's last message.
     """
 
     __slots__ = ("_in_flight", "_in_flight_bytes", "next", "round", "silent_ticks")
@@ -25,7 +25,7 @@ class PeerProgress:
 
     @property
     def saved_up_to(self) -> int:
-        """All entries up to this index are saved there."""
+        """The index up to which the peer has saved all entries."""
         raise NotImplementedError
 
     def _has_room(self, messages_max: int, bytes_max: int) -> bool:

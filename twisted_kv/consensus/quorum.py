@@ -11,7 +11,7 @@ from twisted_kv.consensus.types import NodeID
 
 
 def majority(voters: Collection[NodeID]) -> int:
-    """Return how many voters are more than half of them.
+    """Return the number of voters that form a majority.
 
     >>> majority({1, 2, 3}), majority({1, 2, 3, 4})
     (2, 3)
@@ -20,7 +20,7 @@ def majority(voters: Collection[NodeID]) -> int:
 
 
 def is_quorum(nodes: Collection[NodeID], voters: frozenset[NodeID]) -> bool:
-    """Return whether these nodes include a majority of the voters; nodes that are no voters do not count.
+    """Return whether these nodes include a majority of the voters. Non-voters do not count.
 
     >>> is_quorum({1, -2, 9}, frozenset({1, 2, 3}))
     False
@@ -32,8 +32,8 @@ def committed_index(acked: Mapping[NodeID, int], voters: frozenset[NodeID]) -> i
     """Return the highest index that a majority of the voters has on disk.
 
     Args:
-        acked: last saved index per node; a missing voter counts as 0, and nodes that are no voters are ignored.
-        voters: current members, at least one.
+        acked: each node's last saved index. A missing voter counts as 0, and non-voters are ignored.
+        voters: the current voters, of which there must be at least one.
 
     >>> committed_index({1: 5, 2: 3, 3: 9, -4: 99}, frozenset({1, 2, 3}))
     5

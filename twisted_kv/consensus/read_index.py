@@ -1,8 +1,9 @@
 """Linearizable reads without log entries (ReadIndex, Ongaro's thesis §6.4).
 
-All reads that wait when a round of heartbeats starts share it. Only answers to heartbeats sent *after* the reads
-arrived confirm them: an earlier answer does not show that no other leader was elected since. The caller starts a round
-only when an entry of its own term is committed. There are no lease reads, since they would rely on clocks.
+All reads that are waiting when a round of heartbeats starts share that round. Only answers to heartbeats sent *after*
+the reads arrived confirm them, because an earlier answer does not prove that no other leader has been elected since.
+The caller starts a round only once an entry of its own term is committed. There are no lease reads, because they would
+rely on clocks.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from twisted_kv.consensus.types import ReadIndex
 
 
 class ReadQueue:
-    """Reads of one leadership, waiting or in a round; a new leadership starts with an empty queue.
+    """A leader's reads, either waiting or in a round. Each new leader starts with an empty queue.
 
     Attributes:
-        round: number of the newest round; heartbeats carry it.
+        round: the number of the newest round, which heartbeats carry.
     """
 
     __slots__ = ("_rounds", "_waiting", "round")
@@ -31,7 +32,7 @@ class ReadQueue:
         self._waiting.append(token)
 
     def start_round(self, commit: int) -> bool:
-        """Start a round for all waiting reads, which will read at ``commit``; return False if none waits."""
+        """Start a round for all waiting reads, which will read at ``commit``. Return False if there are none."""
         if not self._waiting:
             return False
         self.round += 1
@@ -40,7 +41,7 @@ class ReadQueue:
         return True
 
     def confirm(self, round: int) -> list[ReadIndex]:
-        """Remove and return the reads of this round and all earlier ones: a quorum has answered it."""
+        """Remove and return the reads of a round that a quorum has answered, and of all earlier rounds."""
         confirmed = []
         while self._rounds and self._rounds[0][0] <= round:
             _, index, tokens = self._rounds.popleft()

@@ -12,7 +12,7 @@ P = TypeVar("P", bound=PeerProgress)
 
 
 class Follower:
-    """Accepts entries from ``leader``, or from the next elected one if NOBODY."""
+    """Accepts entries from ``leader``, or from the next elected one if that is NOBODY."""
 
     __slots__ = ("leader",)
     public_role: ClassVar[Role] = Role.FOLLOWER
@@ -36,8 +36,8 @@ class Transfer:
 
     Attributes:
         to: the next leader.
-        ticks: ticks since the start.
-        was_sent: the next leader was told to campaign.
+        ticks: the number of ticks since the transfer started.
+        was_sent: whether the next leader was asked to campaign.
     """
 
     __slots__ = ("ticks", "to", "was_sent")
@@ -52,12 +52,12 @@ class LeaderBase(Generic[P]):
     """Leads a term.
 
     Attributes:
-        leader: its own number.
-        peers: progress of each other voter and each learner, by number.
-        reads: reads to confirm.
-        batch, batch_bytes: commands of the next entry, and their size.
-        beat_ticks: ticks since the last heartbeats.
-        transfer: the current leadership transfer; commands are refused during it.
+        leader: this node's number.
+        peers: the progress of each other voter and each learner, by number.
+        reads: the reads to confirm.
+        batch, batch_bytes: the commands for the next entry, and their size.
+        beat_ticks: the number of ticks since the last heartbeats.
+        transfer: the current leadership transfer, during which commands are rejected.
     """
 
     __slots__ = ("batch", "batch_bytes", "beat_ticks", "leader", "peers", "reads", "transfer")

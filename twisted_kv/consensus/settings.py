@@ -14,14 +14,15 @@ class CoreSettings(msgspec.Struct, frozen=True):
     """Settings that must be equal on all members of a group.
 
     Attributes:
-        heartbeat_ticks: interval at which a leader sends heartbeats.
-        election_ticks: minimum election timeout. A follower campaigns after a random time between this and its double;
-            a leader that hears from no quorum for this long steps down.
-        window_messages, window_bytes: limits of entries in flight to one peer; the last message may exceed the bytes.
-            All of them can be sent in one reactor iteration, so more would block it.
-        append_bytes_max: entries in one message; a single larger entry is sent alone.
-        entry_bytes_max: commands in one entry; a single larger command gets its own entry.
-        committed_bytes_max: entries to apply in one Ready, so that applying never blocks the reactor for long.
+        heartbeat_ticks: the interval at which a leader sends heartbeats.
+        election_ticks: the minimum election timeout. A follower campaigns after a random time between this and twice
+            this. A leader that hears from no quorum for this long steps down.
+        window_messages, window_bytes: the limits on the entries in flight to one peer. The last message may exceed the
+            byte limit. A whole window can be sent in one reactor iteration, so a larger one would block the reactor.
+        append_bytes_max: the maximum size of the entries in one message. A single larger entry is sent alone.
+        entry_bytes_max: the maximum size of the commands in one entry. A single larger command gets its own entry.
+        committed_bytes_max: the maximum size of the entries to apply in one Ready, so that applying never blocks the
+            reactor for long.
     """
 
     heartbeat_ticks: int = constants.HEARTBEAT_TICKS
@@ -41,8 +42,7 @@ DEFAULTS: Final = CoreSettings()
 
 
 def settings_for(round_trip_seconds: float) -> CoreSettings:
-    """Return the settings for members that are so far apart: one heartbeat for each round trip, and never fewer ticks
-    than by default.
+    """Return the settings for this round-trip time: one heartbeat per round trip, but no faster than the default.
 
     >>> settings_for(0.1) == DEFAULTS, settings_for(0.32).election_ticks
     (True, 28)

@@ -13,21 +13,22 @@ R = TypeVar("R")
 
 
 class CoreState(Generic[R]):
-    """State of one node; each core adds its own.
+    """The state of one node, which each core extends.
 
     Attributes:
-        node: own number, negative for a learner; ``voters`` are all voting members, ``others`` those except this one.
+        node: this node's number, which is negative for a learner. ``voters`` are all voting members, and ``others`` are
+            all voters but this node.
         role: one of the core's roles.
-        commit: all entries up to this index are committed, and here.
-        applied: index of the last applied entry.
-        known_commit: highest commit index received; the entries may be missing here.
-        lost_index: highest index that this node has acknowledged but no longer has; 0: none.
-        elapsed: ticks since the election timer was reset; it fires at ``timeout``.
+        commit: the index up to which all entries are committed and stored on this node.
+        applied: the index of the last applied entry.
+        known_commit: the highest commit index received. This node may be missing the entries.
+        lost_index: the highest index that this node has acknowledged but no longer has, or 0.
+        elapsed: the number of ticks since the election timer was reset. It fires at ``timeout``.
         needed: an entry that this node must have to campaign.
-        disk_problem: the event that reported a stalled or full disk; None: the disk works.
-        fetching: the snapshot being fetched; no entries are accepted meanwhile.
-        new_fetch: the same, until a ``Ready`` has returned it.
-        outbox, confirmed_reads: messages and reads for the next ``Ready``.
+        disk_problem: the event that reported a stalled or full disk, or None if the disk works.
+        fetching: the snapshot being fetched. No entries are accepted meanwhile.
+        new_fetch: the same snapshot, until a ``Ready`` has returned it.
+        outbox, confirmed_reads: the messages and reads for the next ``Ready``.
     """
 
     __slots__ = (
@@ -85,12 +86,12 @@ class CoreState(Generic[R]):
 
     @property
     def first(self) -> int:
-        """Index of the first entry that is not compacted."""
+        """The index of the first entry that is not compacted."""
         raise NotImplementedError
 
     @property
     def last(self) -> int:
-        """Index of the last entry."""
+        """The index of the last entry."""
         raise NotImplementedError
 
     @property
@@ -100,7 +101,7 @@ class CoreState(Generic[R]):
 
     @property
     def leader(self) -> NodeID:
-        """Leader of the current term, or NOBODY."""
+        """The leader of the current term, or NOBODY."""
         role: Any = self.role
         leader: NodeID = role.leader
         return leader

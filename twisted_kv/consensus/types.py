@@ -1,7 +1,7 @@
-"""Values that a consensus core takes and returns, the same for Raft and Paxos.
+"""The values that a consensus core takes and returns, which are the same for Raft and Paxos.
 
 Paxos maps to Raft's terms: ``HardState.term`` is the promised ballot, ``Entry.index`` the slot, and ``Entry.term`` the
-ballot in which the entry was accepted. So both cores share log store, driver and contract tests.
+ballot in which the entry was accepted. Both cores can therefore share the log store, the driver and the contract tests.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import msgspec
 
 NodeID = int
-"""Number of a member, from 1. A member that lost its disk returns as ``-node``, a learner: it never votes."""
+"""A member's number, from 1. A member that lost its disk returns as ``-node``, a learner that never votes."""
 
 NOBODY: NodeID = 0
 
@@ -21,13 +21,13 @@ WireInt = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class Role(enum.Enum):
-    """Role of a replica. A ``LEARNER`` follows, but never votes or campaigns, and no quorum counts it."""
+    """A replica's role. A ``LEARNER`` follows, but never votes or campaigns, and no quorum counts it."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
     LEADER = "leader"
     LEARNER = "copy"
-    COPY = LEARNER  # as the role was called in format 1
+    COPY = LEARNER  # the role's name in format 1
 
 
 class NotLeader(Exception):
@@ -46,7 +46,7 @@ class InvariantViolated(AssertionError):
     """A safety property of a consensus core does not hold.
 
     Attributes:
-        name: of the property, such as "Log Matching".
+        name: the name of the property, such as "Log Matching".
     """
 
     def __init__(self, name: str, text: str) -> None:
@@ -73,12 +73,12 @@ def entry_bytes(entry: Entry) -> int:
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """State besides the entries that must survive a crash.
+    """The state other than the entries that must survive a crash.
 
     Attributes:
-        term: current term; for Paxos, the promised ballot.
-        vote: the node voted for in this term. Paxos has no votes and stores here up to which slot all are chosen, so
-            that a restart need not find out again.
+        term: the current term, or for Paxos, the promised ballot.
+        vote: the node voted for in this term. Paxos has no votes, and instead stores the slot up to which all slots are
+            chosen, so that a restart need not determine that again.
     """
 
     term: int = 0
@@ -86,24 +86,24 @@ class HardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """Index and term of a committed entry."""
+    """The index and term of a committed entry."""
 
     index: int = 0
     term: int = 0
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """State that the log store returns at start.
+    """The state that the log store returns at startup.
 
     Attributes:
-        hard_state: the last one saved.
-        boundary: the last compacted entry; it and all before it are in the data file, and committed.
-        entries: the entries after the boundary, ascending; a Paxos log may have gaps.
-        epoch_start: the entry that changed the voters last. In the epoch before, it was committed by another majority.
-        previous_start: the entry that began the epoch before.
-        unsaved_from: entries from here on are in a core, and not yet on disk as they are there; 0: all are.
-        reported: an entry that was committed, as others know. A node without it must not lead: its directory was set
-            back to an older copy, or it was behind.
+        hard_state: the last saved hard state.
+        boundary: the last compacted entry. It and all earlier entries are committed and in the data file.
+        entries: the entries after the boundary, in order. A Paxos log may have gaps.
+        epoch_start: the entry that last changed the voters. It was committed by a majority of the previous epoch.
+        previous_start: the entry that started the previous epoch.
+        unsaved_from: the first index whose entry is in a core but not yet on disk, or 0 if all are saved.
+        reported: an entry that other nodes know to be committed. A node without it must not lead, because it is behind
+            or its directory was restored from an older copy.
     """
 
     hard_state: HardState = HardState()
@@ -116,12 +116,12 @@ class Restored(msgspec.Struct, frozen=True):
 
 
 class Ticket(msgspec.Struct, frozen=True):
-    """Place of a proposed command in the log, if it is committed.
+    """The position that a proposed command will have in the log if it is committed.
 
     Attributes:
-        term, index: of its entry. An entry of another term at this index means that the command never will be
-            committed.
-        position: of the command in the entry.
+        term, index: the term and index of its entry. If an entry of another term is committed at this index, the
+            command never will be.
+        position: the command's index within the entry.
     """
 
     term: int
@@ -130,14 +130,14 @@ class Ticket(msgspec.Struct, frozen=True):
 
 
 class ReadIndex(msgspec.Struct, frozen=True):
-    """A confirmed read: answer it when ``index`` is applied."""
+    """A confirmed read, which can be answered once ``index`` is applied."""
 
     token: int
     index: int
 
 
 class SnapshotSource(msgspec.Struct, frozen=True):
-    """The peer to fetch a snapshot from, since its log no longer holds the entries that are missing here.
+    """The peer to fetch a snapshot from, because its log no longer holds the entries that are missing here.
 
     Attributes:
         index, term: the snapshot must cover at least this entry.
@@ -149,7 +149,7 @@ class SnapshotSource(msgspec.Struct, frozen=True):
 
 
 class SoftState(msgspec.Struct, frozen=True):
-    """Role, term and leader, as this replica sees them."""
+    """The role, term and leader, as this replica sees them."""
 
     role: Role
     term: int
@@ -160,18 +160,19 @@ class Ready(msgspec.Struct, frozen=True):
     """Work for the caller, in this order: send ``early``, save, send ``messages``, apply, answer reads.
 
     Attributes:
-        soft_state: set if role, term or leader changed. After the loss of a leadership, the caller must fail the
-            proposals and reads that wait.
-        hard_state: to save; None if unchanged.
-        cut: delete all saved entries from this index on, before ``entries`` are saved; None: delete nothing.
-        entries: to save, replacing entries with the same index.
+        soft_state: set if the role, term or leader changed. After losing leadership, the caller must fail the pending
+            proposals and reads.
+        hard_state: the hard state to save, or None if it is unchanged.
+        cut: the index from which to delete all saved entries before ``entries`` are saved, or None to delete nothing.
+        entries: the entries to save, replacing any entries with the same index.
         early: messages that may be sent before the save.
         messages: messages that may be sent only after the save is durable.
-        committed: entries to apply after the save unless ``can_apply_first``, ascending and without gaps.
+        committed: the entries to apply, in order and without gaps. They must wait for the save unless
+            ``can_apply_first`` is true.
         reads: confirmed reads.
-        fetch: a snapshot to fetch from a peer; answer with ``SnapshotInstalled`` or ``SnapshotFailed``.
-        lost_index: 0, or the highest index that this replica has acknowledged although its log ends before: its disk
-            was reset to an earlier state, and it must stop.
+        fetch: a snapshot to fetch from a peer. The caller responds with ``SnapshotInstalled`` or ``SnapshotFailed``.
+        lost_index: the highest index that this replica has acknowledged but is missing from its log, or 0. If it is
+            set, the disk was reset to an earlier state, and the replica must stop.
     """
 
     soft_state: SoftState | None = None
@@ -192,7 +193,7 @@ class Ready(msgspec.Struct, frozen=True):
 
     @property
     def can_apply_first(self) -> bool:
-        """Whether the save only adds entries after the committed ones, so that these and the reads need not wait."""
+        """Whether the save only adds entries after the committed ones, so that applying and reads need not wait."""
         if not self.entries or self.hard_state is not None or self.cut is not None:
             return False
         return not self.committed or self.committed[-1].index < min([entry.index for entry in self.entries])
@@ -202,8 +203,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """Another member, as its leader sees it.
 
     Attributes:
-        matched: highest index known to be saved there.
-        active: it answered within the last election timeout.
+        matched: the highest index that the member is known to have saved.
+        active: whether it answered within the last election timeout.
     """
 
     node: NodeID
@@ -213,13 +214,13 @@ class PeerStatus(msgspec.Struct, frozen=True):
 
 
 class CoreStatus(msgspec.Struct, frozen=True):
-    """State of a replica for operators and tests, read without a quorum.
+    """A replica's state for operators and tests, read without a quorum.
 
     Attributes:
-        known_commit: highest commit index heard of; the entries may be missing here.
-        fetching: waiting for a snapshot.
-        silent_ticks: ticks since the last message of a leader; 0 on the leader.
-        up_to_date: whether a leader is known, and all that was committed before its election is applied.
+        known_commit: the highest commit index received. This replica may be missing the entries.
+        fetching: whether the replica is waiting for a snapshot.
+        silent_ticks: the number of ticks since a leader's last message, or 0 on the leader.
+        up_to_date: whether a leader is known, and everything committed before its election is applied.
     """
 
     node: NodeID
@@ -239,7 +240,7 @@ class CoreStatus(msgspec.Struct, frozen=True):
 
     @property
     def behind(self) -> int | None:
-        """Number of entries known to be committed but not applied here; None while a snapshot is fetched."""
+        """The number of entries known to be committed but not applied here, or None while a snapshot is fetched."""
         return None if self.fetching else max(0, self.known_commit - self.applied)
 
 
@@ -247,7 +248,7 @@ class CoreStatus(msgspec.Struct, frozen=True):
 
 
 class SaveStalled(msgspec.Struct, frozen=True):
-    """The oldest save has taken an election timeout: step down, and do not campaign until it ends."""
+    """The oldest save has lasted an election timeout, so the node must step down and not campaign until it ends."""
 
 
 class SaveResumed(msgspec.Struct, frozen=True):
@@ -255,7 +256,7 @@ class SaveResumed(msgspec.Struct, frozen=True):
 
 
 class DiskFull(msgspec.Struct, frozen=True):
-    """The disk has no room for entries: do not lead, campaign or vote until ``SaveResumed``."""
+    """The disk has no room for entries, so the node must not lead, campaign or vote until ``SaveResumed``."""
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True):
@@ -266,7 +267,7 @@ class SnapshotInstalled(msgspec.Struct, frozen=True):
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True):
-    """The snapshot could not be fetched; wait for the next offer."""
+    """The snapshot could not be fetched, so the node waits for the next offer."""
 
 
 class TransferLeadership(msgspec.Struct, frozen=True):
@@ -276,11 +277,11 @@ class TransferLeadership(msgspec.Struct, frozen=True):
 
 
 class LearnerSeen(msgspec.Struct, frozen=True):
-    """A member without a vote, new or after the loss of its disk, is to be kept up to date as a learner.
+    """Asks the leader to replicate to a learner, which is a member that is new or has lost its disk.
 
     Attributes:
-        node: the negative of its number.
-        has_new_disk: it lost its disk again, so nothing that it acknowledged before is there.
+        node: the member's negated number.
+        has_new_disk: whether it lost its disk again, so that it has none of the entries that it acknowledged.
     """
 
     node: NodeID
@@ -288,6 +289,6 @@ class LearnerSeen(msgspec.Struct, frozen=True):
 
 
 class PeerUnreachable(msgspec.Struct, frozen=True):
-    """The connection to this peer broke: messages in flight are lost, and the peer may be down."""
+    """The connection to this peer broke, so messages in flight are lost, and the peer may be down."""
 
     node: NodeID

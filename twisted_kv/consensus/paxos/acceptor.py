@@ -1,4 +1,4 @@
-"""The acceptor: answers prepare and accept messages.
+"""The acceptor, which answers prepare and accept messages.
 
 Source: Lamport, Paxos Made Simple §2.2 (P1a: accept a proposal unless a higher ballot is promised), §2.5 (answers
 follow the save, so promises and accepted values survive a crash).
@@ -27,7 +27,7 @@ from twisted_kv.consensus.types import DiskFull, Entry, NodeID
 def handle_prepare(state: State, role: object, message: Prepare) -> None:
     """Phase 1b: promise a higher ballot, and list what was accepted in lower ones.
 
-    A repeated request gets no second answer, whose parts could be mixed with those of the first.
+    A repeated request gets no second answer, because its parts could be mixed up with the first answer's.
     """
     if message.ballot < state.ballot:
         refuse_ballot(state, message.sender)
@@ -54,15 +54,15 @@ def handle_prepare(state: State, role: object, message: Prepare) -> None:
 
 
 def refuse_ballot(state: State, proposer: NodeID) -> None:
-    """Tell a proposer that a higher ballot is promised (§2.4)."""
+    """Notify a proposer that a higher ballot has been promised (§2.4)."""
     state.outbox.append(BallotRefused(state.node, proposer, state.ballot))
 
 
 def handle_accept(state: State, role: Follower | Learner, message: Accept) -> None:
     """Phase 2b: accept each entry, whether or not earlier slots are filled.
 
-    If this node has compacted slots that the leader does not know to be chosen, accept nothing: the entries there
-    cannot be compared.
+    If this node has compacted slots that the leader does not know to be chosen, it accepts nothing, because the entries
+    there cannot be compared.
     """
     record_leader_contact(state, role, message.sender)
     slots = state.slots
@@ -97,20 +97,20 @@ def handle_heartbeat(state: State, role: Follower | Learner, message: Heartbeat)
 
 
 def record_leader_contact(state: State, role: Follower | Learner, leader: NodeID) -> None:
-    """Reset the election timer. Only this and a promise do so."""
+    """Record the leader, and reset the election timer. Only the leader's messages and a promise reset it."""
     role.leader = leader
     state.elapsed = 0
 
 
 def _update_accepted_up_to(state: State) -> int:
-    """Return up to which slot this node has accepted all that the leader proposed."""
+    """Update and return the slot up to which this node has accepted all of the leader's proposals."""
     while learner.is_accepted(state, state.accepted_up_to + 1):
         state.accepted_up_to += 1
     return state.accepted_up_to
 
 
 def _split_entries(state: State, first: int) -> list[tuple[Entry, ...]]:
-    """Return all entries accepted from a slot on, split into messages; one empty part if there are none."""
+    """Return all accepted entries from slot ``first`` on, split into message-sized parts, or one empty part."""
     parts: list[tuple[Entry, ...]] = []
     part: list[Entry] = []
     size = 0

@@ -11,11 +11,11 @@ from typing import Final
 from twisted_kv.consensus.types import NodeID
 
 NODES_MAX: Final = 1000
-"""Members have numbers below this."""
+"""Member numbers must be below this."""
 
 
 def owner_of(ballot: int) -> NodeID:
-    """Return the only node that may propose in a ballot; NOBODY for ballot 0, which has no proposals.
+    """Return the only node that may propose in a ballot, or NOBODY for ballot 0, which has no proposals.
 
     >>> owner_of(3002), owner_of(0)
     (2, 0)
@@ -24,7 +24,7 @@ def owner_of(ballot: int) -> NodeID:
 
 
 def next_ballot(node: NodeID, above: int) -> int:
-    """Return the node's ballot in the round after that of ``above``.
+    """Return the node's ballot in the round after the round of ``above``.
 
     >>> next_ballot(1, 3002)
     4001

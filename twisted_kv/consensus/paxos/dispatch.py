@@ -1,7 +1,7 @@
 """Checks incoming messages, applies the rules for ballots, and calls the handler for the current role.
 
-Source: Lamport, Paxos Made Simple §2.2, §2.4. A message for another node, from a non-member or malformed changes
-nothing.
+Source: Lamport, Paxos Made Simple §2.2, §2.4. A message that is malformed, misaddressed or from a non-member is
+ignored.
 """
 
 from __future__ import annotations
@@ -47,23 +47,23 @@ MessageHandler = Callable[[State, Any, Any], None]
 
 
 class BallotPolicy(enum.Enum):
-    """How a message with another ballot than the promised one is treated before its handler is called."""
+    """How to treat a message whose ballot differs from the promised one, before its handler is called."""
 
     FROM_LEADER = "message of the leader"
-    """Lower ballot: answer ``BallotRefused``. Higher ballot: promise it, and follow its owner."""
+    """Answer a lower ballot with ``BallotRefused``. Promise a higher ballot, and follow its owner."""
 
     ANSWER = "answer"
-    """Any other ballot: drop it."""
+    """Drop a message with any other ballot."""
 
     ANY = "any ballot"
-    """Handle it in any ballot."""
+    """Handle the message in any ballot."""
 
 
 class Route(NamedTuple):
     """How one kind of message is handled.
 
     Attributes:
-        ballot_policy: what is done if it has another ballot.
+        ballot_policy: what to do if it has a different ballot.
         from_learners: whether learners may send it.
         handlers: the handler for each role.
     """
@@ -74,7 +74,7 @@ class Route(NamedTuple):
 
 
 def step(state: State, message: Any) -> None:
-    """Handle a message of a peer or a local event; drop anything else."""
+    """Handle a peer's message or a local event, and drop anything else."""
     kind = type(message)
     handler = EVENT_HANDLERS.get(kind)
     if handler is not None:
@@ -103,7 +103,7 @@ def _is_valid(state: State, route: Route, message: Message) -> bool:
 
 
 def _has_valid_entries(message: Accept) -> bool:
-    """Return whether slots ascend and all entries have the ballot of the message."""
+    """Return whether the slots are ascending, and all entries have the message's ballot."""
     index = 0
     for entry in message.entries:
         if entry.index <= index or entry.term != message.ballot:
@@ -113,7 +113,7 @@ def _has_valid_entries(message: Accept) -> bool:
 
 
 def _apply_ballot_rules(state: State, route: Route, message: Message) -> bool:
-    """Apply the rules for ballots (§2.2), which may change ballot and role; return whether to handle the message."""
+    """Apply the ballot rules (§2.2), which may change the ballot and role. Return whether to handle the message."""
     ballot = message.ballot
     if route.ballot_policy is BallotPolicy.ANY:
         return True
@@ -123,14 +123,14 @@ def _apply_ballot_rules(state: State, route: Route, message: Message) -> bool:
         acceptor.refuse_ballot(state, message.sender)
         return False
     if ballot < state.reported_ballot:
-        return False  # a leader that was paused; an older copy of a directory has forgotten the later promise
+        return False  # a paused leader; a restored older directory has forgotten the later promise
     if ballot > state.ballot or isinstance(state.role, PreCandidate):
         become_follower(state, ballot, message.sender)
     return True
 
 
 def _ignore(state: State, role: Any, message: Any) -> None:
-    """Ignore the message: it has no meaning for this role."""
+    """Ignore a message that has no meaning for this role."""
 
 
 def _route(
@@ -154,12 +154,12 @@ def _route(
 
 
 def _to_voters(handler: MessageHandler) -> Route:
-    """Route a request to all voters, whatever their role; learners never answer it."""
+    """Route a request to all voters, whatever their role. Learners never answer it."""
     return _route(BallotPolicy.ANY, follower=handler, pre_candidate=handler, candidate=handler, leader=handler)
 
 
 def _from_leader(handler: MessageHandler) -> Route:
-    """Route a message of the leader. Other nodes have become followers before; a ballot has only one leader."""
+    """Route a message from the leader. The receiver is a follower by now, because a ballot has only one leader."""
     return _route(BallotPolicy.FROM_LEADER, follower=handler, learner=handler)
 
 

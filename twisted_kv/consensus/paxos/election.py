@@ -1,6 +1,6 @@
 """Leader election: pre-votes and phase 1 (prepare and promise).
 
-Source: Lamport, Paxos Made Simple §2.2 (phase 1), §2.4 (distinguished proposer), §3 (phase 1 for all slots at once,
+Source: Lamport, Paxos Made Simple §2.2 (phase 1), §2.4 (distinguished proposer), §3 (phase 1 for all slots together,
 no-ops for unused slots); Ongaro's thesis §9.6 (pre-vote: ask whether a majority would promise, before a new ballot is
 taken).
 """
@@ -28,20 +28,21 @@ from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NOBODY, DiskFull, Entry, NodeID, SaveStalled
 
 SLOTS_BEHIND_MAX: Final = 16
-"""Number of chosen slots that a new leader may learn from promises. A node that lacks more catches up before it
-campaigns.
+"""The number of chosen slots that a new leader may learn from promises.
+
+A node that is missing more catches up before it campaigns.
 """
 
 # ── campaigns ──────────────────────────────────────────────────────────────────────────────────────
 
 
 def start_pre_vote(state: State) -> None:
-    """Start a pre-vote: ask whether the others would promise a new ballot; the own one stays as it is (thesis §9.6)."""
+    """Ask whether the others would promise a new ballot, without changing this node's ballot (thesis §9.6)."""
     state.role = PreCandidate(next_ballot(state.node, state.ballot), {state.node})
     state.reset_election_timer()
-    # Others may notice the loss of the leader only a tick later, so ask again soon: a pre-vote takes no ballot.
+    # Other nodes may notice the loss of the leader a tick later, so ask again soon. A pre-vote uses up no ballot.
     state.timeout = min(state.timeout, state.settings.heartbeat_ticks)
-    # The node that knew of more chosen slots may be gone; the answers name one that is reachable.
+    # The node that knew of more chosen slots may be gone. The answers will name one that is reachable.
     state.known_commit, state.commit_source = state.commit, NOBODY
     for to in state.others:
         state.outbox.append(PrePromiseRequest(state.node, to, state.role.ballot))
@@ -49,9 +50,10 @@ def start_pre_vote(state: State) -> None:
 
 
 def prepare_if_possible(state: State) -> None:
-    """Start phase 1 once a quorum would promise and this node lacks few of the slots known to be chosen.
+    """Start phase 1 once a quorum would promise and this node is missing only a few of the slots known to be chosen.
 
-    Promises contain a few missing slots. Many would arrive at once from every acceptor, so they are requested first.
+    Promises can carry a few missing slots. Many would arrive from every acceptor at the same time, so they are
+    requested separately first.
     """
     role = state.role
     if not isinstance(role, PreCandidate) or not is_quorum(role.granted, state.voters):
@@ -63,8 +65,8 @@ def prepare_if_possible(state: State) -> None:
 def prepare(state: State, above: int, transfer: bool) -> None:
     """Phase 1a: promise a new ballot and ask the others to promise it.
 
-    The own promise counts, and the requests are sent, only after the save: no ballot may be started twice, even after a
-    crash.
+    This node's own promise counts, and the requests are sent, only after the save, because no ballot may be started
+    twice, even after a crash.
     """
     promise(state, next_ballot(state.node, max(above, state.ballot)))
     state.role = Candidate()
@@ -74,11 +76,12 @@ def prepare(state: State, above: int, transfer: bool) -> None:
 
 
 def become_leader(state: State, role: Candidate) -> None:
-    """End phase 1: propose a value for every open slot, then a no-op, the barrier.
+    """End phase 1: propose a value for every open slot, and then a no-op that serves as the barrier.
 
-    For a slot that any of the quorum has accepted, propose the value with the highest ballot, since no other can have
-    been chosen (P2c). Where none has accepted anything, nothing was chosen: propose a no-op (§3). If others know that a
-    value was chosen there, directories were set back to older copies, and this node must not lead.
+    For a slot that any node in the quorum has accepted, propose the value with the highest ballot, because no other
+    value can have been chosen (P2c). If none has accepted anything, nothing was chosen, so propose a no-op (§3). If
+    other nodes know that a value was chosen in such a slot, directories were restored from older copies, and this node
+    must not lead.
     """
     answers = [answer for node in role.promised if node in role.parts for answer in role.parts[node].values()]
     for answer in answers:
@@ -111,7 +114,7 @@ def become_leader(state: State, role: Candidate) -> None:
 
 
 def handle_pre_promise_request(state: State, role: object, message: PrePromiseRequest) -> None:
-    """Answer whether this node would promise the ballot; change nothing."""
+    """Answer whether this node would promise the ballot, without changing any state."""
     if not has_active_leader(state):
         granted = state.disk_problem is None
         answer = PrePromiseAnswer(state.node, message.sender, state.ballot, message.ballot, granted, state.commit)
@@ -119,7 +122,7 @@ def handle_pre_promise_request(state: State, role: object, message: PrePromiseRe
 
 
 def handle_pre_promise_answer(state: State, role: PreCandidate, message: PrePromiseAnswer) -> None:
-    """Count an answer to the current pre-vote; if this node lacks many slots, request them first."""
+    """Count an answer to the current pre-vote. If this node is missing many slots, request them first."""
     if message.requested_ballot != role.ballot:
         return
     role.highest_ballot = max(role.highest_ballot, message.ballot)
@@ -133,7 +136,7 @@ def handle_pre_promise_answer(state: State, role: PreCandidate, message: PreProm
 
 
 def handle_promise(state: State, role: Candidate, message: Promise) -> None:
-    """Phase 1b: collect the parts of a promise; become the leader with promises of a quorum."""
+    """Phase 1b: collect the parts of a promise, and become the leader once a quorum has promised."""
     if message.boundary.index > state.commit:
         learner.fetch_snapshot(state, message.sender, message.boundary)
         return
@@ -144,27 +147,27 @@ def handle_promise(state: State, role: Candidate, message: Promise) -> None:
 
 
 def add_promise(state: State, role: Candidate, node: NodeID) -> None:
-    """Add a complete and saved promise; become the leader with a quorum."""
+    """Add a complete and saved promise, and become the leader if that makes a quorum."""
     role.promised.add(node)
     if is_quorum(role.promised, state.voters):
         become_leader(state, role)
 
 
 def _has_all_chosen(state: State, parts: dict[int, Promise]) -> bool:
-    """Return whether a promise contains all slots that it calls chosen and that this node lacks."""
+    """Return whether a promise contains all slots that it reports as chosen and this node is missing."""
     received = {entry.index for part in parts.values() for entry in part.entries}
     chosen = max(part.chosen for part in parts.values())
     return all(index in received for index in range(state.commit + 1, chosen + 1))
 
 
 def handle_ballot_refused(state: State, role: object, message: BallotRefused) -> None:
-    """Follow the higher ballot that another node has promised: it will not accept anything in this one."""
+    """Follow a higher ballot that another node has promised, because that node will accept nothing in this one."""
     if message.ballot > state.ballot:
         become_follower(state, message.ballot)
 
 
 def handle_take_over(state: State, role: Follower, message: TakeOver) -> None:
-    """Start phase 1 without timeout and pre-vote, since the leader transfers leadership."""
+    """Start phase 1 without a timeout or pre-vote, because the leader is transferring leadership."""
     if may_campaign(state):
         prepare(state, state.ballot, transfer=True)
 
@@ -173,7 +176,7 @@ def handle_take_over(state: State, role: Follower, message: TakeOver) -> None:
 
 
 def handle_disk_problem(state: State, event: SaveStalled | DiskFull) -> None:
-    """Step down and stop campaigning; with a full disk, also make no promises."""
+    """Step down and stop campaigning. If the disk is full, also stop making promises."""
     state.disk_problem = event
     if not isinstance(state.role, (Follower, Learner)):
         become_follower(state, state.ballot)

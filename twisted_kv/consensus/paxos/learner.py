@@ -1,10 +1,10 @@
-"""The learner: finds out which values are chosen, and requests missing ones.
+"""The learner, which finds out which values are chosen, and requests missing ones.
 
 Source: Lamport, Paxos Made Simple §2.3 (learning a chosen value); Chandra et al., Paxos Made Live (catching up,
 snapshots). A slot has one value per ballot, so an entry accepted in the leader's ballot is chosen when the leader says
 that its slot is. Other missing entries are requested from a peer, which offers a snapshot if it has compacted them.
 
-A chosen entry is never written again, since a checkpoint may refer to it.
+A chosen entry is never written again, because a checkpoint may refer to it.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from twisted_kv.consensus.types import (
 
 
 def record_chosen(state: State, source: NodeID, chosen: int) -> None:
-    """Record that all slots up to ``chosen`` are chosen, as the leader of the current ballot says."""
+    """Record that all slots up to ``chosen`` are chosen, as reported by the current ballot's leader."""
     if chosen > state.commit:
         state.known_commit, state.commit_source = max(state.known_commit, chosen), source
         advance_commit(state, chosen)
 
 
 def advance_commit(state: State, chosen: int = 0) -> None:
-    """Advance the commit index to the first slot whose chosen value is missing.
+    """Advance the commit index up to the first slot whose chosen value is missing.
 
     Args:
-        chosen: up to here, entries accepted in the current ballot are the chosen ones.
+        chosen: the slot up to which entries accepted in the current ballot are the chosen ones.
     """
     index = state.commit + 1
     while True:
@@ -59,7 +59,7 @@ def is_accepted(state: State, index: int) -> bool:
 
 
 def store_chosen(state: State, entry: Entry) -> None:
-    """Store a chosen entry, unless the slot has this value already, in whatever ballot."""
+    """Store a chosen entry, unless the slot already has this value in any ballot."""
     index = entry.index
     if index <= state.commit or index in state.learned_slots:
         return
@@ -74,7 +74,7 @@ def store_chosen(state: State, entry: Entry) -> None:
 
 
 def tick_missing_entries(state: State) -> None:
-    """Count a tick; request missing chosen entries that have not arrived by themselves."""
+    """Count a tick, and request missing chosen entries if they have not arrived on their own."""
     if state.known_commit > state.commit and state.fetching is None:
         state.waited += 1
         if state.waited > 2 * state.settings.heartbeat_ticks:
@@ -89,7 +89,7 @@ def request_missing_entries(state: State) -> None:
 
 
 def handle_chosen_request(state: State, role: object, message: ChosenRequest) -> None:
-    """Send chosen entries, one message at a time, or say that they are compacted."""
+    """Send chosen entries, one message at a time, or report that they are compacted."""
     first, boundary = message.first, state.slots.boundary
     if first <= boundary.index:
         state.outbox.append(SlotsCompacted(state.node, message.sender, state.ballot, boundary))
@@ -99,7 +99,7 @@ def handle_chosen_request(state: State, role: object, message: ChosenRequest) ->
 
 
 def handle_chosen_answer(state: State, role: object, message: ChosenAnswer) -> None:
-    """Store the entries, and request the next ones at once."""
+    """Store the entries, and request the next ones immediately."""
     before = state.commit
     for entry in message.entries:
         store_chosen(state, entry)
@@ -114,7 +114,7 @@ def handle_chosen_answer(state: State, role: object, message: ChosenAnswer) -> N
 
 
 def handle_slots_compacted(state: State, role: object, message: SlotsCompacted) -> None:
-    """Fetch a snapshot, since the peer has compacted the entries that are missing here.
+    """Fetch a snapshot, because the peer has compacted the entries that are missing here.
 
     The snapshot may contain entries of any ballot up to the peer's, and the state's ballot must not exceed the log's.
     """
@@ -126,7 +126,7 @@ def handle_slots_compacted(state: State, role: object, message: SlotsCompacted) 
 def fetch_snapshot(state: State, peer: NodeID, boundary: Position) -> None:
     """Fetch a snapshot from a peer that has compacted slots whose chosen values are missing here.
 
-    Until then this node must not propose: it would take these slots for unused ones.
+    Until then this node must not propose, because it would treat these slots as unused.
     """
     if boundary.index <= state.commit:
         return
@@ -137,7 +137,7 @@ def fetch_snapshot(state: State, peer: NodeID, boundary: Position) -> None:
 
 
 def handle_snapshot_installed(state: State, event: SnapshotInstalled) -> None:
-    """Continue after the installed snapshot; accepted entries beyond it stay."""
+    """Continue after the installed snapshot, keeping the accepted entries beyond it."""
     state.fetching = state.new_fetch = None
     if event.index <= state.applied:
         return
@@ -151,7 +151,7 @@ def handle_snapshot_installed(state: State, event: SnapshotInstalled) -> None:
     advance_commit(state)
     state.waited = 0
     if state.leader == NOBODY:
-        # The campaign of this node has shown that it needs the snapshot; the group waits for it.
+        # This node's own campaign showed that it needed the snapshot, and the group is waiting, so campaign now.
         state.elapsed = state.timeout
 
 

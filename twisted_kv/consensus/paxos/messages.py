@@ -22,7 +22,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PrePromiseRequest(_Message, frozen=True, array_like=True, tag="s?"):
-    """Asks whether the receiver would promise ``ballot``, which has not begun (a pre-vote)."""
+    """Asks whether the receiver would promise ``ballot``, which has not started (a pre-vote)."""
 
 
 class PrePromiseAnswer(_Message, frozen=True, array_like=True, tag="s"):
@@ -31,7 +31,7 @@ class PrePromiseAnswer(_Message, frozen=True, array_like=True, tag="s"):
     Attributes:
         ballot: the ballot that the sender has promised.
         requested_ballot: the ballot of the request.
-        chosen: all slots up to here are chosen.
+        chosen: the slot up to which all slots are chosen.
     """
 
     requested_ballot: WireInt
@@ -43,7 +43,7 @@ class Prepare(_Message, frozen=True, array_like=True, tag="p?"):
     """Phase 1a: asks for a promise of ``ballot`` and for the entries accepted from slot ``first`` on.
 
     Attributes:
-        transfer: the leader asked the sender to campaign, so an active leader is no reason to ignore it.
+        transfer: whether the leader asked the sender to campaign, so that an active leader is no reason to ignore it.
     """
 
     first: WireInt
@@ -51,14 +51,15 @@ class Prepare(_Message, frozen=True, array_like=True, tag="p?"):
 
 
 class Promise(_Message, frozen=True, array_like=True, tag="p"):
-    """Phase 1b: the sender accepts nothing in lower ballots.
+    """Phase 1b: the sender will accept nothing in lower ballots.
 
     Attributes:
-        chosen: all slots up to here are chosen, and the sender has their values.
-        boundary: last compacted entry. Slots up to it are chosen, although they are missing in ``entries``.
-        part, parts: number of this message, from 0, and of all messages of this promise.
-        entries: accepted entries, each with its ballot.
-        reported: a slot that was chosen, as the sender was told; its directory may be an older copy without it.
+        chosen: the slot up to which all slots are chosen and the sender has their values.
+        boundary: the last compacted entry. Slots up to it are chosen, although they are missing from ``entries``.
+        part, parts: this message's index, from 0, and the number of messages in this promise.
+        entries: the accepted entries, each with its ballot.
+        reported: a slot that was reported to the sender as chosen. Its directory may be an older copy without that
+            slot.
     """
 
     chosen: WireInt
@@ -70,7 +71,7 @@ class Promise(_Message, frozen=True, array_like=True, tag="p"):
 
 
 class Accept(_Message, frozen=True, array_like=True, tag="a"):
-    """Phase 2a: asks to accept ``entries``; all slots up to ``chosen`` are chosen.
+    """Phase 2a: asks the receiver to accept ``entries``. All slots up to ``chosen`` are chosen.
 
     Without entries it only asks what the receiver has saved.
     """
@@ -83,7 +84,7 @@ class Accepted(_Message, frozen=True, array_like=True, tag="a+"):
     """Phase 2b: the sender has saved these slots.
 
     Attributes:
-        accepted_up_to: it has also saved all that the leader proposed up to here.
+        accepted_up_to: the slot up to which the sender has saved all of the leader's proposals.
     """
 
     slots: tuple[WireInt, ...]
@@ -95,13 +96,12 @@ class BallotRefused(_Message, frozen=True, array_like=True, tag="n"):
 
 
 class Heartbeat(_Message, frozen=True, array_like=True, tag="h"):
-    """Heartbeat of the leader.
+    """The leader's heartbeat.
 
     Attributes:
-        round: newest round of reads.
-        min_needed_slot: no member needs slots below this one.
-        last_saved: highest slot that the receiver has acknowledged in this ballot; 0 if the sender is of an earlier
-            release.
+        round: the newest read round.
+        min_needed_slot: the lowest slot that any member still needs.
+        last_saved: the highest slot that the receiver has acknowledged in this ballot, or 0 from older versions.
     """
 
     chosen: WireInt
@@ -114,8 +114,8 @@ class HeartbeatAck(_Message, frozen=True, array_like=True, tag="h+"):
     """Answers the heartbeat of ``round``: the sender has promised no higher ballot.
 
     Attributes:
-        accepted_up_to: all that the leader proposed up to here is accepted, but perhaps not saved.
-        compacted_up_to: slots up to here are compacted.
+        accepted_up_to: the slot up to which all of the leader's proposals are accepted, but not necessarily saved.
+        compacted_up_to: the last compacted slot.
     """
 
     round: WireInt
@@ -124,7 +124,7 @@ class HeartbeatAck(_Message, frozen=True, array_like=True, tag="h+"):
 
 
 class TakeOver(_Message, frozen=True, array_like=True, tag="t"):
-    """Tells the receiver to campaign at once, to transfer leadership."""
+    """Asks the receiver to campaign immediately, to transfer leadership."""
 
 
 class ChosenRequest(_Message, frozen=True, array_like=True, tag="c?"):
@@ -134,8 +134,9 @@ class ChosenRequest(_Message, frozen=True, array_like=True, tag="c?"):
 
 
 class ChosenAnswer(_Message, frozen=True, array_like=True, tag="c"):
-    """Contains chosen entries, each with the ballot in which the sender accepted it. All slots up to ``chosen`` are
-    chosen.
+    """Carries chosen entries, each with the ballot in which the sender accepted it.
+
+    All slots up to ``chosen`` are chosen.
     """
 
     chosen: WireInt
@@ -143,7 +144,7 @@ class ChosenAnswer(_Message, frozen=True, array_like=True, tag="c"):
 
 
 class SlotsCompacted(_Message, frozen=True, array_like=True, tag="f"):
-    """The requested slots are compacted up to ``boundary``: the receiver must fetch a snapshot."""
+    """The requested slots are compacted up to ``boundary``, so the receiver must fetch a snapshot."""
 
     boundary: Position
 
@@ -165,8 +166,9 @@ Message = (
 )
 
 SEND_AFTER_SAVE: Final = frozenset({Prepare, Promise, Accepted})
-"""Messages about what the sender has saved, so they must follow the save. Others must do so only if it contains a new
-ballot.
+"""The messages that report what the sender has saved, and so must follow the save.
+
+Other messages must follow it only if it contains a new ballot.
 """
 
 MESSAGES: Codec[tuple[Message, ...]] = Codec(tuple[Message, ...], WIRE_BODY_BYTES_MAX)

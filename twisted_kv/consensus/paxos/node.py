@@ -1,4 +1,4 @@
-"""The Paxos core: the methods of ``Core`` with the rules of the other modules."""
+"""The Paxos core, which implements the hooks of ``Core`` using the rules in the other modules."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ COMMIT_SAVE_INTERVAL_SLOTS: Final = 16
 
 
 class PaxosNode(Core[State]):
-    """A Paxos replica; implements ``interfaces.IConsensus``.
+    """A Paxos replica, which implements ``interfaces.IConsensus``.
 
     Args:
-        node: number of this member. If it is not among the voters (a negative number never is), this is a learner.
-        voters: all voting members, fixed for the life of the group; their numbers are below ``ballots.NODES_MAX``.
-        restored: state from the log store.
-        random: source of election timeouts.
-        applied: index that the state machine already contains, if beyond the log's boundary.
-        settings: equal on all members.
+        node: this member's number. If it is not among the voters (a negative number never is), this is a learner.
+        voters: all voting members, fixed for the life of the group. Their numbers must be below ``ballots.NODES_MAX``.
+        restored: the state from the log store.
+        random: the source of election timeouts.
+        applied: the index that the state machine has reached, if it is beyond the log's boundary.
+        settings: the settings, which must be the same on all members.
 
     Raises:
-        StartRefused: an applied entry is missing in the restored log, so the directory is damaged.
+        StartRefused: an applied entry is missing from the restored log, so the directory is damaged.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class PaxosNode(Core[State]):
 
     @property
     def min_needed_slot(self) -> int:
-        """No member needs slots below this one."""
+        """The lowest slot that any member still needs."""
         return self.state.min_needed_slot
 
     def tick(self) -> None:
@@ -85,7 +85,7 @@ class PaxosNode(Core[State]):
         dispatch.step(self.state, message)
 
     def compact(self, index: int) -> None:
-        """Delete entries up to ``index``; do nothing if they are deleted already."""
+        """Delete the entries up to ``index``, unless they are already deleted."""
         assert index <= self.state.applied, "only applied entries can be compacted"
         slots = self.state.slots
         if index > slots.boundary.index:
@@ -103,9 +103,9 @@ class PaxosNode(Core[State]):
     def _take_unsaved(self) -> tuple[HardState | None, int | None, tuple[Entry, ...]]:
         """Return what to save: the hard state on a new ballot, and sometimes together with new entries.
 
-        The commit index in it spares a group that restarts from proposing again all slots since its last checkpoints.
-        It is also saved as soon as it has reached the slot that a node needs to campaign, or to go on alone: all may
-        restart, and one of them be lost.
+        The commit index in the hard state spares a restarted group from proposing all slots since its last checkpoints
+        again. It is also saved as soon as it reaches the slot that a node needs in order to campaign or to continue
+        alone, because all nodes may restart and one of them may be lost.
         """
         state, saved, entries = self.state, self._saved.vote, self.state.slots.take_unsaved()
         has_reached = saved < state.needed.index <= state.commit or saved < state.epoch_start <= state.commit
@@ -128,14 +128,15 @@ class PaxosNode(Core[State]):
 
     def _has_applied_earlier_terms(self) -> bool:
         state, role = self.state, self.state.role
-        # Other nodes do not know the barrier, but the leader proposes all slots up to it at once.
+        # Other nodes do not know the barrier, but the leader proposes all slots up to it together.
         return state.applied >= (
             role.barrier if isinstance(role, Leader) else max(state.known_commit, state.accepted_up_to)
         )
 
     def restored(self, index: int) -> Restored:
         state, slots = self.state, self.state.slots
-        # What was chosen after the end of this epoch does not count, and only applying the entries shows where that is.
+        # Slots chosen after the end of this epoch do not count, and only applying the entries shows where the epoch
+        # ends.
         chosen = min(state.commit, index, max(state.applied, state.epoch_start))
         entries = tuple([entry for entry in slots.entries_from(1) if entry.index <= index])
         unsaved_from = slots.first_unsaved if slots.first_unsaved <= index else 0

@@ -1,4 +1,4 @@
-"""Replication state of one peer, kept by the leader.
+"""The leader's replication state for one peer.
 
 Source: Ongaro's thesis §10.2.1 (pipelining). A slow peer fills only its own window, and later requests what was chosen
 without it.
@@ -10,13 +10,13 @@ from twisted_kv.consensus.progress import PeerProgress
 
 
 class Progress(PeerProgress):
-    """Replication state of one peer in the leader's ballot.
+    """One peer's replication state in the leader's ballot.
 
     Attributes:
-        accepted_up_to: it has accepted all proposals up to here.
-        last_saved: highest slot that it has acknowledged as saved.
-        resent_up_to: missing proposals up to here were sent again.
-        compacted_up_to: its slots up to here are compacted.
+        accepted_up_to: the slot up to which the peer has accepted all proposals.
+        last_saved: the highest slot that the peer has acknowledged as saved.
+        resent_up_to: the slot up to which missing proposals have been resent.
+        compacted_up_to: the peer's last compacted slot.
     """
 
     __slots__ = ("_is_unreachable", "_place", "accepted_up_to", "compacted_up_to", "last_saved", "resent_up_to")
@@ -43,19 +43,19 @@ class Progress(PeerProgress):
         self._add_in_flight(last, size)
 
     def on_accepted(self, last: int, accepted_up_to: int) -> None:
-        """Record the answer to the message that ended with slot ``last``; earlier ones have arrived or are lost."""
+        """Record the answer to the message that ended with slot ``last``. Earlier messages have arrived or are lost."""
         self.accepted_up_to = max(self.accepted_up_to, accepted_up_to)
         self.last_saved = max(self.last_saved, last, accepted_up_to)
         self._remove_answered(last)
 
     def on_heartbeat_ack(self, accepted_up_to: int, unanswered: int) -> bool:
-        """Record an answer to a heartbeat; return whether proposals or answers may be lost.
+        """Record an answer to a heartbeat. Return whether proposals or answers may have been lost.
 
-        This is so if nothing has changed since the previous answer.
+        That is the case if nothing has changed since the previous answer.
 
         Args:
-            accepted_up_to: the peer has accepted all proposals up to here.
-            unanswered: lowest open slot that was sent and not acknowledged, or 0.
+            accepted_up_to: the slot up to which the peer has accepted all proposals.
+            unanswered: the lowest open slot that was sent and not acknowledged, or 0.
         """
         self.accepted_up_to = max(self.accepted_up_to, accepted_up_to)
         self._is_unreachable = False
@@ -65,7 +65,7 @@ class Progress(PeerProgress):
         return stuck
 
     def resend_from(self, next: int) -> None:
-        """Send again, starting from slot ``next``."""
+        """Resend proposals, starting from slot ``next``."""
         self.next = next
         self._clear_in_flight()
 

@@ -17,12 +17,12 @@ def become_follower(state: State, ballot: int, leader: NodeID = NOBODY) -> None:
     previous = state.role
     state.role = Follower(leader) if state.node in state.voters else Learner(leader)
     if not isinstance(previous, (Follower, Learner)):
-        # A former leader or candidate needs a new timeout: the old one was stopped or is over.
+        # A former leader or candidate needs a new timeout, because the old one was stopped or has expired.
         state.reset_election_timer()
 
 
 def observe_ballot(state: State, ballot: int) -> None:
-    """Promise this ballot, because data of it has arrived; a leader or proposer of a lower ballot steps down."""
+    """Promise a ballot from which data has arrived. A leader or candidate with a lower ballot steps down."""
     if ballot > state.ballot:
         if isinstance(state.role, PreCandidate):
             promise(state, ballot)

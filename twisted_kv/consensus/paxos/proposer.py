@@ -20,7 +20,7 @@ from twisted_kv.consensus.types import Entry, LearnerSeen, NodeID, TransferLeade
 
 
 def propose_batch(state: State, role: Leader) -> None:
-    """Propose the commands that wait for the next entry, if any, in the next slot."""
+    """Propose the pending commands, if any, in the next slot."""
     if role.batch:
         index = state.slots.last + 1
         state.slots.put(Entry(index, state.ballot, tuple(role.batch)))
@@ -30,7 +30,7 @@ def propose_batch(state: State, role: Leader) -> None:
 
 
 def send_proposals(state: State, role: Leader) -> None:
-    """Propose undecided slots to each peer whose window has room; peers request decided ones themselves."""
+    """Propose undecided slots to each peer whose window has room. Peers request decided ones themselves."""
     settings = state.settings
     for node, peer in role.peers.items():
         while peer.next <= state.slots.last and peer.has_room(settings.window_messages, settings.window_bytes):
@@ -43,7 +43,7 @@ def send_proposals(state: State, role: Leader) -> None:
 
 
 def tick_heartbeats(state: State, role: Leader) -> None:
-    """Count a tick of a leader; send heartbeats every ``heartbeat_ticks``."""
+    """Count a leader's tick, and send heartbeats every ``heartbeat_ticks``."""
     role.beat_ticks += 1
     if role.beat_ticks >= state.settings.heartbeat_ticks:
         for node in role.peers:
@@ -54,7 +54,7 @@ def tick_heartbeats(state: State, role: Leader) -> None:
 def start_read_round(state: State, role: Leader) -> None:
     """Start a round of heartbeats for the waiting reads (thesis §6.4).
 
-    Wait until the barrier is decided: before that, an earlier leader may have decided more than this node knows.
+    Wait until the barrier is decided. Before that, an earlier leader may have decided more than this node knows.
     """
     if state.commit >= role.barrier and role.reads.start_round(state.commit):
         for node in state.others:
@@ -63,7 +63,7 @@ def start_read_round(state: State, role: Leader) -> None:
 
 
 def _proposals(state: State, role: Leader, node: NodeID, first: int, last: int) -> tuple[tuple[Entry, ...], int]:
-    """Return undecided entries that a peer has not accepted, up to the size of a message, and their bytes."""
+    """Return up to one message's worth of undecided entries that a peer has not accepted, and their size."""
     slots = state.slots
     entries: list[Entry] = []
     total = 0
@@ -90,7 +90,7 @@ def _send_heartbeat(state: State, role: Leader, node: NodeID) -> None:
 
 
 def handle_accepted(state: State, role: Leader, message: Accepted) -> None:
-    """Record the slots that a peer has saved; its level replaces earlier answers that were lost."""
+    """Record the slots that a peer has saved. Its ``accepted_up_to`` makes up for lost earlier answers."""
     peer = record_contact(role, message.sender)
     if peer is None:
         return
@@ -104,9 +104,9 @@ def handle_accepted(state: State, role: Leader, message: Accepted) -> None:
 
 
 def _resend_missing(state: State, role: Leader, node: NodeID, peer: Progress, last: int) -> None:
-    """Propose again, once, the slots before ``last`` that the peer lacks: they were lost or are late.
+    """Resend, once, the slots before ``last`` that the peer is missing, because they were lost or delayed.
 
-    If they are lost again, answers to heartbeats show it.
+    If they are lost again, the heartbeat answers will show it.
     """
     missing, _ = _proposals(state, role, node, max(peer.accepted_up_to, peer.resent_up_to) + 1, last - 1)
     if missing:
@@ -115,7 +115,7 @@ def _resend_missing(state: State, role: Leader, node: NodeID, peer: Progress, la
 
 
 def record_accepted(state: State, role: Leader, node: NodeID, slots: tuple[int, ...]) -> None:
-    """Record slots that a node has saved in this ballot; slots saved by a quorum are chosen, in any order."""
+    """Record slots that a node has saved in this ballot. Slots saved by a quorum are chosen, in any order."""
     for index in slots:
         acceptors = role.undecided.get(index)
         if acceptors is not None:
@@ -127,7 +127,7 @@ def record_accepted(state: State, role: Leader, node: NodeID, slots: tuple[int, 
 
 
 def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> None:
-    """Confirm reads; if messages may be lost, send them again."""
+    """Confirm reads, and resend any messages that may have been lost."""
     peer = record_contact(role, message.sender)
     if peer is None:
         return
@@ -138,7 +138,7 @@ def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> N
     unanswered = _first_unacknowledged(role, message.sender, peer.next)
     if peer.on_heartbeat_ack(message.accepted_up_to, unanswered):
         if 0 < unanswered <= message.accepted_up_to:
-            # The peer has the slot: its disk is slow, or its answer was lost.
+            # The peer has the slot, so either its disk is slow or its answer was lost.
             state.outbox.append(Accept(state.node, message.sender, state.ballot, state.commit, ()))
         else:
             peer.resend_from(unanswered or peer.next)
@@ -146,7 +146,7 @@ def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> N
 
 
 def add_learner(state: State, event: LearnerSeen) -> None:
-    """Start to replicate to a learner."""
+    """Start replicating to a learner."""
     role, node = state.role, event.node
     if isinstance(role, Leader) and node < 0 and (node not in role.peers or event.has_new_disk):
         role.peers[node] = Progress(state.commit + 1)
@@ -161,7 +161,7 @@ def _first_unacknowledged(role: Leader, node: NodeID, next: int) -> int:
 
 
 def _update_min_needed_slot(state: State, role: Leader) -> None:
-    """Update the lowest slot that any member still needs, from the compacted slots of all."""
+    """Update the lowest slot that any member still needs, based on what each has compacted."""
     compacted = [role.peers[node].compacted_up_to for node in state.others]
     state.min_needed_slot = max(state.min_needed_slot, min([state.slots.boundary.index, *compacted]) + 1)
 
@@ -170,13 +170,13 @@ def _update_min_needed_slot(state: State, role: Leader) -> None:
 
 
 def start_transfer(state: State, event: TransferLeadership) -> None:
-    """Start a transfer; complete it at once if the target has accepted all slots."""
+    """Start a transfer, and complete it immediately if the target has accepted all slots."""
     if leadership.start_transfer(state, event) and isinstance(state.role, Leader):
         finish_transfer_if_caught_up(state, state.role)
 
 
 def finish_transfer_if_caught_up(state: State, role: Leader) -> None:
-    """Tell the target to campaign, once, when all slots are decided and it has accepted them."""
+    """Ask the target, once, to campaign when all slots are decided and it has accepted them."""
     current = role.transfer
     if current is None or current.was_sent or role.batch or role.undecided:
         return

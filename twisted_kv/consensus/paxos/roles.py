@@ -1,6 +1,6 @@
-"""Roles of a Paxos node, each with the data that only this role has.
+"""The roles of a Paxos node, each with the data that only this role has.
 
-Every node is an acceptor and a learner too (Paxos Made Simple §2.2); the role is its part as a proposer.
+Every node is also an acceptor and a learner (Paxos Made Simple §2.2). The role describes its part as a proposer.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ class PreCandidate:
     """Asks whether the others would promise a new ballot, without taking it.
 
     Attributes:
-        ballot: this ballot.
-        granted: nodes that would promise it.
-        highest_ballot: highest ballot that any of the others has promised.
+        ballot: the ballot that it asks about.
+        granted: the nodes that would promise it.
+        highest_ballot: the highest ballot that any of the others has promised.
     """
 
     __slots__ = ("ballot", "granted", "highest_ballot")
@@ -35,11 +35,11 @@ class PreCandidate:
 
 
 class Candidate:
-    """Phase 1: collects promises of its ballot.
+    """Phase 1: collects promises for its ballot.
 
     Attributes:
-        parts: node → number → received parts of its promise.
-        promised: nodes whose promises are complete; this one when its own is saved.
+        parts: the received parts of each node's promise, by node and part number.
+        promised: the nodes whose promises are complete, including this node once its own promise is saved.
     """
 
     __slots__ = ("parts", "promised")
@@ -55,8 +55,8 @@ class Leader(LeaderBase[Progress]):
     """Phase 2: proposes in its ballot.
 
     Attributes:
-        barrier: slot of its no-op; no reads before all slots up to it are decided.
-        undecided: slot → nodes that have accepted its entry, ascending.
+        barrier: the slot of its no-op. No reads are served until all slots up to it are decided.
+        undecided: the nodes that have accepted each undecided slot's entry, in slot order.
     """
 
     __slots__ = ("barrier", "undecided")

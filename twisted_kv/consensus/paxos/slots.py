@@ -1,7 +1,7 @@
 """The accepted entries of one node, in memory.
 
-Source: Lamport, Paxos Made Simple §3: each slot is a separate instance, and they are decided in any order. So there may
-be gaps, and accepted entries are deleted only when a checkpoint covers them.
+Source: Lamport, Paxos Made Simple §3: each slot is a separate instance, and they are decided in any order. There may
+therefore be gaps, and accepted entries are deleted only when a checkpoint covers them.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ class Slots:
     """Entries by slot, after a boundary.
 
     Args:
-        boundary: the last compacted entry; (0, 0) for none.
+        boundary: the last compacted entry, or (0, 0) if there is none.
         entries: the entries after it that are on disk.
 
     Attributes:
-        last: highest slot ever filled, or the boundary's.
+        last: the highest slot ever filled, or the boundary's index.
     """
 
     __slots__ = ("_entries", "_sizes", "_unsaved", "boundary", "last")
@@ -34,15 +34,15 @@ class Slots:
         self._unsaved: dict[int, Entry] = {}
 
     def get(self, index: int) -> Entry | None:
-        """Return the accepted entry of a slot; None if there is none or it is compacted."""
+        """Return a slot's accepted entry, or None if there is none or it is compacted."""
         return self._entries.get(index)
 
     def size_of(self, index: int) -> int:
-        """Return the bytes of a slot's entry."""
+        """Return the size of a slot's entry in bytes."""
         return self._sizes[index]
 
     def entries_from(self, first: int) -> Iterator[Entry]:
-        """Yield the entries from slot ``first`` on, ascending; skip gaps."""
+        """Yield the entries from slot ``first`` on in order, skipping gaps."""
         for index in range(max(first, self.boundary.index + 1), self.last + 1):
             entry = self._entries.get(index)
             if entry is not None:
@@ -51,7 +51,7 @@ class Slots:
     def get_entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return entries from ``first`` to at most ``last``, up to the first gap.
 
-        At least one is returned if there is any, more only up to ``bytes_max``.
+        The entries total up to ``bytes_max``, but at least one is returned if there is any.
         """
         found: list[Entry] = []
         total = 0
@@ -85,7 +85,7 @@ class Slots:
 
     @property
     def first_unsaved(self) -> int:
-        """The first slot whose entry was not returned by ``take_unsaved`` yet; 0: there is none."""
+        """The first slot whose entry ``take_unsaved`` has not returned yet, or 0 if there is none."""
         return min(self._unsaved, default=0)
 
     def take_unsaved(self) -> tuple[Entry, ...]:

@@ -1,4 +1,4 @@
-"""State of a Paxos node, on which the handlers in the other modules work."""
+"""The state of a Paxos node, on which the handlers in the other modules operate."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from twisted_kv.consensus.types import NOBODY, NodeID, Restored
 
 
 class State(CoreState[RoleState]):
-    """All state of one node.
+    """The complete state of one node.
 
     Attributes:
         ballot: the highest promised ballot.
-        slots: accepted entries.
-        learned_slots: slots after ``commit`` whose value here is known to be the chosen one.
-        accepted_up_to: all slots up to here are chosen, or accepted in the current ballot.
+        slots: the accepted entries.
+        learned_slots: the slots after ``commit`` whose local value is known to be the chosen one.
+        accepted_up_to: the slot up to which all slots are chosen or accepted in the current ballot.
         commit_source: the node that reported ``known_commit``, and has the values up to there.
-        waited: ticks without progress while chosen entries are missing.
-        min_needed_slot: no member needs slots below this one.
-        epoch_start: slot of the entry that began this epoch.
-        reported, reported_ballot: a slot that was chosen, as others know, and a ballot that a majority had promised.
+        waited: the number of ticks without progress while chosen entries are missing.
+        min_needed_slot: the lowest slot that any member still needs.
+        epoch_start: the slot of the entry that started this epoch.
+        reported, reported_ballot: a slot that other nodes know to be chosen, and a ballot that a majority had promised.
     """
 
     __slots__ = (
@@ -50,7 +50,8 @@ class State(CoreState[RoleState]):
         settings: CoreSettings,
     ) -> None:
         applied = max(applied, restored.boundary.index)
-        # Phase 1 finds what was chosen in the epoch before: its majorities share a member with each one of this epoch.
+        # Phase 1 finds what was chosen in the previous epoch, because its majorities intersect with all of this
+        # epoch's.
         super().__init__(node, voters, random, applied, settings, restored.previous_start)
         self.ballot = restored.hard_state.term
         self.slots = Slots(restored.boundary, restored.entries)
@@ -74,5 +75,5 @@ class State(CoreState[RoleState]):
 
     @property
     def last(self) -> int:
-        """The last slot of a leader's proposals; for other nodes, the last without a gap before it."""
+        """A leader's last proposed slot, or for other nodes, the last slot without a gap before it."""
         return self.slots.last if isinstance(self.role, LeaderBase) else self.accepted_up_to

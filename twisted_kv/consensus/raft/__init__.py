@@ -1,1 +1,1 @@
-"""Raft (Ongaro & Ousterhout 2014; Ongaro's thesis). Begin with ``node``; ``dispatch`` handles each message."""
+"""Raft (Ongaro & Ousterhout 2014; Ongaro's thesis). Start with ``node``; ``dispatch`` routes each message."""

@@ -1,7 +1,7 @@
 """Checks incoming messages, applies the rules for terms, and calls the handler for the current role.
 
-Source: Raft §5.1 and Figure 2, "Rules for Servers". A message for another node, from a non-member or malformed changes
-nothing.
+Source: Raft §5.1 and Figure 2, "Rules for Servers". A message that is malformed, misaddressed or from a non-member is
+ignored.
 """
 
 from __future__ import annotations
@@ -44,29 +44,29 @@ MessageHandler = Callable[[State, Any, Any], None]
 
 
 class TermPolicy(enum.Enum):
-    """How a message with another term than the node's is treated before its handler is called."""
+    """How to treat a message whose term differs from the node's, before its handler is called."""
 
     FROM_LEADER = "message of the leader"
-    """Older term: answer ``NewerTerm``. Newer term: enter it."""
+    """Answer an older term with ``NewerTerm``, and adopt a newer term."""
 
     VOTE_REQUEST = "vote request"
-    """Older term: answer ``NewerTerm``. Newer term: enter it, but ignore the request while a leader is active."""
+    """Answer an older term with ``NewerTerm``. Adopt a newer term, but ignore the request while a leader is active."""
 
     ANSWER = "answer"
-    """Older term: drop it. Newer term: enter it."""
+    """Drop a message with an older term, and adopt a newer term."""
 
     PRE_VOTE_ANSWER = "answer to a pre-vote"
-    """Older term: handle it. Newer term: enter it."""
+    """Handle a message with an older term, and adopt a newer term."""
 
     PRE_VOTE_REQUEST = "pre-vote request"
-    """Handle it in any term, and never change the own one (thesis §9.6)."""
+    """Handle the message in any term, and never change this node's term (thesis §9.6)."""
 
 
 class Route(NamedTuple):
     """How one kind of message is handled.
 
     Attributes:
-        term_policy: what is done if it has another term.
+        term_policy: what to do if it has a different term.
         from_learners: whether learners may send it.
         handlers: the handler for each role.
     """
@@ -77,7 +77,7 @@ class Route(NamedTuple):
 
 
 def step(state: State, message: Any) -> None:
-    """Handle a message of a peer or a local event; drop anything else."""
+    """Handle a peer's message or a local event, and drop anything else."""
     kind = type(message)
     handler = EVENT_HANDLERS.get(kind)
     if handler is not None:
@@ -110,7 +110,7 @@ def _has_valid_entries(message: Append) -> bool:
 
 
 def _apply_term_rules(state: State, route: Route, message: Message) -> bool:
-    """Apply the rules for terms (§5.1), which may change term and role; return whether to handle the message."""
+    """Apply the term rules (§5.1), which may change the term and role. Return whether to handle the message."""
     policy, term = route.term_policy, message.term
     if policy is TermPolicy.PRE_VOTE_REQUEST:
         return True
@@ -119,7 +119,7 @@ def _apply_term_rules(state: State, route: Route, message: Message) -> bool:
             state.outbox.append(NewerTerm(state.node, message.sender, state.term))
         return policy is TermPolicy.PRE_VOTE_ANSWER
     if policy is TermPolicy.FROM_LEADER and term < state.reported[0]:
-        return False  # a leader that was paused; an older copy of a directory has forgotten the later term
+        return False  # a paused leader; a restored older directory has forgotten the later term
     if term > state.term:
         if isinstance(message, VoteRequest) and not message.transfer and leadership.has_active_leader(state):
             return False
@@ -131,7 +131,7 @@ def _apply_term_rules(state: State, route: Route, message: Message) -> bool:
 
 
 def _ignore(state: State, role: Any, message: Any) -> None:
-    """Ignore the message: it has no meaning for this role."""
+    """Ignore a message that has no meaning for this role."""
 
 
 def _route(
@@ -155,12 +155,12 @@ def _route(
 
 
 def _to_voters(policy: TermPolicy, handler: MessageHandler) -> Route:
-    """Route a request to all voters, whatever their role; learners never answer it."""
+    """Route a request to all voters, whatever their role. Learners never answer it."""
     return _route(policy, follower=handler, pre_candidate=handler, candidate=handler, leader=handler)
 
 
 def _from_leader(handler: MessageHandler) -> Route:
-    """Route a message of the leader. Candidates have become followers before (§5.2)."""
+    """Route a message from the leader. A candidate has become a follower by now (§5.2)."""
     return _route(TermPolicy.FROM_LEADER, follower=handler, learner=handler)
 
 

@@ -1,4 +1,4 @@
-"""Leader election: pre-votes, votes, and all changes of role.
+"""Leader election: pre-votes, votes, and all role changes.
 
 Source: Raft §5.2, §5.4.1; thesis §9.6 (pre-vote).
 """
@@ -24,18 +24,18 @@ def become_follower(state: State, term: int, leader: NodeID = NOBODY) -> None:
     previous = state.role
     state.role = Follower(leader) if state.node in state.voters else Learner(leader)
     if not isinstance(previous, (Follower, Learner)):
-        # A former leader or candidate needs a new timeout: the old one was stopped or is over.
+        # A former leader or candidate needs a new timeout, because the old one was stopped or has expired.
         state.reset_election_timer()
 
 
 def start_pre_vote(state: State) -> None:
-    """Ask whether the others would vote for this node; term and vote stay as they are (thesis §9.6)."""
+    """Ask whether the others would vote for this node, without changing its term or vote (thesis §9.6)."""
     if not is_up_to_date(state, state.log.last, state.log.last_term):
         state.reset_election_timer()
         return
     state.role = PreCandidate({state.node})
     state.reset_election_timer()
-    # Others may notice the loss of the leader only a tick later, so ask again soon: a pre-vote does not raise terms.
+    # Other nodes may notice the loss of the leader a tick later, so ask again soon. A pre-vote does not raise terms.
     state.timeout = min(state.timeout, state.settings.heartbeat_ticks)
     if is_quorum(state.role.granted, state.voters):
         start_election(state, transfer=False)
@@ -48,7 +48,7 @@ def start_pre_vote(state: State) -> None:
 def start_election(state: State, transfer: bool) -> None:
     """Start an election: enter a new term, vote for this node and request votes (§5.2).
 
-    The node's own vote counts only when it is saved; otherwise it could vote for another after a crash.
+    The node's own vote counts only once it is saved. Otherwise, it could vote for another node after a crash.
     """
     state.term, state.vote = state.term + 1, state.node
     state.role = Candidate(set())
@@ -59,7 +59,7 @@ def start_election(state: State, transfer: bool) -> None:
 
 
 def become_leader(state: State) -> None:
-    """Become the leader, and append a no-op: earlier entries are committed with it (§5.4.2, §8)."""
+    """Become the leader, and append a no-op, which commits the earlier entries with it (§5.4.2, §8)."""
     last = state.log.last
     state.role = Leader(state.node, {peer: Progress(last + 1) for peer in state.others})
     state.log.append([Entry(last + 1, state.term)])
@@ -70,8 +70,10 @@ def become_leader(state: State) -> None:
 
 
 def is_up_to_date(state: State, last_index: int, last_term: int) -> bool:
-    """Return whether a log with this last entry is at least as up to date as this node's (§5.4.1), which may have been
-    set back to an older copy."""
+    """Return whether a log with this last entry is at least as up to date as this node's (§5.4.1).
+
+    It must also reach the ``reported`` entry, because this node's log may have been restored from an older copy.
+    """
     if (last_term, last_index) < state.reported:
         return False
     if not state.has_needed:
@@ -81,7 +83,7 @@ def is_up_to_date(state: State, last_index: int, last_term: int) -> bool:
 
 
 def handle_pre_vote_request(state: State, role: object, message: PreVoteRequest) -> None:
-    """Answer whether this node would vote for the sender in ``message.term``; change nothing."""
+    """Answer whether this node would vote for the sender in ``message.term``, without changing any state."""
     if has_active_leader(state):
         return
     granted = (
@@ -107,7 +109,7 @@ def handle_vote_request(state: State, role: object, message: VoteRequest) -> Non
 
 
 def handle_pre_vote_answer(state: State, role: PreCandidate, message: PreVoteAnswer) -> None:
-    """Start an election once a quorum would vote for this node; ignore answers to earlier requests."""
+    """Start an election once a quorum would vote for this node. Answers to earlier requests are ignored."""
     if message.granted and message.requested_term == state.term + 1:
         role.granted.add(message.sender)
         if is_quorum(role.granted, state.voters):
@@ -121,14 +123,14 @@ def handle_vote_answer(state: State, role: Candidate, message: VoteAnswer) -> No
 
 
 def add_vote(state: State, role: Candidate, voter: NodeID) -> None:
-    """Add a saved vote; become the leader with a quorum."""
+    """Add a saved vote, and become the leader if that makes a quorum."""
     role.granted.add(voter)
     if is_quorum(role.granted, state.voters):
         become_leader(state)
 
 
 def handle_timeout_now(state: State, role: Follower, message: TimeoutNow) -> None:
-    """Start an election without timeout and pre-vote, since the leader transfers leadership (thesis §3.10)."""
+    """Start an election without a timeout or pre-vote, because the leader is transferring leadership (thesis §3.10)."""
     if may_campaign(state):
         start_election(state, transfer=True)
 
@@ -137,7 +139,7 @@ def handle_timeout_now(state: State, role: Follower, message: TimeoutNow) -> Non
 
 
 def handle_disk_problem(state: State, event: SaveStalled | DiskFull) -> None:
-    """Step down and stop campaigning; with a full disk, also stop voting."""
+    """Step down and stop campaigning. If the disk is full, also stop voting."""
     state.disk_problem = event
     if not isinstance(state.role, (Follower, Learner)):
         become_follower(state, state.term)

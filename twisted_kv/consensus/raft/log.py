@@ -1,7 +1,7 @@
 """The log of one node in memory, and which part of it is on disk.
 
 Source: Raft §5.3, §7. Entries up to ``_taken`` were returned by ``take_unsaved``; entries up to ``saved`` are on disk.
-Always ``saved`` ≤ ``_taken`` ≤ ``last``, and truncating the log lowers all three.
+``saved`` ≤ ``_taken`` ≤ ``last`` always holds, and truncating the log lowers all three.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ class Log:
     """Consecutive entries after a boundary.
 
     Args:
-        boundary: the last compacted entry; (0, 0) for none.
+        boundary: the last compacted entry, or (0, 0) if there is none.
         entries: the entries after it that are on disk.
 
     Attributes:
-        saved: last index that is on disk.
+        saved: the last index that is on disk.
     """
 
     __slots__ = ("_cut", "_entries", "_sizes", "_taken", "boundary", "saved")
@@ -41,21 +41,21 @@ class Log:
 
     @property
     def first(self) -> int:
-        """Index of the first entry, or of the next one if the log is empty."""
+        """The index of the first entry, or of the next one if the log is empty."""
         return self.boundary.index + 1
 
     @property
     def last(self) -> int:
-        """Index of the last entry, or of the boundary if the log is empty."""
+        """The index of the last entry, or of the boundary if the log is empty."""
         return self.boundary.index + len(self._entries)
 
     @property
     def last_term(self) -> int:
-        """Term of the last entry, or of the boundary if the log is empty."""
+        """The term of the last entry, or of the boundary if the log is empty."""
         return self._entries[-1].term if self._entries else self.boundary.term
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry or of the boundary; None if the log does not contain it."""
+        """Return the term of an entry or of the boundary, or None if the log does not contain it."""
         place = index - self.boundary.index - 1
         if place == -1:
             return self.boundary.term
@@ -69,7 +69,7 @@ class Log:
     def get_entries(self, first: int, last: int, bytes_max: int) -> tuple[tuple[Entry, ...], int]:
         """Return entries from ``first`` to at most ``last`` and their size in bytes.
 
-        At least one is returned if there is any, more only up to ``bytes_max``.
+        The entries total up to ``bytes_max``, but at least one is returned if there is any.
         """
         assert self.first <= first
         start = first - self.first
@@ -86,8 +86,8 @@ class Log:
     def last_possible_match(self, index: int, term: int) -> int:
         """Return the highest index up to ``index`` whose term is at most ``term``.
 
-        Terms never decrease along a log, so whole terms are skipped at once (§5.3, last part). If the boundary's term
-        is higher too, the result is below the boundary.
+        Terms never decrease along a log, so whole terms are skipped in one step (§5.3, last part). If the boundary's
+        term is higher too, the result is below the boundary.
         """
         stop = max(0, min(index, self.last) - self.boundary.index)
         place = bisect_right(self._entries, term, 0, stop, key=_term_of)
@@ -105,10 +105,10 @@ class Log:
             self._sizes.append(entry_bytes(entry))
 
     def truncate_from(self, index: int) -> None:
-        """Delete the entry at ``index`` and all after it, since they conflict with the leader's log (§5.3)."""
+        """Delete the entry at ``index`` and all after it, because they conflict with the leader's log (§5.3)."""
         assert self.boundary.index < index <= self.last
         if index <= self._taken:
-            # ``_taken`` falls below the cut, so a later cut that concerns the disk is always lower.
+            # ``_taken`` falls below the cut, so a later cut that affects the disk is always lower.
             self._cut = index
         place = index - self.first
         del self._entries[place:], self._sizes[place:]
@@ -116,7 +116,7 @@ class Log:
         self.saved = min(self.saved, index - 1)
 
     def compact(self, index: int) -> None:
-        """Delete the entries up to ``index``, which a checkpoint covers; keep the term of the last one."""
+        """Delete the entries up to ``index``, which a checkpoint covers, but keep the last one's term."""
         assert self.boundary.index < index <= self.saved
         boundary = Position(index, self.entry_at(index).term)
         count = index - self.boundary.index
@@ -124,7 +124,7 @@ class Log:
         self.boundary = boundary
 
     def reset(self, boundary: Position) -> None:
-        """Start an empty log after a snapshot; the caller has reset the log on disk."""
+        """Start an empty log after a snapshot. The caller has already reset the log on disk."""
         self.boundary = boundary
         self._entries.clear()
         self._sizes.clear()
@@ -134,12 +134,15 @@ class Log:
     # ── saving ─────────────────────────────────────────────────────────────────────────────────────
 
     def take_unsaved(self) -> tuple[int | None, tuple[Entry, ...]]:
-        """Return what to save: from which index to delete (None: nothing), and new entries. Each is returned once."""
+        """Return the index to truncate the saved log from (or None), and the new entries.
+
+        Each is returned only once.
+        """
         cut, self._cut = self._cut, None
         entries = tuple(self._entries[self._taken - self.boundary.index :])
         self._taken = self.last
         return cut, entries
 
     def mark_saved(self) -> None:
-        """Mark the entries taken last as saved, except those deleted since."""
+        """Mark the most recently taken entries as saved, except for any that have been deleted since."""
         self.saved = self._taken

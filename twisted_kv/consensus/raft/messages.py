@@ -21,7 +21,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PreVoteRequest(_Message, frozen=True, array_like=True, tag="pv?"):
-    """Asks whether the receiver would vote for the sender in ``term``, which has not begun (thesis §9.6)."""
+    """Asks whether the receiver would vote for the sender in ``term``, which has not started (thesis §9.6)."""
 
     last_index: WireInt
     last_term: WireInt
@@ -43,7 +43,8 @@ class VoteRequest(_Message, frozen=True, array_like=True, tag="v?"):
     """RequestVote.
 
     Attributes:
-        transfer: the leader asked the sender to campaign, so an active leader is no reason to ignore it (thesis §3.10).
+        transfer: whether the leader asked the sender to campaign, so that an active leader is no reason to ignore it
+            (thesis §3.10).
     """
 
     last_index: WireInt
@@ -88,11 +89,11 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag="h"):
     """Keeps followers from campaigning, and confirms reads.
 
     Attributes:
-        commit: commit index, but not beyond the last entry known to match.
-        round: newest round of reads.
-        matched, matched_term: last entry that the receiver has acknowledged in this term; the term is 0 if the leader
-            has compacted it. Both are 0 if the sender is of an earlier release.
-        leader_commit: commit index; 0 if the sender is of an earlier release.
+        commit: the commit index, but not beyond the last entry known to match.
+        round: the newest read round.
+        matched, matched_term: the last entry that the receiver has acknowledged in this term. The term is 0 if the
+            leader has compacted that entry. Both are 0 from older versions.
+        leader_commit: the leader's commit index, or 0 from older versions.
     """
 
     commit: WireInt
@@ -109,18 +110,18 @@ class HeartbeatAck(_Message, frozen=True, array_like=True, tag="h+"):
 
 
 class SnapshotOffer(_Message, frozen=True, array_like=True, tag="s"):
-    """The receiver lacks entries that are compacted: it must fetch a snapshot of (index, boundary_term) or later."""
+    """The receiver is missing compacted entries, and must fetch a snapshot at (index, boundary_term) or later."""
 
     index: WireInt
     boundary_term: WireInt
 
 
 class TimeoutNow(_Message, frozen=True, array_like=True, tag="t"):
-    """Tells the receiver to campaign at once, to transfer leadership (thesis §3.10)."""
+    """Asks the receiver to campaign immediately, to transfer leadership (thesis §3.10)."""
 
 
 class NewerTerm(_Message, frozen=True, array_like=True, tag="n"):
-    """Answers a message of an older term with the current one (§5.1)."""
+    """Answers a message from an older term with the current one (§5.1)."""
 
 
 Message = (
@@ -139,8 +140,9 @@ Message = (
 )
 
 SEND_AFTER_SAVE: Final = frozenset({VoteRequest, VoteAnswer, AppendAck})
-"""Messages about what the sender has saved, so they must follow the save. Others must do so only if it contains a new
-term or vote.
+"""The messages that report what the sender has saved, and so must follow the save.
+
+Other messages must follow it only if it contains a new term or vote.
 """
 
 MESSAGES: Codec[tuple[Message, ...]] = Codec(tuple[Message, ...], WIRE_BODY_BYTES_MAX)

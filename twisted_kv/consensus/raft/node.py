@@ -1,4 +1,4 @@
-"""The Raft core: the methods of ``Core`` with the rules of the other modules.
+"""The Raft core, which implements the hooks of ``Core`` using the rules in the other modules.
 
 Source: a leader may send entries while it saves them (Ongaro's thesis §10.2.1).
 """
@@ -25,15 +25,15 @@ ALL_BYTES: Final = 1 << 62
 
 
 class RaftNode(Core[State]):
-    """A Raft replica; implements ``interfaces.IConsensus``.
+    """A Raft replica, which implements ``interfaces.IConsensus``.
 
     Args:
-        node: number of this member. If it is not among the voters (a negative number never is), this is a learner.
+        node: this member's number. If it is not among the voters (a negative number never is), this is a learner.
         voters: all voting members, fixed for the life of the group.
-        restored: state from the log store.
-        random: source of election timeouts.
-        applied: index that the state machine already contains, if beyond the log's boundary.
-        settings: equal on all members.
+        restored: the state from the log store.
+        random: the source of election timeouts.
+        applied: the index that the state machine has reached, if it is beyond the log's boundary.
+        settings: the settings, which must be the same on all members.
 
     Raises:
         StartRefused: the restored log has a gap, so the directory is damaged.
@@ -78,7 +78,7 @@ class RaftNode(Core[State]):
         dispatch.step(self.state, message)
 
     def compact(self, index: int) -> None:
-        """Delete entries up to ``index``; do nothing if they are deleted already."""
+        """Delete the entries up to ``index``, unless they are already deleted."""
         assert index <= self.state.applied, "only applied entries can be compacted"
         log = self.state.log
         index = min(index, log.saved)

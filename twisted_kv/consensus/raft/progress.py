@@ -1,4 +1,4 @@
-"""Replication state of one peer, kept by the leader.
+"""The leader's replication state for one peer.
 
 Source: Raft §5.3 (nextIndex, matchIndex), thesis §10.2.1 (pipelining).
 """
@@ -17,18 +17,18 @@ class ReplicationMode(enum.Enum):
     """One message at a time, until the last matching entry is found."""
 
     STREAM = "stream"
-    """Several messages at once, within a window."""
+    """Several messages in flight, within a window."""
 
     SNAPSHOT = "snapshot"
-    """No entries: the peer must fetch a snapshot first."""
+    """No entries, because the peer must fetch a snapshot first."""
 
 
 class Progress(PeerProgress):
-    """Replication state of one peer in the leader's term.
+    """One peer's replication state in the leader's term.
 
     Attributes:
-        match: highest index known to match and to be saved there; never decreases.
-        paused: a probe or a snapshot offer was sent; wait for an answer.
+        match: the highest index known to match and to be saved on the peer. It never decreases.
+        paused: whether a probe or snapshot offer is awaiting an answer.
     """
 
     __slots__ = ("_oldest_in_flight", "match", "mode", "paused")
@@ -45,7 +45,7 @@ class Progress(PeerProgress):
         return self.match
 
     def may_send(self, last: int, messages_max: int, bytes_max: int) -> bool:
-        """Return whether to send an append now; ``last`` is the leader's last index."""
+        """Return whether to send an append now. ``last`` is the leader's last index."""
         if self.mode is ReplicationMode.STREAM:
             return self.next <= last and self._has_room(messages_max, bytes_max)
         return not self.paused
@@ -58,10 +58,10 @@ class Progress(PeerProgress):
             self.paused = True
 
     def on_ack(self, index: int, boundary: int) -> bool:
-        """Record that the peer has saved everything up to ``index``; return whether that was new.
+        """Record that the peer has saved everything up to ``index``. Return whether that was new.
 
         Args:
-            boundary: last compacted index of the leader's log. A peer that needs a snapshot gets entries again only
+            boundary: the last compacted index of the leader's log. A peer that needs a snapshot gets entries again only
                 when it has reached this.
         """
         news = index > self.match
@@ -74,7 +74,7 @@ class Progress(PeerProgress):
         return news
 
     def is_current_refusal(self, prev_index: int) -> bool:
-        """Return whether a refusal of ``prev_index`` is current; a late or repeated one changes nothing."""
+        """Return whether a refusal of ``prev_index`` is current, as opposed to late or duplicated."""
         if self.mode is ReplicationMode.STREAM:
             return prev_index > self.match
         return self.mode is ReplicationMode.PROBE and prev_index == self.next - 1
@@ -90,15 +90,15 @@ class Progress(PeerProgress):
         self.paused = True
 
     def on_unreachable(self) -> None:
-        """Assume that all messages in flight are lost; probe again when the peer answers."""
+        """Assume that all messages in flight are lost, and probe again when the peer answers."""
         if self.mode is ReplicationMode.STREAM:
             self.probe(self.match + 1)
             self.paused = True
 
     def on_heartbeat_ack(self) -> bool:
-        """Record an answer to a heartbeat; return whether appends may be lost.
+        """Record an answer to a heartbeat. Return whether appends may have been lost.
 
-        This is so if the oldest append in flight was already in flight at the previous answer.
+        That is the case if the oldest append in flight was already in flight at the previous answer.
         """
         self.paused = False
         oldest = self._in_flight[0][0] if self._in_flight else 0

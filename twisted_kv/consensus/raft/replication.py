@@ -18,7 +18,7 @@ from twisted_kv.consensus.types import Entry, LearnerSeen, NodeID
 
 
 def append_batch(state: State, role: Leader) -> None:
-    """Append the commands that wait for the next entry, if any."""
+    """Append the pending commands, if any, as one entry."""
     if role.batch:
         state.log.append([Entry(state.log.last + 1, state.term, tuple(role.batch))])
         role.batch = []
@@ -37,7 +37,7 @@ def send_appends(state: State, role: Leader) -> None:
 
 
 def tick_heartbeats(state: State, role: Leader) -> None:
-    """Count a tick of a leader; send heartbeats every ``heartbeat_ticks``."""
+    """Count a leader's tick, and send heartbeats every ``heartbeat_ticks``."""
     role.beat_ticks += 1
     if role.beat_ticks >= state.settings.heartbeat_ticks:
         role.beat_ticks = 0
@@ -48,7 +48,7 @@ def tick_heartbeats(state: State, role: Leader) -> None:
 def start_read_round(state: State, role: Leader) -> None:
     """Start a round of heartbeats for the waiting reads (thesis §6.4).
 
-    Wait until an entry of the current term is committed: before that, an earlier leader may have committed more than
+    Wait until an entry of the current term is committed. Before that, an earlier leader may have committed more than
     ``commit`` says.
     """
     if state.log.term_at(state.commit) == state.term and role.reads.start_round(state.commit):
@@ -96,8 +96,8 @@ def handle_append_refused(state: State, role: Leader, message: AppendRefused) ->
     if peer is None or not peer.is_current_refusal(message.prev_index):
         return
     if message.prev_index <= peer.match:
-        # The peer lacks entries that it has acknowledged: its directory is an older copy. A voter stops when the next
-        # heartbeat shows it. A learner may start again.
+        # The peer is missing entries that it has acknowledged, so its directory is an older copy. A voter stops when
+        # the next heartbeat shows this, but a learner may start over.
         if message.sender not in state.voters:
             role.peers[message.sender] = Progress(state.log.last + 1)
     else:
@@ -106,7 +106,7 @@ def handle_append_refused(state: State, role: Leader, message: AppendRefused) ->
 
 
 def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> None:
-    """Confirm reads; if appends may be lost, find out what has arrived."""
+    """Confirm reads, and find out what has arrived if appends may have been lost."""
     peer = record_contact(role, message.sender)
     if peer is None:
         return
@@ -121,7 +121,7 @@ def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> N
 
 
 def advance_commit(state: State, role: Leader) -> None:
-    """Commit what a quorum has saved. This node counts only for what its own finished saves contain."""
+    """Commit what a quorum has saved. This node counts only for the entries that it has finished saving."""
     acked = {node: peer.match for node, peer in role.peers.items()}
     acked[state.node] = state.log.saved
     index = committed_index(acked, state.voters)
@@ -131,7 +131,7 @@ def advance_commit(state: State, role: Leader) -> None:
 
 
 def add_learner(state: State, event: LearnerSeen) -> None:
-    """Start to replicate to a learner."""
+    """Start replicating to a learner."""
     role, node = state.role, event.node
     if isinstance(role, Leader) and node < 0 and (node not in role.peers or event.has_new_disk):
         role.peers[node] = Progress(state.log.last + 1)
@@ -141,10 +141,10 @@ def add_learner(state: State, event: LearnerSeen) -> None:
 
 
 def handle_append(state: State, role: Follower | Learner, message: Append) -> None:
-    """Append the leader's entries if they follow this log; otherwise say where the logs may match."""
+    """Append the leader's entries if they follow this log. Otherwise, report where the logs may match."""
     record_leader_contact(state, role, message.sender)
     if state.fetching is not None:
-        # The snapshot will replace the whole log: entries acknowledged now would be lost.
+        # The snapshot will replace the whole log, so entries acknowledged now would be lost.
         return
     log, prev = state.log, message.prev_index
     # All entries committed here are in the leader's log too (§5.4.3), so only later ones need a check.
@@ -159,18 +159,18 @@ def handle_append(state: State, role: Follower | Learner, message: Append) -> No
         if term == entry.term:
             continue
         if term is not None:
-            # Delete entries only on a conflict: a delayed, shorter message must not truncate the log.
+            # Delete entries only on a conflict, because a delayed, shorter message must not truncate the log.
             log.truncate_from(entry.index)
         log.append(message.entries[place:])
         break
     state.known_commit = max(state.known_commit, message.commit)
-    # Commit and acknowledge only what this message has checked: later entries may be of another leader.
+    # Commit and acknowledge only what this message has checked. Later entries may be from another leader.
     state.commit = max(state.commit, min(message.commit, matched))
     state.outbox.append(AppendAck(state.node, message.sender, state.term, matched))
 
 
 def handle_heartbeat(state: State, role: Follower | Learner, message: Heartbeat) -> None:
-    """Reset the election timer, commit and answer; report if entries are missing that this node has acknowledged."""
+    """Reset the election timer, commit and answer. Report any acknowledged entries that this node has lost."""
     record_leader_contact(state, role, message.sender)
     state.known_commit = max(state.known_commit, message.leader_commit)
     is_missing = _is_missing_acked_entry(state, message)
@@ -184,13 +184,13 @@ def handle_heartbeat(state: State, role: Follower | Learner, message: Heartbeat)
 
 
 def record_leader_contact(state: State, role: Follower | Learner, leader: NodeID) -> None:
-    """Reset the election timer. Only this and a granted vote do so (§5.2)."""
+    """Record the leader, and reset the election timer. Only the leader and a granted vote reset it (§5.2)."""
     role.leader = leader
     state.elapsed = 0
 
 
 def _is_missing_acked_entry(state: State, message: Heartbeat) -> bool:
-    """Return whether the entry that this node has acknowledged, as the leader knows, is not in its log."""
+    """Return whether this node's log is missing the entry that the leader knows it acknowledged."""
     log, matched = state.log, message.matched
     if matched > log.last:
         return True

@@ -1,4 +1,4 @@
-"""Roles of a Raft node, each with the data that only this role has.
+"""The roles of a Raft node, each with the data that only this role has.
 
 Source: Raft §5.1, Figure 4; thesis §9.6 (``PreCandidate``), §4.2.1 (non-voting members).
 """

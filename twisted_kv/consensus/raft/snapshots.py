@@ -14,7 +14,7 @@ from twisted_kv.consensus.types import NOBODY, NodeID, Position, SnapshotFailed,
 
 
 def offer(state: State, node: NodeID, peer: Progress) -> None:
-    """Offer a snapshot to a peer; repeated after each heartbeat that it answers."""
+    """Offer a snapshot to a peer. This is repeated after each heartbeat that it answers."""
     boundary = state.log.boundary
     peer.await_snapshot()
     state.outbox.append(SnapshotOffer(state.node, node, state.term, boundary.index, boundary.term))
@@ -43,7 +43,7 @@ def handle_snapshot_installed(state: State, event: SnapshotInstalled) -> None:
     if event.index <= state.commit or not isinstance(state.role, (Follower, Learner)):
         return
     if event.term > state.term:
-        # The snapshot is from a later term: no entry of the log may have a higher term than the node.
+        # The snapshot is from a later term, and no log entry may have a higher term than the node.
         state.term, state.vote = event.term, NOBODY
     state.log.reset(Position(event.index, event.term))
     state.commit = state.applied = event.index

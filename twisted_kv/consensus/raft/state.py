@@ -1,4 +1,4 @@
-"""State of a Raft node, on which the handlers in the other modules work."""
+"""The state of a Raft node, on which the handlers in the other modules operate."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from twisted_kv.consensus.types import NodeID, Restored
 
 
 class State(CoreState[RoleState]):
-    """All state of one node.
+    """The complete state of one node.
 
     Attributes:
-        term, vote: must survive a crash, as must the log (Raft Figure 2).
-        log: entries after the last compacted one.
-        reported: (term, index) of an entry that was committed, as others know.
+        term, vote: the current term and vote, which must survive a crash, like the log (Raft Figure 2).
+        log: the entries after the last compacted one.
+        reported: the (term, index) of an entry that other nodes know to be committed.
     """
 
     __slots__ = ("log", "reported", "term", "vote")

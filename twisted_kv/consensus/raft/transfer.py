@@ -1,6 +1,6 @@
 """Leadership transfer to another voter without an election timeout.
 
-Source: Ongaro's thesis §3.10. The leader waits until the target's log equals its own, and tells it to campaign.
+Source: Ongaro's thesis §3.10. The leader waits until the target's log equals its own, and asks it to campaign.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from twisted_kv.consensus.types import TransferLeadership
 
 
 def start(state: State, event: TransferLeadership) -> None:
-    """Start a transfer; complete it at once if the target has all entries."""
+    """Start a transfer, and complete it immediately if the target has all entries."""
     if start_transfer(state, event) and isinstance(state.role, Leader):
         finish_if_caught_up(state, state.role)
 
 
 def finish_if_caught_up(state: State, role: Leader) -> None:
-    """Tell the target to campaign, once, when it has all entries."""
+    """Ask the target, once, to campaign when it has all entries."""
     current = role.transfer
     if current is None or current.was_sent or role.batch or role.peers[current.to].match < state.log.last:
         return
