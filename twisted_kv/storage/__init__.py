@@ -1,4 +1,4 @@
-"""The files of one member: a log and the applied state, both in SQLite. All calls block; an IDisk runs them.
+"""A member's files: its log and its applied state, both in SQLite. All calls block, so an IDisk runs them.
 
-Begin with ``directory``, which opens a ``log_store`` and a ``data_store``. ``schema`` describes the format.
+Start with ``directory``, which opens a ``log_store`` and a ``data_store``. ``schema`` describes the format.
 """

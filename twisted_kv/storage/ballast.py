@@ -1,6 +1,6 @@
 """Reserves disk space, so that a server with a full disk can still compact its log.
 
-SQLite needs space to delete: the change is written to the write-ahead log before any space is freed.
+SQLite needs space to delete, because the change is written to the write-ahead log before any space is freed.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ class Ballast:
     """A file with allocated blocks.
 
     Args:
-        path: of the file, in an existing directory.
-        size: bytes to reserve; 0: none.
+        path: the file's path, in an existing directory.
+        size: the number of bytes to reserve, or 0 for none.
 
     Attributes:
-        size: as above.
+        size: the number of bytes to reserve.
     """
 
     def __init__(self, path: str, size: int) -> None:
@@ -29,7 +29,10 @@ class Ballast:
 
     @property
     def is_reserved(self) -> bool:
-        """Whether the space is reserved. Zeros do not count: earlier releases wrote them, and some disks compress."""
+        """Whether the space is reserved.
+
+        Zeros, which older versions wrote, do not count, because disks may compress.
+        """
         try:
             with open(self._path, "rb") as file:
                 return os.fstat(file.fileno()).st_size >= self.size and file.read(1) != b"\0"
@@ -37,7 +40,7 @@ class Ballast:
             return self.size == 0
 
     def reserve(self) -> bool:
-        """Reserve the space; return False if the disk has too little."""
+        """Reserve the space. Return False if the disk has too little."""
         if self.is_reserved:
             return True
         try:
@@ -67,13 +70,13 @@ class Ballast:
             return
         descriptor = os.open(os.path.dirname(self._path), os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)  # a journaling file system frees the blocks only after that
+            os.fsync(descriptor)  # a journaling file system frees the blocks only after this
         finally:
             os.close(descriptor)
 
 
 def _fill(descriptor: int, size: int) -> None:
-    # Written, because not every file system can allocate blocks otherwise; with hashes, because some compress.
+    # Write the blocks, because not every file system can preallocate. Use hashes, because some file systems compress.
     written = 0
     while written < size:
         content = hashlib.shake_128(b"%d" % written).digest(min(size - written, 64 * KIB))

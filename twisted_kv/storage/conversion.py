@@ -1,11 +1,12 @@
 """Converts the files of older versions: data of format 1 or 2, logs of format 1 (docs/internals/storage.md).
 
-Each file is converted by itself into a new one, which replaces it when both are complete. So a full disk changes
-nothing, and after a crash the next start converts what is left.
+Each file is converted into a new file, and the new files replace the old ones once both are complete. A full disk
+therefore changes nothing, and after a crash, the next start converts whatever is left.
 
-A data file of the present format that cannot shrink is replaced in the same way, but only if that is possible.
+A data file in the current format that cannot shrink is replaced in the same way, but only if there is room.
 
-Members and groups of the old formats cannot work with converted ones, which would need every code path in both forms.
+Members and groups with the old formats cannot work with converted ones, because that would need two versions of every
+code path.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ from twisted_kv.storage.sqlite_file import (
 
 _ENTRIES: Codec[Entry] = Codec(Entry)
 _SIZES: Final = 1.5
-"""Free space that the conversion can need, in sizes of the old files. Runs contain bytes in base64: a third more."""
+"""The free space that a conversion can need, as a multiple of the old files' size. Base64 adds a third to bytes."""
 
 _events = Logger()
 
@@ -71,9 +72,9 @@ def _is_old(path: str, kind: Kind) -> bool:
 
 
 def _read_header(path: str) -> tuple[int, int, bool]:
-    """Return the application id and the format of a file, and whether it has incremental vacuum.
+    """Return a file's application ID and format, and whether it has incremental vacuum.
 
-    This process must not have opened it with SQLite: closing a file releases all locks on it.
+    This process must not have opened it with SQLite, because closing a file releases all locks on it.
     """
     with open(path, "rb") as file:
         header = file.read(72)  # SQLite file format, section 1.3
@@ -86,7 +87,8 @@ def convert_directory(path: str, sync: Callable[[str], None]) -> None:
     Args:
         sync: makes a file or directory durable.
     Raises:
-        StartRefused: the disk is too full, or another program reads a file; its subclass Damaged. Nothing was changed.
+        StartRefused: the disk is too full, another program is reading a file, or a file is damaged (Damaged). Nothing
+            was changed.
     """
     files = {file: kind for kind in (DATA, LOG) if _is_old(file := os.path.join(path, kind.file), kind)}
     if not files:
@@ -115,12 +117,12 @@ def convert_directory(path: str, sync: Callable[[str], None]) -> None:
 
 
 def enable_shrinking(path: str, sync: Callable[[str], None]) -> None:
-    """Replace the data file of a locked directory by a copy with incremental vacuum, unless it has that already.
+    """Replace a locked directory's data file with a copy that has incremental vacuum, unless it already has that.
 
     If the disk has too little room, or another program has the file open, this is left to the next start.
 
     Raises:
-        StartRefused: the file cannot be read; its subclass Damaged. Nothing was changed.
+        StartRefused: the file cannot be read, or is damaged (Damaged). Nothing was changed.
     """
     file = os.path.join(path, DATA.file)
     if _read_header(file) != (DATA.application_id, DATA.format, False):
@@ -141,7 +143,7 @@ def enable_shrinking(path: str, sync: Callable[[str], None]) -> None:
 
 
 def _write_shrinking_file(file: str) -> bool:
-    """Write the copy beside the old file; return whether it can replace that."""
+    """Write the copy next to the old file. Return whether it can replace the old file."""
     with _create(file + UNFINISHED) as target:
         with reading(file), closing(connect(file, "rw")) as old:
             _empty_wal(old)
@@ -154,7 +156,7 @@ def _write_shrinking_file(file: str) -> bool:
 
 
 def convert_in_memory(old: sqlite3.Connection, kind: Kind, path: str) -> sqlite3.Connection:
-    """Return a converted copy of an old file, for reading. It has the format number of the file."""
+    """Return an in-memory converted copy of an old file, for reading. It keeps the file's format number."""
     new = sqlite3.connect(":memory:", isolation_level=None)
     try:
         new.deserialize(_empty_without_wal(kind))
@@ -166,7 +168,7 @@ def convert_in_memory(old: sqlite3.Connection, kind: Kind, path: str) -> sqlite3
 
 
 def _write_new_file(file: str, kind: Kind) -> None:
-    """Write the converted file beside the old one, and leave that without a write-ahead log."""
+    """Write the converted file beside the old one, and leave the old one without a write-ahead log."""
     check_wal(file)
     with _create(file + UNFINISHED) as target:
         target.write(_empty_without_wal(kind))
@@ -198,11 +200,11 @@ def _empty_without_wal(kind: Kind) -> bytes:
 
 
 def _copy(old: sqlite3.Connection, new: sqlite3.Connection, kind: Kind, path: str) -> int:
-    """Fill an empty database with the converted content of an old one; return the old format."""
+    """Fill an empty database with the converted content of an old one, and return the old format."""
     check_pages(old, path)
     with reading(path):
         (version,) = old.execute("PRAGMA user_version").fetchone()
-        # The number has no checksum, and a second conversion would change the values.
+        # The format number has no checksum, and a second conversion would change the values.
         if old.execute("SELECT 1 FROM _sqlite_migrations WHERE name = ?", (f"format_{kind.first}",)).fetchone():
             raise damaged(path, "the number of its format")
     new.execute("BEGIN")
@@ -218,7 +220,7 @@ def _copy(old: sqlite3.Connection, new: sqlite3.Connection, kind: Kind, path: st
 
 
 def _copy_log(old: sqlite3.Connection, new: sqlite3.Connection, path: str) -> None:
-    """Copy a log, and mark each command as an old one. Whether it is committed is not known here."""
+    """Copy a log, marking each command as old, because it is not known here whether it is committed."""
     log = LogReader(old, path)
     facts, entries = log.identity(), log.restore().entries
     new.executemany("INSERT INTO identity VALUES (?, ?, ?)", [(*fact, checksum(*fact)) for fact in facts.items()])
@@ -257,7 +259,7 @@ def _converted(batches: Iterable[Batch]) -> Iterator[tuple[Batch, int]]:
         shard, num, space, rows = batch
         if space == LEVEL_SPACE:
             facts[OLD_LEVEL] = msgspec.json.decode(rows[LEVEL_ROW] or "")["level"]
-        elif space == COPY_SPACE:  # before the keys of its copy
+        elif space == COPY_SPACE:  # this row precedes its copy's keys
             copy, first = _converted_copy(msgspec.json.decode(rows[""] or ""), num)
             if isinstance(copy.state, Pulling) and first != first_revision(num):
                 facts[first_fact(shard)], first = first, first_revision(num)
@@ -265,7 +267,7 @@ def _converted(batches: Iterable[Batch]) -> Iterator[tuple[Batch, int]]:
         elif space == KEY_SPACE:
             records = {key: uncounted_record(value, first) for key, value in rows.items() if value is not None}
             yield batch._replace(values={**records}), 1
-        elif space == OLD_ENTRY_SPACE:  # of a key that is in both spaces, this counts
+        elif space == OLD_ENTRY_SPACE:  # for a key in both spaces, this one wins
             yield batch._replace(space=KEY_SPACE), 2
         elif space != CHANGE_LOG_SPACE:
             yield batch, 1
@@ -273,7 +275,7 @@ def _converted(batches: Iterable[Batch]) -> Iterator[tuple[Batch, int]]:
 
 
 def _converted_copy(stored: dict[str, Any], rows_num: int) -> tuple[CopyRow, int]:
-    """Return the row of a copy, and the revision of its keys that have none."""
+    """Return a copy's converted row, and the revision for its keys that have none."""
     state: State = Serving() if "state" not in stored else msgspec.convert(stored["state"], State)
     if isinstance(state, Pulling):
         cursor = msgspec.convert(stored["state"]["cursor"], OldCursor).converted()
@@ -292,7 +294,7 @@ def _read_format_1_state(old: sqlite3.Connection, path: str) -> DataState:
 
 
 def _read_format_1_rows(old: sqlite3.Connection, path: str, totals: Totals) -> Iterator[Batch]:
-    """Yield the rows of a file that has one SQL row for each, in key order."""
+    """Yield the rows of a format 1 file, which has one SQL row for each, in key order."""
     row_count = crc_sum = 0
     with reading(path):
         found = old.execute("SELECT shard, num, space, name, value, crc FROM rows ORDER BY 1, 2, 3, 4")
@@ -314,7 +316,7 @@ def _read_format_1_rows(old: sqlite3.Connection, path: str, totals: Totals) -> I
 
 
 def _format_1_crc(shard: int, num: int, space: object, name: object, value: object) -> int | None:
-    """Return the checksum of a row; None if damage has changed the type of a field."""
+    """Return a row's checksum, or None if corruption has changed a field's type."""
     if not (isinstance(space, str) and isinstance(name, str) and isinstance(value, str | bytes)):
         return None
     kind, body = ("s", value.encode()) if isinstance(value, str) else ("b", value)

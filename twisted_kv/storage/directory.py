@@ -1,8 +1,8 @@
 """Creates, locks and opens the directory of one replica, and checks that its log and its data belong together.
 
-No crash can remove one of the files, or make the log begin after the data or have an older term: such a directory is
-refused. If the log lacks the entry of the data's position, the process crashed while it installed a snapshot, after the
-data and before the log; that is completed now. See docs/internals/storage.md.
+No crash can remove one of the files, make the log start after the data, or give it an older term, so such a directory
+is rejected. If the log is missing the entry at the data's position, the process crashed while installing a snapshot,
+after writing the data but before resetting the log. The installation is then completed. See docs/internals/storage.md.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _OWN_FILES: Final = (
 )
 _LOCK_BYTES: Final = 20
 
-# A directory that cannot be read, or on a file system that is never written, such as the image of an appliance.
+# The errors from a directory that is unreadable or on a read-only file system, such as an appliance's image.
 _NOT_CREATED_BY_US: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.EROFS)
 
 BALLAST_BYTES: Final = 4 * MIB
@@ -62,10 +62,10 @@ class ReplicaDirectory:
     """An open directory, returned by ``open_directory``.
 
     Attributes:
-        path: absolute.
+        path: the absolute path.
         log: its LogStore.
         data: its DataStore.
-        durable: whether acknowledged writes survive a power failure; False only if requested.
+        durable: whether acknowledged writes survive a power failure. It is False only on request.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class ReplicaDirectory:
         """Check that the directory belongs to this member, or to none yet.
 
         Raises:
-            StartRefused: it belongs to another one.
+            StartRefused: it belongs to another member.
         """
         bound = self.log.identity()
         for name, value in identity.items():
@@ -97,7 +97,7 @@ class ReplicaDirectory:
         """Bind the directory to this member.
 
         Raises:
-            StartRefused: it belongs to another one.
+            StartRefused: it belongs to another member.
         """
         self.check(identity)
         bound = self.log.identity()
@@ -109,20 +109,20 @@ class ReplicaDirectory:
         self.log.truncate_wal()
 
     def reserve_ballast(self, spare: int = 0) -> bool:
-        """Reserve the space again; return False if the disk has too little.
+        """Reserve the space again. Return False if the disk has too little.
 
         Args:
-            spare: bytes that must be free besides.
+            spare: the number of bytes that must remain free afterwards.
         """
         if self._ballast.is_reserved:
             return True
-        self.log.truncate_wal()  # compacting has written into the space of the ballast
+        self.log.truncate_wal()  # compaction has used the ballast's space
         if spare and disk_bytes(self.path)[0] < self._ballast.size + spare:
             return False
         return self._ballast.reserve()
 
     def find_loss(self) -> str | None:
-        """Return what happened to the files if they were deleted or replaced, else None.
+        """Return a description if the files were deleted or replaced, or None otherwise.
 
         Writes to a deleted file succeed, but a restart does not find them. Closing such files is safe: SQLite deletes a
         write-ahead log only if its database is still in place.
@@ -159,16 +159,17 @@ def open_directory(
     create: bool = True,
     ballast_bytes: int = BALLAST_BYTES,
 ) -> ReplicaDirectory:
-    """Lock and open the directory of a replica; create it if it does not exist, convert it if it is old.
+    """Lock and open a replica's directory, creating it if it does not exist, and converting it if it is old.
 
     Args:
-        path: created with its parents, for its owner only.
-        synchronous: setting of SQLite: FULL or EXTRA. OFF and NORMAL lose acknowledged writes in a power failure.
-        create: whether a missing or empty directory is created or refused.
-        ballast_bytes: space reserved for a full disk.
+        path: the directory. It is created with its parents, and only its owner can access it.
+        synchronous: SQLite's setting, which should be FULL or EXTRA. OFF and NORMAL lose acknowledged writes in a power
+            failure.
+        create: whether to create a replica in a missing or empty directory, instead of failing.
+        ballast_bytes: the space to reserve in case the disk fills up.
     Raises:
-        StartRefused: one line that says what is wrong and what to do; its subclass Damaged if the files were changed.
-            Nothing was repaired or deleted.
+        StartRefused: the directory cannot be used, or its files are corrupt (Damaged). The one-line message says what
+            is wrong and what to do. Nothing was repaired or deleted.
     """
     check_sqlite()
     path = os.path.abspath(path)
@@ -204,7 +205,7 @@ def open_directory(
     except SaveRefused as error:
         raise StartRefused(f"{error}: make room on the disk, then start again") from error
     except sqlite3.Error as error:
-        # The log could not be completed after a crash; the next start tries again.
+        # The log could not be completed after a crash. The next start tries again.
         raise StartRefused(f"{path}: {error}; check the disk, then start again") from error
     except OSError as error:
         raise StartRefused(
@@ -221,7 +222,7 @@ def delete_directory(path: str) -> None:
     for name in _OWN_FILES:
         with suppress(FileNotFoundError):
             os.unlink(os.path.join(path, name))
-    if os.path.islink(path):  # to a directory on another disk, which the operator has made
+    if os.path.islink(path):  # the operator's link to a directory on another disk
         os.unlink(path)
     else:
         os.rmdir(path)
@@ -258,7 +259,7 @@ def refuse_world_writable(path: str) -> None:
     with suppress(OSError):
         mode = os.stat(path).st_mode
         if stat.S_ISDIR(mode) and mode & stat.S_IWOTH:
-            # A sticky directory such as /tmp is shared on purpose, so do not advise to change its mode.
+            # A sticky directory such as /tmp is shared on purpose, so do not suggest changing its mode.
             shared = mode & stat.S_ISVTX
             advice = "name a directory of your own, below it for example" if shared else "chmod 700 it"
             raise StartRefused(f"{path} can be written by everybody: {advice}")
@@ -267,7 +268,8 @@ def refuse_world_writable(path: str) -> None:
 def _make_directories(path: str, durable: bool) -> None:
     """Create a directory and its parents, and sync each parent.
 
-    An existing name is synced too: the process that created it may have crashed before it could do so.
+    An existing directory's entry is synced too, because the process that created it may have crashed before it could do
+    so.
     """
     parent = os.path.dirname(path)
     if not os.path.isdir(path) and parent != path:
@@ -295,17 +297,17 @@ def lock_directory(path: str) -> int:
         owner = os.read(descriptor, _LOCK_BYTES).decode("ascii", "replace").strip()
         os.close(descriptor)
         raise StartRefused(f"{path} is in use by process {owner}: stop it, or name another directory") from None
-    # A file of this name with other contents serves as the lock too, and stays as it is.
+    # If the file has other contents, it still serves as the lock, but is left unchanged.
     if not os.read(descriptor, _LOCK_BYTES + 1).strip(b"0123456789 \n\0"):
         os.pwrite(descriptor, f"{os.getpid():<{_LOCK_BYTES - 1}}\n".encode(), 0)  # needs no new space on a full disk
     return descriptor
 
 
 def _create_files(path: str, durable: bool) -> None:
-    """Create both files if there is none, and check that both exist.
+    """Create both files if neither exists, and check that both exist.
 
-    Both are written and synced under temporary names, then renamed. So after a power failure a missing file has an
-    unfinished one beside it, and is completed. A missing file without one was deleted.
+    Both are written and synced under temporary names, then renamed. After a power failure, a missing file therefore has
+    a temporary one next to it, which is renamed now. A missing file without one was deleted.
     """
     log, data = (os.path.join(path, kind.file) for kind in (LOG, DATA))
     if not os.path.lexists(log) and not os.path.lexists(data):
@@ -353,7 +355,7 @@ def _refuse_read_only(path: str) -> None:
 
 
 def _check_consistency(path: str, log: LogStore, data: DataStore) -> None:
-    """Check that the log continues the data; if it ends before them, let it begin after them."""
+    """Check that the log continues the data. If the log ends before the data, reset it to start after the data."""
     index, term = data.position()
     complaint = disagreement(index, term, log.boundary(), log.hard_state().term)
     if complaint:
@@ -369,12 +371,12 @@ def _check_consistency(path: str, log: LogStore, data: DataStore) -> None:
 
 
 def disagreement(index: int, term: int, boundary: Position, promised: int) -> str | None:
-    """Return why a log and data do not belong together; None if they do.
+    """Return why a log and data do not belong together, or None if they do.
 
     Args:
-        index, term: position of the data.
+        index, term: the data's position.
         boundary: the last position before the log.
-        promised: term of the hard state.
+        promised: the hard state's term.
 
     >>> disagreement(7, 2, Position(8, 2), 2)
     'the log begins after entry 8, but the data end at entry 7'
@@ -399,7 +401,7 @@ def _write(path: str, content: bytes, durable: bool) -> None:
 
 
 def _file_ids(path: str) -> dict[str, tuple[int, int] | None]:
-    """Return file name → (device, inode); None if the file does not exist."""
+    """Return each file's (device, inode) by name, or None for a file that does not exist."""
     found: dict[str, tuple[int, int] | None] = {}
     for name in (_LOCK_FILE, LOG.file, DATA.file):
         try:

@@ -1,9 +1,9 @@
 """Runs blocking disk operations, directly or in a thread.
 
-On a fast disk a commit takes less time than the switch to a thread; on a slow one it would block the reactor. So the
-speed of fsync is measured at the start. A fast disk is slow at times, and then a thread takes over: while a checkpoint
-or a snapshot is written, and after any work that took long. Time in which the work waited for a processor does not
-count: another thread would wait as well.
+On a fast disk, a commit takes less time than switching to a thread, but on a slow disk it would block the reactor. The
+speed of fsync is therefore measured at startup. Even a fast disk is sometimes slow, so a thread takes over while a
+checkpoint or snapshot is written, and after any operation that took long. Time spent waiting for a CPU does not count,
+because another thread would have to wait too.
 """
 
 from __future__ import annotations
@@ -22,14 +22,16 @@ from twisted.python.threadpool import ThreadPool
 T = TypeVar("T")
 
 BUSY_SECONDS: Final = 0.01
-"""After work that took longer, the disk counts as busy."""
+"""The disk counts as busy after an operation that took longer than this."""
 SAMPLE_SECONDS: Final = 0.1
-"""The reactor's thread reads its time without a processor no more often, since that opens a file. So what it has waited
-in this time before some work is also taken off the duration of the work."""
+"""The minimum interval at which the reactor thread reads its CPU wait time, because that opens a file.
+
+Waits in this interval before an operation are therefore also subtracted from the operation's duration.
+"""
 THREAD_SECONDS: Final = 1.0
-"""For so long, a thread then does the work."""
+"""How long a thread does the work after the disk was found to be busy."""
 BESIDE_SECONDS: Final = 0.1
-"""And for so long after each step of long work on the same disk."""
+"""How long a thread does the work after each step of long work on the same disk."""
 PROBE_FILE: Final = "probe.new"
 PROBES: Final = 20
 PROBE_BYTES: Final = 4096
@@ -37,14 +39,13 @@ SLOW_FSYNC_SECONDS: Final = 0.0015
 _PROBING_SECONDS_MAX: Final = 0.5
 
 sync_data: Final = getattr(os, "fdatasync", os.fsync)
-"""fsync without metadata that are not needed to read the data; macOS has only fsync."""
+"""An fsync that skips the metadata that is not needed to read the data. macOS has only fsync."""
 
 _events = Logger()
 
 
 def processor_wait_seconds() -> float:
-    """Return how long the calling thread was ready to run, but had no processor; always 0 if the system does not count
-    it, as only Linux does."""
+    """Return how long the calling thread has waited for a CPU, or 0 on systems other than Linux."""
     try:
         descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -63,18 +64,18 @@ class DirectDisk:
         return execute(work)
 
     def close(self) -> Deferred[None]:
-        """Return a Deferred that has fired: nothing runs later."""
+        """Return a Deferred that has already fired, because no work can be pending."""
         return succeed(None)
 
 
 class ThreadDisk:
     """An IDisk that runs the work in a thread, in order.
 
-    The thread starts with the first work, so that a server whose start is refused has none to stop.
+    The thread starts with the first operation, so that a server that fails to start has no thread to stop.
 
     Args:
-        reactor: its thread receives the results.
-        beside: disks on the same device, whose syncs this work delays.
+        reactor: the reactor whose thread receives the results.
+        beside: the disks on the same device, whose syncs this work delays.
     """
 
     def __init__(self, reactor: IReactorFromThreads, beside: Sequence[AdaptiveDisk] = ()) -> None:
@@ -84,7 +85,7 @@ class ThreadDisk:
         self._open = True
 
     def run(self, work: Callable[[], T]) -> Deferred[T]:
-        """Run the work in the thread; the Deferred fires in the reactor's. Cancelling it does not stop the work."""
+        """Run the work in the thread, and fire in the reactor's thread. Canceling does not stop the work."""
         assert self._open
         for disk in self._beside:
             disk.expect_delays()
@@ -134,7 +135,7 @@ class AdaptiveDisk:
         return self._thread.close()
 
     def expect_delays(self) -> None:
-        """Long work begins, here or elsewhere on the same device."""
+        """Record that long work is starting, on this disk or elsewhere on the same device."""
         self._busy_until = max(self._busy_until, self._seconds() + BESIDE_SECONDS)
 
     def _measure(self, work: Callable[[], T], waited: float) -> T:
@@ -152,7 +153,7 @@ class AdaptiveDisk:
 
 
 def choose_disks(path: str, reactor: Any, count: int) -> tuple[AdaptiveDisk | ThreadDisk, ...]:
-    """Return ``count`` disks for a directory: always threads if its fsync is slow, or cannot be measured.
+    """Return ``count`` disks for a directory. They always use threads if its fsync is slow or cannot be measured.
 
     Args:
         path: an existing directory.
@@ -161,7 +162,7 @@ def choose_disks(path: str, reactor: Any, count: int) -> tuple[AdaptiveDisk | Th
     try:
         slow = fsync_seconds(path, reactor.seconds) > SLOW_FSYNC_SECONDS
     except OSError as error:
-        # For example on a full disk: the server must start there too, to compact its log.
+        # This happens on a full disk, for example. The server must still start, to compact its log.
         _events.warn(
             "{path}: the speed of the disk could not be measured, so it is treated as slow: {error}",
             event="disk_unmeasured",
@@ -173,10 +174,10 @@ def choose_disks(path: str, reactor: Any, count: int) -> tuple[AdaptiveDisk | Th
 
 
 def disk_for_long_work(reactor: Any, *beside: AdaptiveDisk | ThreadDisk) -> DirectDisk | ThreadDisk:
-    """Return a disk for operations that may take long on any file system: a thread.
+    """Return a threaded disk, for operations that may take long on any file system.
 
     Args:
-        reactor: if it supports no threads, like the clock of a test, the work runs directly.
+        reactor: the reactor. If it does not support threads, like a test's clock, the work runs directly.
         beside: as for ThreadDisk.
     """
     if not IReactorFromThreads.providedBy(reactor):
@@ -185,13 +186,13 @@ def disk_for_long_work(reactor: Any, *beside: AdaptiveDisk | ThreadDisk) -> Dire
 
 
 def fsync_seconds(path: str, seconds: Callable[[], float]) -> float:
-    """Return how long it takes to overwrite and sync a page: the lowest tenth of several attempts, in seconds.
+    """Return the time to overwrite and sync a page, in seconds, as the 10th percentile of several attempts.
 
-    Not the median, because servers that start together delay each other. An overwrite, not an append, because SQLite
-    reuses its write-ahead log.
+    The median would be misleading, because servers that start together delay each other. The probe overwrites instead
+    of appending, because SQLite reuses its write-ahead log.
 
     Args:
-        path: an existing directory; the file written there is deleted afterwards.
+        path: an existing directory. The probe file is deleted afterwards.
         seconds: a clock.
     Raises:
         OSError: the disk is full, for example.

@@ -1,8 +1,8 @@
-"""Errors of the stores, and what they mean for a write.
+"""The stores' errors, and what they mean for a write.
 
-A write has three outcomes. It returned: it is on disk. It raised ``SaveRefused``: nothing was written. It raised
-another sqlite3.Error or OSError: unknown, since a commit whose fsync failed may be there after a restart; the process
-must stop without answering.
+A write has three possible outcomes. If it returns, the data is on disk. If it raises ``SaveRefused``, nothing was
+written. If it raises any other sqlite3.Error or OSError, the outcome is unknown, because a commit whose fsync failed
+may be there after a restart. The process must then stop without answering.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from twisted_kv.interfaces import SaveRefused
 
 
 class Damaged(StartRefused):
-    """The files contain other data than were written. Nothing was repaired or deleted.
+    """The files do not contain the data that was written. Nothing was repaired or deleted.
 
-    The operator can move the directory away; the server then starts as a learner. An older copy of the directory must
-    not take its place: it lacks votes and entries that others rely on.
+    The operator can move the directory away, and the server then starts as a learner. The directory must not be
+    replaced by an older copy, which would be missing votes and entries that other members rely on.
     """
 
 
@@ -47,5 +47,5 @@ def is_index_full(error: BaseException) -> bool:
 
 
 def error_code(error: sqlite3.Error) -> int:
-    """Return the primary result code of SQLite; 0 if Python's sqlite3 module raised the error itself."""
+    """Return SQLite's primary result code, or 0 if Python's sqlite3 module raised the error itself."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF

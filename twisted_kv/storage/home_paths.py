@@ -1,4 +1,4 @@
-"""Expands ``~`` in paths that no shell has seen: those of configuration files, and of options as in ``--data=~/kv``."""
+"""Expands ``~`` in paths that no shell has expanded, as in configuration files or in ``--data=~/kv``."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import os
 
 
 def expand_home(path: str) -> str:
-    """Return a path with ``~`` or ``~user`` at its beginning replaced by that home directory.
+    """Return a path with a leading ``~`` or ``~user`` replaced by that home directory.
 
-    Earlier releases made a directory named ``~`` instead. What is in it must not be replaced by an empty store.
+    Earlier releases created a directory named ``~`` instead, whose store must not be replaced by an empty one.
 
     A name that the locale cannot encode is passed to the system as UTF-8, the encoding of configuration files.
 
     Raises:
-        ValueError: there is no such user; or only the path in the directory ``~`` exists. One line that names both.
+        ValueError: there is no such user, or the path exists only under a directory named ``~``. The one-line message
+            names both paths.
 
     >>> expand_home("/data/~"), expand_home("kv")
     ('/data/~', 'kv')

@@ -1,8 +1,9 @@
-"""Stores the log of a replica: term and vote, entries, and the member that the directory belongs to.
+"""Stores a replica's log: its term, vote and entries, and the member that the directory belongs to.
 
-A save is one transaction, and a single statement if only entries changed: in a thread, each statement may wait for the
-GIL. Every entry has a checksum over its index, term and commands. A damaged entry refuses the start; it is never taken
-for an unfinished write at the end of the log. Entries need not be contiguous, since Paxos stores slots in any order.
+A save is one transaction. If only entries changed, it is a single statement, because in a thread, each statement may
+have to wait for the GIL. Every entry has a checksum over its index, term and commands. A damaged entry prevents
+startup, and is never treated as an unfinished write at the end of the log. Entries need not be contiguous, because
+Paxos stores slots in any order.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ class LogReader:
     """Reads a log and checks all checksums.
 
     Args:
-        connection: to the file; may be read-only.
-        path: for error messages.
+        connection: a connection to the file, which may be read-only.
+        path: the file's path, for error messages.
     """
 
     def __init__(self, connection: sqlite3.Connection, path: str) -> None:
@@ -44,7 +45,7 @@ class LogReader:
         return {name: value for name, value, _ in facts}
 
     def restore(self) -> Restored:
-        """Return all that was saved. It checks every page and decodes every entry.
+        """Return everything that was saved, checking every page and decoding every entry.
 
         Raises:
             Damaged: a page or an entry was changed.
@@ -59,15 +60,15 @@ class LogReader:
         return HardState(*self._one_row("SELECT term, vote, crc FROM hard_state", "the hard state"))
 
     def boundary(self) -> Position:
-        """Return the last position before the log. Entries up to it that are still stored do not count."""
+        """Return the last position before the log. Any stored entries up to it are ignored."""
         return Position(*self._one_row("SELECT idx, term, crc FROM boundary", "the boundary"))
 
     def holds(self, position: Position) -> bool:
         """Return whether the log contains this position, or begins right after it.
 
-        In Raft, an entry with this index and term implies all entries before it. In Paxos it does not: the saved number
-        of chosen slots (``HardState.vote``) must reach it too, as a slot may be missing or hold a value that was not
-        chosen.
+        In Raft, an entry with this index and term implies all entries before it. In Paxos, the saved number of chosen
+        slots (``HardState.vote``) must also reach it, because an earlier slot may be missing or hold a value that was
+        not chosen.
         """
         if position == self.boundary():
             return True
@@ -114,10 +115,10 @@ class LogStore(LogReader):
     """An ILogStore in one SQLite file.
 
     Args:
-        path: an existing file; nobody else may write to it.
-        synchronous: setting of SQLite, as for ``open_directory``.
+        path: an existing file, to which no other process may write.
+        synchronous: SQLite's setting, as for ``open_directory``.
     Raises:
-        StartRefused: the file is not a log, or of a newer format.
+        StartRefused: the file is not a log, or has a newer format.
     """
 
     def __init__(self, path: str, synchronous: str) -> None:
@@ -131,7 +132,7 @@ class LogStore(LogReader):
     def begin_epoch(
         self, identity: Mapping[str, str], hard_state: HardState, first: int, entries: Sequence[Entry] = ()
     ) -> None:
-        """Save facts and the hard state, and replace the entries from ``first`` on, all in one transaction."""
+        """Save the identity and hard state, and replace the entries from ``first`` on, all in one transaction."""
         statements: list[Statement] = [*_facts(identity), _hard_state(hard_state)]
         statements.append(("DELETE FROM entries WHERE idx >= ?", (first,)))
         inserted, size = _insertions(entries)
@@ -149,8 +150,7 @@ class LogStore(LogReader):
             self.file.write(statements, size)
 
     def trim(self, index: int, term: int, rows_max: int) -> bool:
-        """Move the boundary to this index and delete at most ``rows_max`` entries up to it; return whether none is
-        left.
+        """Move the boundary to ``index``, and delete up to ``rows_max`` entries before it. Return True if none remain.
 
         Entries below the boundary that remain after a crash are ignored, and deleted by the next call.
         """
@@ -166,7 +166,7 @@ class LogStore(LogReader):
         return left.fetchone() is None
 
     def reset(self, index: int, term: int) -> None:
-        # ``trim`` deletes the entries up to the boundary: all at once would block the reactor.
+        # Leave the entries up to the boundary to ``trim``, because deleting them all here would block the reactor.
         statements = [_boundary(index, term)]
         # In Raft, later entries continue the old history. In Paxos, one can be the only copy of a chosen value.
         if not self._is_paxos():
@@ -177,11 +177,11 @@ class LogStore(LogReader):
         self.file.shrink()
 
     def bytes_used(self) -> int:
-        """Return the used bytes of the file and of its write-ahead log."""
+        """Return the number of bytes used by the file and its write-ahead log."""
         return self.file.bytes_used()
 
     def truncate_wal(self) -> None:
-        """Truncate the write-ahead log; wait up to a second for readers."""
+        """Truncate the write-ahead log, waiting up to a second for readers."""
         self.file.checkpoint_wal("TRUNCATE")
 
     def close(self) -> None:
@@ -202,7 +202,7 @@ class LogStore(LogReader):
 
 
 def _insertions(entries: Sequence[Entry]) -> tuple[list[Statement], int]:
-    """Return the statements that store entries, and the size of these."""
+    """Return the statements that store entries, and the entries' total size."""
     rows = [(entry.index, entry.term, _ENTRIES.encode(entry)) for entry in entries]
     return insertions("REPLACE INTO entries VALUES", rows, _UPSERT_MAX), sum([len(sealed) for _, _, sealed in rows])
 

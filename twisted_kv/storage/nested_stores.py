@@ -14,7 +14,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.storage.schema import DATA, LOG
 
 NODE_PARTS: Final = ("controller", "group")
-"""Subdirectories with the two replicas of a kv-node."""
+"""The subdirectories that hold a kv-node's two replicas."""
 
 
 def holds_replica(path: str) -> bool:
@@ -26,8 +26,8 @@ def refuse_nested(path: str, parts: Sequence[str] = ()) -> None:
     """Check that a new store may be created here.
 
     Args:
-        path: directory of the store.
-        parts: subdirectories of its replicas; none: it is a replica itself.
+        path: the store's directory.
+        parts: the subdirectories of its replicas. It is empty if the directory is itself a replica.
     Raises:
         StartRefused: there is a store in this directory, its parent or a subdirectory.
     """

@@ -1,6 +1,7 @@
-"""Makes the one record of the members from what the releases up to format 2 have stored about them.
+"""Builds the membership record from the member data that releases up to format 2 stored.
 
-These had the founders and the last epoch in facts of the log file, and the last applied change in the data file.
+Those releases kept the founders and the last epoch in the log file's identity table, and the last applied change in the
+data file.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ from twisted_kv.state_machine.members import (
 
 
 def has_old_members(facts: Mapping[str, str]) -> bool:
-    """Return whether a log file with these facts needs ``convert_members``."""
+    """Return whether a log file with this identity table needs ``convert_members``."""
     return bool(facts.get("voters")) and MEMBERSHIP_FACT not in facts
 
 
 def convert_members(log: ILogStore, applied: str | None, position: tuple[int, int]) -> None:
-    """Save the record, in one transaction.
+    """Build the membership record, and save it in one transaction.
 
     Args:
-        applied: the row of the members in the data file; None if they were never changed.
-        position: index and term up to which the data file contains the log.
+        applied: the members row from the data file, or None if the members have never changed.
+        position: the index and term up to which the data file contains the log.
     """
     facts = log.identity()
     node, incarnation = int(facts["node"]), facts["incarnation"]
@@ -43,14 +44,14 @@ def convert_members(log: ILogStore, applied: str | None, position: tuple[int, in
     stored = Members() if applied is None else parse_members(applied)
     start = _position(facts.get("epoch_start", "0.0"))
     previous_start = _position(facts["previous_start"]) if "previous_start" in facts else start
-    is_behind = stored.epoch > entered.epoch  # after a crash between the two files
+    is_behind = stored.epoch > entered.epoch  # after a crash between the writes to the two files
     if is_behind:
         previous_start, start = start if stored.epoch == entered.epoch + 1 else position, position
     members = max(entered, stored, key=lambda each: (each.epoch, each.num))
     members = msgspec.structs.replace(members, identity=members.identity or identity)
     converted = Membership(members, start, previous_start).facts
     converted |= {name: "" for name in ("members", "epoch_start", "previous_start", "left") if name in facts}
-    # Any other directory that is not named has copied the data in place of a lost one, and waits for its vote.
+    # Any other unlisted directory has copied the data to replace a lost one, and is waiting to become a voter.
     was_member = members.find(node) is None or founders.get(node) == incarnation or "left" in facts
     if was_member and not members.has_directory(node, incarnation):
         converted[REMOVED_FACT] = "known" if "left" in facts else "yes"

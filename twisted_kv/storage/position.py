@@ -1,4 +1,4 @@
-"""The position of a data file: index and term up to which entries are applied, and the totals of its rows."""
+"""A data file's position (the index and term up to which entries are applied), and the totals of its rows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from twisted_kv.storage.sqlite_file import damaged, reading
 
 
 class Totals(NamedTuple):
-    """Number of rows, and the sum of the checksums of their runs."""
+    """The number of rows, and the sum of the checksums of their runs."""
 
     row_count: int = 0
     crc_sum: int = 0
@@ -26,7 +26,7 @@ class Totals(NamedTuple):
 
 
 class DataState(NamedTuple):
-    """What a data file contains. ``last_run``: id of the last valid run."""
+    """A summary of a data file's contents. ``last_run`` is the ID of the last valid run."""
 
     position: Position
     totals: Totals
@@ -34,7 +34,7 @@ class DataState(NamedTuple):
 
 
 def read_state(connection: sqlite3.Connection, path: str) -> DataState:
-    """Return position and totals of a data file.
+    """Return a data file's position and totals.
 
     Raises:
         Damaged: they were changed.
@@ -48,7 +48,7 @@ def read_state(connection: sqlite3.Connection, path: str) -> DataState:
 
 
 def write_state(connection: sqlite3.Connection, state: DataState) -> None:
-    """Replace position and totals, in the open transaction."""
+    """Replace the position and totals in the open transaction."""
     facts = (state.position.index, state.position.term, *state.totals)
     values = (*facts, checksum(*facts, state.last_run), state.last_run)
     connection.execute("REPLACE INTO position VALUES (1, ?, ?, ?, ?, ?, ?)", values)

@@ -1,7 +1,7 @@
-"""Reads the files of a replica without changing them, also while the replica runs.
+"""Reads a replica's files without changing them, even while the replica is running.
 
-The time is limited, because the write-ahead log cannot be reused while a reader is open. SQLite's read-only mode
-creates ``-wal`` and ``-shm`` files, so a file that nobody writes to and that has none is opened as immutable.
+The reading time is limited, because the write-ahead log cannot be reused while a reader is open. SQLite's read-only
+mode creates ``-wal`` and ``-shm`` files, so a file that has neither and is not being written is opened as immutable.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from twisted_kv.storage.sqlite_file import check_pages, check_sqlite, damaged, r
 _LOCK_SECONDS: Final = 1.0
 _STEPS_BETWEEN: Final = 20_000
 _LOCK_READINGS: Final = 8
-"""Linux returns its list of locks page by page, and skips entries if other locks are released between two pages."""
+"""How often to read Linux's lock list, which skips entries if other locks are released while it is being read."""
 
 
 class TookTooLong(Exception):
@@ -31,7 +31,7 @@ class TookTooLong(Exception):
 
 
 class FileContent(NamedTuple):
-    """Number of rows or entries of a file, and its last position."""
+    """The number of rows or entries in a file, and its last position."""
 
     row_count: int
     position: Position
@@ -52,17 +52,17 @@ class _LimitedConnection(sqlite3.Connection):
 def open_read_only(
     path: str, live: bool, seconds: Callable[[], float], seconds_max: float
 ) -> Iterator[sqlite3.Connection]:
-    """Open a read-only connection with a transaction, so that all data read are consistent.
+    """Open a read-only connection with a transaction, so that everything read is consistent.
 
-    Of a file of an older version, this is a connection to a converted copy in memory.
+    For a file from an older version, the connection is to a converted copy in memory.
 
     Args:
         path: an existing file.
         live: whether a server may be writing to it.
         seconds: a clock.
-        seconds_max: time limit.
+        seconds_max: the time limit.
     Raises:
-        StartRefused: the file cannot be opened; its subclass Damaged if the data were changed.
+        StartRefused: the file cannot be opened, or is corrupt (Damaged).
         TookTooLong: the time limit was exceeded.
     """
     check_sqlite()
@@ -106,7 +106,7 @@ def open_read_only(
 
 
 def file_sizes(directory: str) -> dict[str, int]:
-    """Return file name → size in bytes, for a directory."""
+    """Return the size in bytes of each file in a directory, by name."""
     found = {}
     for entry in sorted(os.scandir(directory), key=lambda entry: entry.name):
         if entry.is_file(follow_symlinks=False):
@@ -115,9 +115,9 @@ def file_sizes(directory: str) -> dict[str, int]:
 
 
 def process_with_lock(directory: str) -> int | None:
-    """Return the id of the process that has locked the directory; None if there is none.
+    """Return the ID of the process that has locked the directory, or None if there is none.
 
-    It is read from the lock file and from the kernel. Taking the lock could prevent a server from starting.
+    The ID is read from the lock file and the kernel, because taking the lock could prevent a server from starting.
     """
     path = os.path.join(directory, "lock")
     try:
@@ -136,11 +136,12 @@ def process_with_lock(directory: str) -> int | None:
 
 
 def _find_lock(file: os.stat_result, named: int) -> int | None:
-    """Return the process that holds a lock of a file, by the list of Linux."""
+    """Return the process that holds a lock on a file, according to /proc/locks."""
     device = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:"
     with open("/proc/locks", encoding="ascii") as locks:
         held = [fields[4:6] for fields in map(str.split, locks) if fields[5].endswith(f":{file.st_ino}")]
-    # Files on other disks have the same inode numbers. Btrfs and overlays report another device here than to stat.
+    # Files on other disks can have the same inode number. Btrfs and overlayfs report a different device here than in
+    # stat.
     return next((int(pid) for pid, at in held if at.startswith(device) or int(pid) == named), None)
 
 

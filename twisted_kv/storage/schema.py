@@ -1,14 +1,14 @@
 """Schemas of the two SQLite files, as one migration per format version.
 
-A new file is the copy of a database in memory, so it exists completely or not at all. An existing file of an older
-format is migrated in place, unless storage/conversion has to replace it; one of a newer format is refused. The views
-for people (storage/sql_views) are not part of the format: they are replaced at every start.
+A new file is a copy of an in-memory database, so it exists completely or not at all. An existing file with an older
+format is migrated in place, unless storage/conversion has to replace it. A file with a newer format is rejected. The
+views for people (storage/sql_views) are not part of the format, and are replaced at every start.
 
-In the log file, an entry is the array ``[index, term, commands]`` in the form of codec; version 0 marks a command from
-before a conversion. Entries up to ``boundary`` are ignored. With Paxos, ``hard_state`` has the promised ballot, and a
-slot up to which all are chosen. In the data file, ``rows`` is a JSON object in which null deletes a row, or a single
-large value; ``kind`` says whether values are text or base64. Runs after ``last_run`` belong to an unfinished
-checkpoint.
+In the log file, an entry is the array ``[index, term, commands]`` encoded with ``codec``, in which version 0 marks a
+command from before a conversion. Entries up to ``boundary`` are ignored. With Paxos, ``hard_state`` has the promised
+ballot, and a slot up to which all are chosen. In the data file, ``rows`` is a JSON object in which null deletes a row,
+or a single large value; ``kind`` says whether values are text or base64. Runs after ``last_run`` belong to an
+unfinished checkpoint.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
 
 
 class Kind(NamedTuple):
-    """Definition of a file.
+    """The definition of a kind of file.
 
     Attributes:
         file: its name in the directory.
-        application_id: stored in its header to recognise it.
-        steps: one SQL script per format version, from ``first`` on; a released one never changes.
-        views: name → SELECT statement; these may change without a new format.
+        application_id: the number in its header that identifies it.
+        steps: one SQL script per format version, from ``first`` on. A released script never changes.
+        views: each view's SELECT statement, by name. These may change without a new format.
         first: the oldest format that can be opened without a conversion.
-        page_bytes: size of the pages of a new file.
+        page_bytes: the page size of a new file.
         shrinks_in_slices: whether a new file has SQLite's incremental vacuum, which costs a little with each write.
     """
 
@@ -51,7 +51,7 @@ class Kind(NamedTuple):
 
     @property
     def format(self) -> int:
-        """Format version that this program writes."""
+        """The format version that this program writes."""
         return self.first + len(self.steps) - 1
 
     def is_old(self, application_id: int, version: int) -> bool:
@@ -118,7 +118,7 @@ DATA: Final = Kind(
 )
 
 WAL_MODE: Final = slice(18, 20)
-"""Read and write version in the header of a file: 2 means WAL mode, 1 does not (SQLite file format, section 1.3.3)."""
+"""The read and write versions in a file's header: 2 with WAL mode, and 1 without (SQLite file format, 1.3.3)."""
 
 _images: dict[tuple[int, tuple[str, ...], int, bool], bytes] = {}
 
@@ -141,10 +141,10 @@ def empty_file(kind: Kind) -> bytes:
 
 
 def migrate(connection: sqlite3.Connection, kind: Kind, path: str) -> None:
-    """Check an existing file and migrate it to the present format.
+    """Check an existing file and migrate it to the current format.
 
     Raises:
-        StartRefused: it is another kind of file, or of a newer format.
+        StartRefused: it is another kind of file, or has a newer format.
     """
     (application_id,) = connection.execute("PRAGMA application_id").fetchone()
     (version,) = connection.execute("PRAGMA user_version").fetchone()
@@ -178,7 +178,7 @@ def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
 
 
 def _replace_views(connection: sqlite3.Connection, kind: Kind) -> None:
-    """Replace views that differ from those of this program, in the open transaction."""
+    """Replace the views that differ from this version's, in the open transaction."""
     there = dict(connection.execute("SELECT name, sql FROM sqlite_schema WHERE type = 'view'"))
     for name, select in kind.views.items():
         wanted = statement(name, select)
@@ -200,7 +200,7 @@ def _migrate(connection: sqlite3.Connection, kind: Kind) -> None:
 def _add_step(migrations: Migrations, number: int, script: str) -> None:
     @migrations(name=f"format_{number}")
     def step(db: Database) -> None:
-        # One by one: executescript would commit the transaction of the migration.
+        # Execute the statements one by one, because executescript would commit the migration's transaction.
         for sql in script.split(";"):
             if sql.strip():
                 db.conn.execute(sql)

@@ -1,14 +1,14 @@
 """SQL views for people who open the files with an SQLite tool. No program reads them.
 
-They show text, sizes and JSON. Of values in MessagePack they show kind and size; ``twisted-kv inspect`` decodes them.
-The layout of an entry is defined by codec, consensus/types and state_machine/commands.
+They show text, sizes and JSON. For MessagePack values, they show only the kind and size, but ``twisted-kv inspect``
+decodes them. The layout of an entry is defined by codec, consensus/types and state_machine/commands.
 
 The first view is in the log file. ``shard`` and ``num`` identify a shard copy (state_machine/rows).
 
 - ``log``: ``idx``, ``term``, ``bytes``, the number of ``commands``, and the ``kind`` of the first one.
 - ``rows``: ``shard``, ``num``, ``space``, ``name``, ``value``, its ``kind`` (text or bytes) and its size in ``bytes``.
 - ``keys``: ``shard``, ``num``, ``key``, ``value``, ``kind``, ``bytes``, and for text the ``revision``. Bytes are shown
-  in base64, and still begin with the line of their record (state_machine/keys/records).
+  in base64, and still begin with their record's header line (state_machine/keys/records).
 - ``copies``: ``shard``, ``num``, ``phase``, the number of ``keys``, their ``bytes``, the configuration in which the
   copy is now ``named``, and the ``facts`` of its move.
 - ``sessions``: ``shard``, ``num``, ``session``, the ``sequence`` of a large result, ``kind`` and ``bytes``.
@@ -23,7 +23,7 @@ from typing import Final
 
 _DIGITS: Final = "0123456789ABCDEF"
 
-# Length in bytes of a MessagePack integer, of the header of an array and of that of a byte string, by the first byte.
+# The length in bytes of a MessagePack integer, array header and byte string header, given the first byte.
 _NUMBER_BYTES: Final = "CASE {} WHEN 'CC' THEN 2 WHEN 'CD' THEN 3 WHEN 'CE' THEN 5 WHEN 'CF' THEN 9 ELSE 1 END"
 _ARRAY_BYTES: Final = "CASE {} WHEN 'DC' THEN 3 WHEN 'DD' THEN 5 ELSE 1 END"
 _BYTES_BYTES: Final = "CASE {} WHEN 'C4' THEN 2 WHEN 'C5' THEN 3 ELSE 5 END"
@@ -119,8 +119,8 @@ _ROWS: Final = """
     WHERE value IS NOT NULL
 """
 
-# A key has a line of numbers before its value. In base64, the end of this line is found by the characters that only a
-# newline can cause, since the line has no bytes but digits and spaces.
+# A key's value is preceded by a line of numbers. Because that line has only digits and spaces, its end can be found in
+# base64 by the characters that only a newline can produce.
 _LINE_BYTES_MAX: Final = 63
 _ENCODED_LINE: Final = " ".join(
     f"WHEN substr(value, {4 * group + 1}, 1) = 'C' THEN {3 * group + 1} "
@@ -140,7 +140,7 @@ _KEYS: Final = f"""
     FROM ({_STORED_KEYS})
 """
 
-# A copy of a shard without keys has a row in the space "copy".
+# Even a shard copy without keys has a row in the "copy" space.
 _COPIES: Final = f"""
     SELECT shard, num, max(CASE space WHEN 'copy' THEN json_extract(value, '$.state.phase') END) AS phase,
         sum(space <> 'copy') AS keys,

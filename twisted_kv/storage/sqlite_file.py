@@ -1,7 +1,7 @@
 """Opens an SQLite file, runs its transactions and copies its write-ahead log into the database.
 
-SQLite's automatic checkpoints are switched off: they ignore a failed fsync and try again, and the second attempt may
-succeed although the kernel has dropped the pages. Here a checkpoint is an explicit statement, whose error stops the
+SQLite's automatic checkpoints are disabled, because they ignore a failed fsync and try again, and the second attempt
+may succeed although the kernel has dropped the pages. Here a checkpoint is an explicit statement, whose error stops the
 replica.
 
 Only one connection per file writes and checkpoints. With several, SQLite before 3.51.3 can lose a write-ahead log that
@@ -30,28 +30,28 @@ from twisted_kv.storage.schema import Kind, migrate
 
 _SYNCHRONOUS: Final = {"OFF": 0, "NORMAL": 1, "FULL": 2, "EXTRA": 3}
 DURABLE: Final = ("FULL", "EXTRA")
-"""Settings with which a commit is synced when it returns. In WAL mode, NORMAL loses commits in a power failure."""
+"""The settings that sync a commit before it returns. In WAL mode, NORMAL loses commits in a power failure."""
 
 # A larger write-ahead log would block the reactor for longer when it is copied.
 _CHECKPOINT_BYTES: Final = 1 * MIB
 # A larger -wal file is truncated; a smaller one is reused.
 _WAL_KEPT_BYTES: Final = 4 * MIB
-# How long a statement waits for a lock of another program; none should write.
+# How long a statement waits for another program's lock. No other program should write.
 _LOCK_SECONDS: Final = 1.0
 _COMMIT_PAGES: Final = 2
 _STATEMENT_BYTES: Final = 128 * KIB
-# Large copies leave so much of the disk free: a twentieth, at most 16 MiB.
+# Large copies leave a twentieth of the disk free, up to 16 MiB.
 _LEFT_PART: Final = 20
 _LEFT_BYTES_MAX: Final = 16 * MIB
 
 SHRUNK_BYTES = 4 * MIB
-"""Free pages that a file gives back in one transaction, and the most that is copied for this."""
+"""The free space that a file releases in one transaction, and the most data that is copied to do so."""
 
 SQLITE_MIN: Final = (3, 37, 0)
 """The first version with STRICT tables."""
 
 UNFINISHED: Final = ".new"
-"""Ends the name of a file until it is complete."""
+"""The suffix of a file's name until the file is complete."""
 
 Statement = tuple[str, Sequence[Any]]
 
@@ -62,9 +62,9 @@ class SqliteFile:
     Args:
         path: an existing file.
         kind: its schema.
-        synchronous: setting of SQLite, as for ``open_directory``.
+        synchronous: SQLite's setting, as for ``open_directory``.
     Raises:
-        StartRefused: it is another kind of file or of a newer format, or cannot be opened.
+        StartRefused: it is another kind of file, has a newer format, or cannot be opened.
         Damaged: its content was changed.
     """
 
@@ -93,7 +93,7 @@ class SqliteFile:
 
         Args:
             statements: SQL with parameters.
-            size: approximate size of the parameters in bytes.
+            size: the approximate size of the parameters in bytes.
         Raises:
             SaveRefused: nothing was written.
             sqlite3.Error: the outcome is unknown; the process must stop.
@@ -112,11 +112,11 @@ class SqliteFile:
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Yield the connection; roll back after an error, and raise SaveRefused if the disk is full.
+        """Yield the connection. Roll back after an error, and raise SaveRefused if the disk is full.
 
-        After SQLITE_FULL nothing is committed: SQLite returns it if a page cannot be allocated or write() returns
-        ENOSPC, before the frame of the commit is written. A failed fsync is SQLITE_IOERR. If there is no space for the
-        index of the write-ahead log, the commit may have been written; then it is refused only if the log could be
+        After SQLITE_FULL, nothing is committed, because SQLite returns it before writing the commit frame, when a page
+        cannot be allocated or write() returns ENOSPC. A failed fsync is SQLITE_IOERR. If there is no space for the
+        write-ahead log's index, the commit may have been written, so SaveRefused is raised only if that log could be
         truncated.
         """
         try:
@@ -138,7 +138,7 @@ class SqliteFile:
     def sync_wal(self) -> None:
         """Sync what the open transaction has written so far.
 
-        Otherwise a large commit would delay every other fsync on the same disk, also that of the log.
+        Otherwise a large commit would delay every other fsync on the same disk, including the log's.
 
         Raises:
             OSError: the kernel may have dropped pages that it could not write; the process must stop.
@@ -149,7 +149,7 @@ class SqliteFile:
             sync_data(self._wal)
 
     def checkpoint_wal(self, how: Literal["PASSIVE", "TRUNCATE"] = "PASSIVE") -> None:
-        """Copy the write-ahead log into the database (a checkpoint of SQLite), unless the disk is full.
+        """Copy the write-ahead log into the database (an SQLite checkpoint), unless the disk is full.
 
         PASSIVE copies what readers permit and does not wait for them.
         """
@@ -172,9 +172,9 @@ class SqliteFile:
                 self.connection.execute(f"PRAGMA busy_timeout = {int(1000 * _LOCK_SECONDS)}")
 
     def shrink(self) -> bool:
-        """Give some free pages back to the file system; return whether this should be repeated. Raises as ``write``.
+        """Release some free pages to the file system, and return whether to repeat this. Raises like ``write``.
 
-        A file without incremental vacuum can only be written again as a whole, so it must be nearly empty.
+        A file without incremental vacuum can only be rewritten as a whole, so it must be nearly empty.
         """
         used, free = page_bytes_of(self.connection)
         (is_incremental,) = self.connection.execute("PRAGMA auto_vacuum").fetchone()
@@ -188,7 +188,7 @@ class SqliteFile:
         return True
 
     def bytes_used(self) -> int:
-        """Return the size of the used pages and of the write-ahead log; free pages are not counted."""
+        """Return the size of the used pages and of the write-ahead log, not counting free pages."""
         return page_bytes_of(self.connection)[0] + self._wal_bytes()
 
     def bytes_free(self) -> int:
@@ -196,15 +196,15 @@ class SqliteFile:
         return page_bytes_of(self.connection)[1] + disk_bytes(self.path)[0]
 
     def check_room(self, size: int, copied: int) -> None:
-        """Check that there is room for some bytes besides what is left to the log and to other programs.
+        """Check that there is room for ``size`` more bytes, leaving space for the log and for other programs.
 
-        The file shrinks only after deletions, so a large copy that fills the disk would leave it full. A small one
-        leaves less: it may be what a server needs to compact its log.
+        The file shrinks only after deletions, so a large copy that fills the disk would leave it full. A small copy
+        needs to leave less space, because it may be what a server needs to compact its log.
 
         Args:
-            copied: size of the whole copy so far, with these bytes.
+            copied: the size of the whole copy so far, including these bytes.
         Raises:
-            SaveRefused: there is not.
+            SaveRefused: there is not enough room.
         """
         _, disk_size = disk_bytes(self.path)
         if self.bytes_free() - size < min(_LEFT_BYTES_MAX, disk_size // _LEFT_PART, copied):
@@ -221,9 +221,9 @@ class SqliteFile:
         execute = self.connection.execute
         wanted = _SYNCHRONOUS[synchronous]
         execute(f"PRAGMA synchronous = {wanted}")
-        execute("PRAGMA fullfsync = ON")  # on macOS, fsync does not flush the cache of the disk
+        execute("PRAGMA fullfsync = ON")  # on macOS, fsync does not flush the disk's cache
         execute("PRAGMA checkpoint_fullfsync = ON")
-        execute("PRAGMA secure_delete = OFF")  # on in Debian's build, where deleting takes twice as long
+        execute("PRAGMA secure_delete = OFF")  # Debian enables it, which makes deleting twice as slow
         execute("PRAGMA cell_size_check = ON")
         execute("PRAGMA wal_autocheckpoint = 0")
         execute(f"PRAGMA journal_size_limit = {_WAL_KEPT_BYTES}")
@@ -236,7 +236,7 @@ class SqliteFile:
             )
 
     def _wal_is_empty(self) -> bool:
-        """Return whether the write-ahead log is empty, also after a power failure."""
+        """Return whether the write-ahead log is empty, even after a power failure."""
         if self._wal_bytes():
             return False
         descriptor = os.open(self._wal_path, os.O_RDWR | os.O_CLOEXEC)
@@ -251,7 +251,7 @@ class SqliteFile:
 
 
 def check_sqlite() -> None:
-    """Check the version of SQLite, and that it has JSON functions: before 3.38 they were an option of its build.
+    """Check SQLite's version, and that it has the JSON functions, which were optional before 3.38.
 
     Raises:
         StartRefused: it is too old, or lacks them.
@@ -271,14 +271,14 @@ def check_sqlite() -> None:
 
 
 def insertions(start: str, rows: Sequence[Sequence[Any]], rows_max: int) -> list[Statement]:
-    """Return statements that insert several rows each: in a thread, every statement may wait for the GIL.
+    """Return multi-row INSERT statements, because in a thread, every statement may have to wait for the GIL.
 
-    SQLite keeps a prepared statement for each number of rows, with a copy of its last parameters. So large rows are
-    inserted singly.
+    SQLite keeps a prepared statement for each number of rows, with a copy of its last parameters, so large rows are
+    inserted one at a time.
 
     Args:
         start: the SQL up to VALUES.
-        rows: the last column of each is its only large one.
+        rows: the rows, in which only the last column may be large.
     """
     statements: list[Statement] = []
     first = 0
@@ -301,14 +301,14 @@ def _insertion(start: str, columns: int, count: int) -> str:
 
 
 def page_bytes_of(connection: sqlite3.Connection) -> tuple[int, int]:
-    """Return the size of the used pages of a file, and that of its free pages."""
+    """Return the total sizes of a file's used pages and of its free pages."""
     names = ("page_count", "freelist_count", "page_size")
     pages, free, size = [int(connection.execute(f"PRAGMA {name}").fetchone()[0]) for name in names]
     return (pages - free) * size, free * size
 
 
 def disk_bytes(path: str) -> tuple[int, int]:
-    """Return the free space and the size of the disk that contains a path; both are unlimited if it reports no size."""
+    """Return the free space and size of the disk that contains a path. Both are unlimited if it reports no size."""
     figures = os.statvfs(path)
     if not figures.f_blocks:
         return sys.maxsize, sys.maxsize
@@ -321,8 +321,7 @@ def open_reader(path: str) -> sqlite3.Connection:
 
 
 def _wal_damage(path: str) -> str | None:
-    """Return what is wrong with the write-ahead log if SQLite would silently ignore commits (storage/wal), else
-    None."""
+    """Describe any damage that would make SQLite silently ignore commits in the write-ahead log (storage/wal)."""
     try:
         with open(f"{path}-wal", "rb") as file:
             if not os.fstat(file.fileno()).st_size:
@@ -349,7 +348,7 @@ def _accepted_frames(path: str) -> int:
 
 
 def check_wal(path: str) -> None:
-    """Check the write-ahead log of a file that nobody writes to.
+    """Check the write-ahead log of a file that is not being written.
 
     Raises:
         Damaged: SQLite would silently ignore commits in it.
@@ -377,7 +376,7 @@ def damaged(path: str, complaint: str) -> Damaged:
 
 @contextmanager
 def reading(path: str) -> Iterator[None]:
-    """Convert errors of SQLite on reading to StartRefused or Damaged."""
+    """Convert SQLite's read errors to StartRefused or Damaged."""
     try:
         yield
     except sqlite3.ProgrammingError:
@@ -385,7 +384,7 @@ def reading(path: str) -> Iterator[None]:
     except sqlite3.DatabaseError as error:
         if error_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             raise damaged(path, str(error)) from error
-        if error_code(error) == 0:  # raised by Python, with the value in its text
+        if error_code(error) == 0:  # raised by Python, whose message would include the value
             raise damaged(path, "text that is not UTF-8") from None
         raise StartRefused(
             f"{path} cannot be opened: {error}; check its owner, the room on the disk, and who else has it open"
@@ -395,7 +394,7 @@ def reading(path: str) -> Iterator[None]:
 
 
 def connect(path: str, mode: str) -> sqlite3.Connection:
-    """Open an existing file; ``mode``: "ro" or "rw"."""
+    """Open an existing file. ``mode`` is "ro" or "rw"."""
     connection = sqlite3.connect(
         f"file://{quote(os.fsencode(os.path.abspath(path)))}?mode={mode}",
         uri=True,
@@ -408,5 +407,5 @@ def connect(path: str, mode: str) -> sqlite3.Connection:
 
 
 def use_no_temporary_files(connection: sqlite3.Connection) -> None:
-    """Prevent temporary files of SQLite: /var/tmp and /tmp may be full or read-only."""
+    """Prevent SQLite from using temporary files, because /var/tmp and /tmp may be full or read-only."""
     connection.execute("PRAGMA temp_store = MEMORY")

@@ -1,7 +1,8 @@
 """Decodes text files as people save them: with or without a byte-order mark, in UTF-8 or UTF-16, with any line ends.
 
-Every file that a person writes for this program is read through here: configurations, descriptions, secrets, keys to
-load. A legacy code page cannot be told from another, so such a file is refused and never guessed.
+Every file that a person writes for this program is read through this module: configurations, descriptions, passwords,
+and keys to load. Legacy code pages cannot be distinguished from each other, so such a file is rejected instead of
+guessed at.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _MARKS: Final = {
     b"\xff\xfe": "utf-16",
     b"\xfe\xff": "utf-16",
 }
-"""Byte-order mark → codec that removes it; a longer mark before one that it begins with."""
+"""The codec that removes each byte-order mark. A longer mark comes before any mark that is its prefix."""
 _BINARY: Final = {
     b"\x1f\x8b": "it is compressed: unpack it with gzip -dc",
     b"PK\x03\x04": "it is a ZIP archive or a spreadsheet: save it as text",
@@ -35,11 +36,11 @@ _HEAD_BYTES: Final = max(map(len, _BINARY))
 
 
 class NotText(ValueError):
-    """The content is no text; one line that says why, and what to do."""
+    """The content is not text. The one-line message says why, and what to do."""
 
 
 def decode_text(raw: bytes) -> str:
-    """Return the text of a file, its line ends as they are.
+    """Decode a file's contents, leaving its line endings unchanged.
 
     Raises:
         NotText: it is binary, or in an encoding that cannot be recognised.
@@ -62,10 +63,10 @@ def decode_text(raw: bytes) -> str:
 
 
 def normalized_text(raw: bytes) -> str:
-    r"""Return the text of a file, its lines ended by ``\n`` alone.
+    r"""Decode a file's contents, converting all line endings to ``\n``.
 
     Raises:
-        NotText: as ``decode_text``.
+        NotText: as for ``decode_text``.
 
     >>> normalized_text(b"a\r\nb\rc\n")
     'a\nb\nc\n'
@@ -74,10 +75,10 @@ def normalized_text(raw: bytes) -> str:
 
 
 def read_text(path: str, bytes_max: int) -> str:
-    """Return the text of a file, as ``normalized_text``.
+    """Read a file, and decode it like ``normalized_text``.
 
     Raises:
-        NotText: as ``decode_text``, or there are more than ``bytes_max`` bytes.
+        NotText: as for ``decode_text``, or there are more than ``bytes_max`` bytes.
         OSError: it cannot be read.
     """
     with open(path, "rb") as file:
@@ -88,10 +89,10 @@ def read_text(path: str, bytes_max: int) -> str:
 
 
 def read_toml(path: str) -> dict[str, Any]:
-    """Return what a TOML file contains; ``~`` in its path is expanded.
+    """Return the contents of a TOML file. A ``~`` in its path is expanded.
 
     Raises:
-        ValueError: it is no text or no TOML; one line that says where and why.
+        ValueError: the file is not text or not valid TOML. The one-line message says where and why.
         OSError: it cannot be read.
     """
     text = read_text(expand_home(path), TOML_BYTES_MAX)
@@ -121,15 +122,15 @@ def _explain(error: tomllib.TOMLDecodeError, text: str) -> str:
 
 _PLACE: Final = re.compile(r"\(at line (\d+), column (\d+)\)")
 _LOOKALIKES: Final = re.compile("[\u00a0\u2007\u202f\u200b\u2018-\u201f]")
-"""Spaces and quotes that word processors and web pages put in place of those that are typed."""
+"""Spaces and quotes that word processors and web pages substitute for plain ones."""
 _SHOWN_MAX: Final = 80
 
 
 def open_lines(file: BinaryIO) -> io.TextIOWrapper:
-    """Return a reader of the lines of a file or pipe, decoded as they come, each with its own line end.
+    """Return a reader that decodes the lines of a file or pipe as they arrive, keeping their line endings.
 
-    A byte that is not UTF-8 comes as a lone surrogate, which ``first_invalid_byte`` finds, so that the lines before it
-    can be used. In UTF-16, reading fails with UnicodeDecodeError.
+    A byte that is not UTF-8 is returned as a lone surrogate, which ``first_invalid_byte`` finds, so that the lines
+    before it can be used. In UTF-16, reading fails with UnicodeDecodeError.
 
     Raises:
         NotText: it is binary.
@@ -155,7 +156,7 @@ def first_invalid_byte(line: str) -> int | None:
 
 
 def not_utf8_message(byte: int) -> str:
-    """Return what to do about a byte that is not UTF-8."""
+    """Return the error message for a byte that is not valid UTF-8."""
     return f"the byte 0x{byte:02x} is not UTF-8: save the file in the encoding UTF-8"
 
 
@@ -169,7 +170,7 @@ def _encoding_of(head: bytes) -> str:
     for mark, encoding in _MARKS.items():
         if head.startswith(mark):
             return encoding
-    # Text of ours begins with an ASCII character, and no text has a NUL (RFC 4627, section 3).
+    # Our files start with an ASCII character, and text contains no NULs (RFC 4627, section 3).
     if len(head) > 1 and (head[0] == 0) != (head[1] == 0):
         return "utf-16-be" if head[0] == 0 else "utf-16-le"
     if b"\0" in head:

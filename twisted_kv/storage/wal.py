@@ -1,12 +1,12 @@
-"""Detects damage in a write-ahead log of SQLite that would silently remove commits.
+"""Detects damage in an SQLite write-ahead log that would silently remove commits.
 
 SQLite reads a -wal file up to the first frame with a wrong checksum and ignores the rest as an unfinished write. After
-a power failure that is right for the last transaction. After damage further up it drops commits that were on disk, and
+a power failure that is right for the last transaction. After earlier damage, it drops commits that were on disk, and
 integrity_check still reports "ok". With synchronous=FULL a transaction is written only after the one before is synced,
 so a valid frame after a commit proves that the commit was complete.
 
-Not detectable: damage in the very last transaction, which looks like an unfinished write, and a file truncated between
-two frames. Frames that SQLite has accepted are not checked again, because checksums are slow in Python.
+Damage in the very last transaction, which looks like an unfinished write, cannot be detected, nor can a file truncated
+between two frames. Frames that SQLite has accepted are not checked again, because checksums are slow in Python.
 
 Source: https://sqlite.org/fileformat2.html section 4, https://sqlite.org/walformat.html section 2.
 """
@@ -28,10 +28,10 @@ Sum = tuple[int, int]
 
 
 def accepted_frames(index: bytes) -> int:
-    """Return how many frames SQLite has accepted, from the header of the -shm file; 0 if it is not valid.
+    """Return how many frames SQLite has accepted, from the header of the -shm file, or 0 if that is invalid.
 
     Args:
-        index: its first 96 bytes: two equal copies of the header, in native byte order.
+        index: the file's first 96 bytes, which are two equal copies of the header, in native byte order.
 
     >>> accepted_frames(b"")
     0
@@ -47,7 +47,7 @@ def find_damage(wal: bytes | mmap, right: int = 0) -> str | None:
     """Return what is wrong with the content of a -wal file, or None if SQLite loses no commit that was on disk.
 
     Args:
-        right: number of frames at its beginning that are known to be valid.
+        right: the number of leading frames that are known to be valid.
 
     >>> find_damage(b"") is None
     True
@@ -76,7 +76,7 @@ def find_damage(wal: bytes | mmap, right: int = 0) -> str | None:
 
 
 class _Frames:
-    """The frames of a log: one changed page each, with a checksum that continues that of the frame before."""
+    """The frames of a log: one changed page each, with a checksum that continues the previous frame's."""
 
     def __init__(self, wal: bytes | mmap, page_bytes: int, big_endian: bool, salts: tuple[int, int]) -> None:
         self._wal = wal
@@ -95,7 +95,7 @@ class _Frames:
         return first, second
 
     def computed(self, number: int, before: Sum) -> Sum | None:
-        """Return the checksum that the frame should have after ``before``; None if it belongs to another log."""
+        """Return the checksum that the frame should have after ``before``, or None if it belongs to another log."""
         at = self._at(number)
         if struct.unpack_from(">2I", self._wal, at + 8) != self._salts:
             return None
@@ -112,8 +112,8 @@ class _Frames:
     def has_commit_after(self, bad: int, computed: Sum | None) -> bool:
         """Return whether a frame from ``bad`` on ends a transaction and is followed by a valid one.
 
-        The checksum of the following frame must continue that of the commit: after the end of the log there may be
-        frames of a rolled-back transaction whose checksums are consistent among themselves.
+        The next frame's checksum must continue the commit's, because after the end of the log there may be frames of a
+        rolled-back transaction whose checksums are consistent among themselves.
         """
         for number, follower in pairwise(range(bad, len(self))):
             if self._commits(number) and any(
